@@ -153,13 +153,15 @@ class PopQueues:
         config = broker.state.topics.get(topic)
         if config is None:
             return
-        ends, offsets = (
-            broker.queues.ends(topic),
+        queues, offsets = (
+            broker.queues.of_topic(topic),
             broker.state.offsets.of_topic(group, topic),
         )
-        unfinished = [number for number, end in ends.items() if offsets.get(number) != end]
-        if not offsets.keys() <= ends.keys():  # a place in a queue that never had a message
-            unfinished += offsets.keys() - ends.keys()
+        unfinished = [
+            number for number, queue in queues.items() if offsets.get(number) != queue.next_offset
+        ]
+        if not offsets.keys() <= queues.keys():  # a place in a queue that never had a message
+            unfinished += offsets.keys() - queues.keys()
         first = random.randrange(len(unfinished)) if unfinished else 0
         for queue_id in chain(islice(unfinished, first, None), islice(unfinished, first)):
             if queue_id < config.read_queues:

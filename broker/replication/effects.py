@@ -4,12 +4,15 @@ Applying an entry changes the replicated state and nothing else; what has to hap
 comes back as effects (`state.effects`): messages are indexed, held requests are answered.
 """
 
+from collections.abc import Sequence
+
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.formats import UNIT_TAGS_CODE
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import (
     BeginQueues,
     DropEntries,
@@ -40,24 +43,31 @@ class EffectPerformer:
         broker = self.broker
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
-        pulls_wait, pops_wait = broker.long_polls.busy, broker.held_pops.busy
-        for effect in applied.effects:
-            if type(effect) is IndexMessages:  # in front: there may be one per message
-                topic, queue_id, units = effect.topic, effect.queue_id, effect.units
-                broker.queues.index(topic, queue_id, effect.first_offset, units)
-                if pulls_wait and broker.long_polls.waits(topic, queue_id):
-                    codes = [code for (code,) in UNIT_TAGS_CODE.iter_unpack(units)]
-                    broker.long_polls.wake(topic, queue_id, codes)
-                if pops_wait:
-                    broker.held_pops.arrived(topic, queue_id)
-                if topic in WAITING_TOPICS:
-                    self.deliveries.indexed(topic, queue_id)
-            else:
+        if committed.payload[0] == put_messages.TAG:
+            self._index(applied.effects)  # it has no other effects
+        else:
+            for effect in applied.effects:
                 self._perform(effect)
+
+    def _index(self, effects: Sequence[IndexMessages]) -> None:
+        broker = self.broker
+        broker.queues.index_all(effects)
+        pulls_wait, pops_wait = broker.long_polls.busy, broker.held_pops.busy
+        for effect in effects:
+            topic = effect.topic
+            if pulls_wait and broker.long_polls.waits(topic, effect.queue_id):
+                codes = [code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units)]
+                broker.long_polls.wake(topic, effect.queue_id, codes)
+            if pops_wait:
+                broker.held_pops.arrived(topic, effect.queue_id)
+            if topic in WAITING_TOPICS:
+                self.deliveries.indexed(topic, effect.queue_id)
 
     def _perform(self, effect: object) -> None:
         broker = self.broker
         match effect:
+            case IndexMessages():
+                self._index([effect])
             case TrimQueues(queues):
                 for topic, queue_id, first_offset in queues:
                     broker.queues.trim(topic, queue_id, first_offset)

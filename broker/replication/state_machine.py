@@ -29,12 +29,12 @@ class BrokerStateMachine:
 
     machine: Machine
     queues: ConsumeQueues
+    apply: Callable[[Committed], Applied] = field(init=False)
+    """`_apply_first`, then the machine's own method, which spares each entry a call."""
     _begun: bool = field(default=False, init=False)
 
-    def apply(self, committed: Committed) -> Applied:
-        self._begin()
-        applied = self.machine.apply(committed)
-        return Applied(reply=applied.reply, effects=applied.effects)
+    def __attrs_post_init__(self) -> None:
+        self.apply = self._apply_first
 
     def capture(self, place: StatePlace) -> "WrittenState":
         self._begin()  # a member may be told to stop before it has applied anything
@@ -67,6 +67,11 @@ class BrokerStateMachine:
         self._begun = True
         self.machine.become(restored)
         log.info("broker.queues_rebuilt", index=at.index)
+
+    def _apply_first(self, committed: Committed) -> Applied:
+        self._begin()
+        self.apply = self.machine.apply
+        return self.apply(committed)
 
     def _begin(self) -> None:
         """Remove the index of an earlier run, only once the ledger has locked the directory: before

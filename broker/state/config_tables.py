@@ -42,47 +42,47 @@ class ConfigTable(Generic[ConfigT]):
     """Settings by name."""
 
     data_version: DataVersion = DataVersion()
-    _configs: dict[str, ConfigT] = field(factory=dict)
+    by_name: dict[str, ConfigT] = field(factory=dict)
 
     def get(self, name: str) -> ConfigT | None:
         """The settings of this name, or None if there is no such name."""
-        return self._configs.get(name)
+        return self.by_name.get(name)
 
     def __contains__(self, name: str) -> bool:
-        return name in self._configs
+        return name in self.by_name
 
     def __len__(self) -> int:
-        return len(self._configs)
+        return len(self.by_name)
 
     def __iter__(self) -> Iterator[ConfigT]:
-        return iter(self._configs.values())
+        return iter(self.by_name.values())
 
     def names(self) -> tuple[str, ...]:
         """All names, the predefined ones too."""
-        return tuple(self._configs)
+        return tuple(self.by_name)
 
     def sorted(self) -> list[ConfigT]:
         """All settings, by name."""
-        return [self._configs[name] for name in sorted(self._configs)]
+        return [self.by_name[name] for name in sorted(self.by_name)]
 
     def put(self, configs: Iterable[ConfigT], stamped_ms: int) -> tuple[str, ...]:
         """Create or replace settings; returns the names that changed.
 
         All of them together are one change of the data version.
         """
-        changed = tuple(c for c in configs if self._configs.get(c.name) != c)
+        changed = tuple(c for c in configs if self.by_name.get(c.name) != c)
         if changed:
-            self._configs.update((config.name, config) for config in changed)
+            self.by_name.update((config.name, config) for config in changed)
             self.data_version = self.data_version.next(stamped_ms)
         return tuple(config.name for config in changed)
 
     def restore(self, config: ConfigT) -> None:
         """Restore settings from a snapshot, which has the data version, too."""
-        self._configs[config.name] = config
+        self.by_name[config.name] = config
 
     def drop(self, name: str, stamped_ms: int) -> bool:
         """Remove a name; False if it did not exist."""
-        if self._configs.pop(name, None) is None:
+        if self.by_name.pop(name, None) is None:
             return False
         self.data_version = self.data_version.next(stamped_ms)
         return True

@@ -13,10 +13,13 @@ from typing import Protocol
 
 from attrs import define
 
+from dledger_py import native
 from dledger_py.broker.state.codec import decode_command
+from dledger_py.broker.state.effects import IndexMessages
+from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import PutMessages
-from dledger_py.broker.state.replies import Applied
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 
 class Committed(Protocol):
@@ -40,7 +43,17 @@ class Machine(Tables):
 
         **Raises** `Unappliable`: the member must stop; nothing changed.
         """
-        command = decode_command(committed.payload)
+        payload, position, queues = committed.payload, committed.position, self.queues
+        if native.compiled and (
+            stored := native.compiled.apply_put_messages(
+                payload, position, self.topics.by_name, queues.by_topic, HALF_TOPIC, IndexMessages
+            )
+        ):
+            replies, effects, stored_bytes = stored
+            queues.messages_total += len(replies)
+            queues.bytes_total += stored_bytes
+            return Applied(replies, effects)
+        command = decode_command(payload)
         if isinstance(command, PutMessages):
-            return self.put_messages(command, committed.position)
-        return command.apply(self, committed.position)
+            return self.put_messages(command, position)
+        return command.apply(self, position)

@@ -6,18 +6,19 @@ queues cost nothing. The log positions of messages are not kept here: the effect
 hands them to the consume queues.
 """
 
+import struct
 from collections.abc import Iterable, Mapping
 
 from attrs import define, field, frozen
 
-from dledger_py import native
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.effects import Effect, IndexMessages
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.put_messages import MESSAGE, PutMessages
-from dledger_py.broker.state.replies import Applied, MessageReply, Reason
+from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig, Topics
+from dledger_py.ledger.machine import Applied
 
 
 @define
@@ -47,7 +48,7 @@ class Queues:
 
     messages_total: int = 0
     bytes_total: int = 0
-    _topics: dict[str, dict[int, Queue]] = field(factory=dict)
+    by_topic: dict[str, dict[int, Queue]] = field(factory=dict)
 
     def min_offset(self, topic: str, queue_id: int) -> int:
         """The first offset that can be read; 0 for a queue without messages."""
@@ -64,12 +65,12 @@ class Queues:
     def all(self) -> tuple[tuple[str, int], ...]:
         """Every (topic, queue id) that ever got a message, sorted."""
         return tuple(
-            (topic, each) for topic in sorted(self._topics) for each in self.written(topic)
+            (topic, each) for topic in sorted(self.by_topic) for each in self.written(topic)
         )
 
     def written(self, topic: str) -> tuple[int, ...]:
         """The queues of a topic that ever got a message, sorted."""
-        return tuple(sorted(self._topics.get(topic, ())))
+        return tuple(sorted(self.by_topic.get(topic, ())))
 
     def totals(self) -> Totals:
         """The totals, for statistics."""
@@ -83,13 +84,13 @@ class Queues:
         """(topic, queue id, min offset, next offset, last stored ms), sorted."""
         return [
             [topic, queue_id, queue.min_offset, queue.next_offset, queue.last_stored_ms]
-            for topic, queues in sorted(self._topics.items())
+            for topic, queues in sorted(self.by_topic.items())
             for queue_id, queue in sorted(queues.items())
         ]
 
     def restore(self, topic: str, queue_id: int, queue: Queue) -> None:
         """Restore a queue from a snapshot."""
-        self._topics.setdefault(topic, {})[queue_id] = queue
+        self.by_topic.setdefault(topic, {})[queue_id] = queue
 
     def begin_at(self, offsets: Mapping[tuple[str, int], int]) -> None:
         """Let these queues, which have no messages yet, begin at these offsets."""
@@ -98,17 +99,17 @@ class Queues:
 
     def ends(self, topic: str) -> dict[int, int]:
         """Queue id → next offset, of the queues of a topic that ever got a message."""
-        return {number: queue.next_offset for number, queue in self._topics.get(topic, {}).items()}
+        return {number: queue.next_offset for number, queue in self.by_topic.get(topic, {}).items()}
 
     def drop(self, topic: str) -> None:
         """Remove a deleted topic's queues."""
-        self._topics.pop(topic, None)
+        self.by_topic.pop(topic, None)
 
     def trim(self, starts: Iterable[tuple[str, int, int]]) -> tuple[tuple[str, int, int], ...]:
         """Let queues begin at these offsets. Returns those that begin later than before."""
         moved = []
         for topic, queue_id, first in starts:
-            queue = self._topics.get(topic, {}).get(queue_id)
+            queue = self.by_topic.get(topic, {}).get(queue_id)
             if queue is not None and queue.min_offset < min(first, queue.next_offset):
                 queue.min_offset = min(first, queue.next_offset)
                 moved.append((topic, queue_id, queue.min_offset))
@@ -137,7 +138,7 @@ class Queues:
                 assert isinstance(target, Queue)
                 topic, queue_id = command.queues[number]
                 if not target.next_offset:
-                    self._topics.setdefault(topic, {})[queue_id] = target
+                    self.by_topic.setdefault(topic, {})[queue_id] = target
                 effects.append(IndexMessages(topic, queue_id, target.next_offset, of_queue))
                 count = len(of_queue) // UNIT.size
                 target.next_offset += count
@@ -147,14 +148,14 @@ class Queues:
         return Applied(replies, effects)
 
     def _get(self, topic: str, queue_id: int) -> Queue:
-        return self._topics.get(topic, {}).get(queue_id, _NEVER_WRITTEN)
+        return self.by_topic.get(topic, {}).get(queue_id, _NEVER_WRITTEN)
 
     def _target(self, config: TopicConfig | None, topic: str, queue_id: int) -> Queue | Reason:
         if config is None:
             return Reason.UNKNOWN_TOPIC
         if not (0 <= queue_id < config.read_queues or 0 <= queue_id < config.write_queues):
             return Reason.UNKNOWN_QUEUE
-        queues = self._topics.get(topic)
+        queues = self.by_topic.get(topic)
         queue = queues.get(queue_id) if queues is not None else None
         return Queue() if queue is None else queue
 
@@ -164,9 +165,6 @@ def _assign_offsets(
 ) -> tuple[list[MessageReply], list[bytes], int, int]:
     """The reply to each message, the units of each queue, the bytes stored, and the position behind
     the records. A queue that takes no messages has a reason in place of its first offset."""
-    compiled = native.compiled
-    if compiled and (assigned := compiled.assign_offsets(table, first_offsets, position)):
-        return assigned
     offsets = first_offsets.copy()
     units = [bytearray() for _ in offsets]
     replies: list[MessageReply] = []
@@ -185,4 +183,6 @@ def _assign_offsets(
             position += size
     except IndexError:
         raise MalformedCommand("a message names a queue that is not in the table") from None
+    except struct.error:
+        raise MalformedCommand(f"a record of {size} bytes") from None
     return replies, [bytes(each) for each in units], stored_bytes, position

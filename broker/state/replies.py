@@ -4,13 +4,9 @@ A refusal that every member reaches alike is a reply, not an exception: the entr
 was applied without effect. Handlers translate a `Reason` into a response code.
 """
 
-from collections.abc import Sequence
 from enum import Enum
 
 from attrs import frozen
-from msgspec import Struct
-
-from dledger_py.broker.state.effects import Effect
 
 
 class Reason(Enum):
@@ -83,10 +79,3 @@ class Completed:
 
 
 Reply = list[MessageReply] | Done | Declined | Owned | Popped | Completed
-
-
-class Applied(Struct, frozen=True):
-    """The reply for the proposer, and the effects for this member."""
-
-    reply: Reply
-    effects: Sequence[Effect] = ()

@@ -24,11 +24,11 @@ from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.pops import Pops
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.queues import Queues
-from dledger_py.broker.state.replies import Applied
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import Transactions
+from dledger_py.ledger.machine import Applied
 
 _TOPIC = converter(TopicConfig)
 _GROUP = converter(GroupConfig)

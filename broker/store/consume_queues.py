@@ -3,8 +3,8 @@
 The newest units of a queue (its *tail*) are in memory, the rest in files.
 
 Invariants: units can be read as soon as `index` returns. A queue's units are dense; indexing units
-again changes nothing. Memory is bounded by `TAIL_UNITS_MAX` for a queue and `TAILS_BYTES_MAX` in
-all: beyond either, units go to the files. Used by one thread only.
+again changes nothing. A tail goes to the files when it has `TAIL_UNITS_MAX`, or when all tails
+together exceed `TAILS_BYTES_MAX`, which bounds memory. Used by one thread only.
 
 A start either begins with empty queues (`create`) and applies the whole log again, or continues
 from a checkpoint (`open`) and applies the entries behind it.
@@ -13,7 +13,7 @@ See also: the files (`queue_files`), checkpoints (`checkpoints`), the records (`
 The replicated state decides offsets (`state.queues`); this index follows it.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from pathlib import Path
 from types import MappingProxyType
@@ -21,7 +21,9 @@ from typing import Final
 
 from attrs import define, field, frozen
 
+from dledger_py import native
 from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import Checkpoint, Reached, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 
@@ -29,7 +31,9 @@ TAIL_UNITS_MAX: Final = 512  # one write of 10 KiB: some ns a message
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
 """Reached by many quiet queues; then the oldest tail is written."""
 
-_NONE: Final[Mapping[int, int]] = MappingProxyType({})
+FULL_TAILS_PER_ENTRY: Final = 8
+"""Queues that get messages in turn fill up together, and a new file takes 0.2 ms. The other full
+tails are written with a later message."""
 
 
 class Boundary(Enum):
@@ -54,15 +58,20 @@ class ConsumeQueuesStatistics:
 
 
 @define(eq=False)
-class _Queue:
+class ConsumeQueue:
+    """One queue: it holds the offsets `min_offset` <= offset < `next_offset`."""
+
     min_offset: int
-    tail_offset: int
-    """Units below are in the files."""
+    next_offset: int
     tail: bytearray = field(factory=bytearray)
 
     @property
-    def next_offset(self) -> int:
-        return self.tail_offset + len(self.tail) // UNIT.size
+    def tail_offset(self) -> int:
+        """Units below are in the files."""
+        return self.next_offset - len(self.tail) // UNIT.size
+
+
+_NONE: Final[Mapping[int, ConsumeQueue]] = MappingProxyType({})
 
 
 @define(eq=False)
@@ -72,10 +81,8 @@ class ConsumeQueues:
     _files: QueueFiles
     tail_units_max: int = TAIL_UNITS_MAX
     tails_bytes_max: int = TAILS_BYTES_MAX
-    _topics: dict[str, dict[int, _Queue]] = field(factory=dict, init=False)
-    _ends: dict[str, dict[int, int]] = field(factory=dict, init=False)
-    """The next offset of each queue of `_topics`: thousands are compared with a group's at once."""
-    _waiting: dict[tuple[str, int], _Queue] = field(factory=dict, init=False)
+    _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
+    _waiting: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
     """Queues with a tail, the oldest tail first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
@@ -116,9 +123,8 @@ class ConsumeQueues:
         assert not self._topics, "units were indexed already"
         resume(self._files, reached, below)
         for (topic, queue_id), of_queue in reached.items():
-            queue = _Queue(of_queue.min_offset, of_queue.next_offset)
+            queue = ConsumeQueue(of_queue.min_offset, of_queue.next_offset)
             self._topics.setdefault(topic, {})[queue_id] = queue
-            self._ends.setdefault(topic, {})[queue_id] = of_queue.next_offset
         self._covered = True
 
     def clear(self) -> None:
@@ -126,7 +132,6 @@ class ConsumeQueues:
         assert self._checkpoint is None, "a checkpoint is under way"
         self._files.clear()
         self._topics.clear()
-        self._ends.clear()
         self._waiting.clear()
         self._tail_bytes = 0
         self._trimmed.clear()
@@ -139,7 +144,7 @@ class ConsumeQueues:
         """
         assert self._checkpoint is None, "a checkpoint is under way"
         self._covered = True
-        self._checkpoint = Checkpoint(self._files, list(self._waiting), self._flush_waiting)
+        self._checkpoint = Checkpoint(self._files, list(self._waiting), self._flush)
         self._outgrown, self._trimmed = self._trimmed, {}
         return self._checkpoint
 
@@ -160,35 +165,26 @@ class ConsumeQueues:
         self._checkpoint = None
 
     def index(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
-        """Append units, which can be read at once.
+        """Append units to one queue, as `index_all` does."""
+        self.index_all([IndexMessages(topic, queue_id, first_offset, units)])
+
+    def index_all(self, effects: Sequence[IndexMessages]) -> None:
+        """Append the units of one entry, which can be read at once. A queue occurs at most once.
 
         **Blocks**: for a write of some KiB into the page cache, once in 512 messages.
         **Durability**: none; the log has them. **Raises** `FailStop` if a write fails.
         """
-        of_topic = self._topics.get(topic)
-        if of_topic is None:
-            of_topic = self._topics[topic] = {}
-            self._ends[topic] = {}
-        queue = of_topic.get(queue_id)
-        if queue is None:
-            # After retention, a queue begins with the first unit that the log still has.
-            queue = of_topic[queue_id] = _Queue(first_offset, first_offset)
-        known = queue.next_offset - first_offset
-        assert known >= 0, f"queue {queue_id} of {topic!r}: no units for {-known} offsets"
-        if known:
-            units = units[known * UNIT.size :]
-        if not units:
-            return
-        if not queue.tail:
-            self._waiting[topic, queue_id] = queue
-        queue.tail += units
-        self._tail_bytes += len(units)
-        self._ends[topic][queue_id] = first_offset + known + len(units) // UNIT.size
-        if len(queue.tail) >= self.tail_units_max * UNIT.size:
-            self._flush(topic, queue_id, queue)
+        full_bytes, writes_left = self.tail_units_max * UNIT.size, FULL_TAILS_PER_ENTRY
+        if native.compiled:
+            effects, added_bytes = native.compiled.append_units(effects, self._topics, full_bytes)
+            self._tail_bytes += added_bytes
+        for effect in effects:
+            queue = self._append(effect.topic, effect.queue_id, effect.first_offset, effect.units)
+            if len(queue.tail) >= full_bytes and writes_left:
+                writes_left -= 1
+                self._flush(effect.topic, effect.queue_id)
         while self._tail_bytes > self.tails_bytes_max:
-            (old_topic, old_queue_id), old = next(iter(self._waiting.items()))
-            self._flush(old_topic, old_queue_id, old)
+            self._flush(*next(iter(self._waiting)))
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
         """At most `limit` units from `offset` on; none if it lies outside of the queue.
@@ -199,19 +195,18 @@ class ConsumeQueues:
         if queue is None or not queue.min_offset <= offset < queue.next_offset:
             return b""
         end = min(offset + limit, queue.next_offset)
-        from_tail = (offset - queue.tail_offset) * UNIT.size
-        upto = (end - queue.tail_offset) * UNIT.size
+        tail_offset = queue.tail_offset
+        from_tail, upto = (offset - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
         if from_tail >= 0:
             return bytes(queue.tail[from_tail:upto])
-        of_files = self._files.read(topic, queue_id, offset, min(end, queue.tail_offset) - offset)
+        of_files = self._files.read(topic, queue_id, offset, min(end, tail_offset) - offset)
         return of_files + queue.tail[:upto] if upto > 0 else of_files
 
     def begin(self, topic: str, queue_id: int, offset: int) -> None:
         """Add an empty queue that begins at this offset."""
         of_topic = self._topics.setdefault(topic, {})
         assert queue_id not in of_topic
-        of_topic[queue_id] = _Queue(offset, offset)
-        self._ends.setdefault(topic, {})[queue_id] = offset
+        of_topic[queue_id] = ConsumeQueue(offset, offset)
 
     def trim(self, topic: str, queue_id: int, first_offset: int) -> None:
         """Let a queue begin later. A later checkpoint removes its files."""
@@ -239,9 +234,9 @@ class ConsumeQueues:
         queue = self._get(topic, queue_id)
         return queue.next_offset if queue else 0
 
-    def ends(self, topic: str) -> Mapping[int, int]:
-        """Queue id → next offset, of the queues of a topic that have, or had, a message."""
-        return self._ends.get(topic, _NONE)
+    def of_topic(self, topic: str) -> Mapping[int, ConsumeQueue]:
+        """The queues of a topic that have, or had, a message, by id. For reading only."""
+        return self._topics.get(topic, _NONE)
 
     def offset_of(self, topic: str, queue_id: int, position: int) -> int | None:
         """The offset of the record at this log position; None if the queue has none there.
@@ -284,8 +279,7 @@ class ConsumeQueues:
         """
         if self._checkpoint is not None:
             for queue_id in self._topics.get(topic, {}):
-                self._flush_waiting(topic, queue_id)
-        self._ends.pop(topic, None)
+                self._flush(topic, queue_id)
         for queue_id in self._topics.pop(topic, {}):
             waiting = self._waiting.pop((topic, queue_id), None)
             if waiting is not None:
@@ -314,7 +308,7 @@ class ConsumeQueues:
         """Close the files. Tails in memory are lost; the next start rebuilds them."""
         self._files.close()
 
-    def _get(self, topic: str, queue_id: int) -> _Queue | None:
+    def _get(self, topic: str, queue_id: int) -> ConsumeQueue | None:
         of_topic = self._topics.get(topic)
         return of_topic.get(queue_id) if of_topic else None
 
@@ -322,15 +316,28 @@ class ConsumeQueues:
         position: int = UNIT_PLACE.unpack(self.range(topic, queue_id, offset, 1))[0]
         return position
 
-    def _flush_waiting(self, topic: str, queue_id: int) -> None:
+    def _append(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> ConsumeQueue:
+        of_topic = self._topics.setdefault(topic, {})
+        queue = of_topic.get(queue_id)
+        if queue is None:
+            # After retention, a queue begins with the first unit that the log still has.
+            queue = of_topic[queue_id] = ConsumeQueue(first_offset, first_offset)
+        known = queue.next_offset - first_offset
+        assert known >= 0, f"queue {queue_id} of {topic!r}: no units for {-known} offsets"
+        if units := units[known * UNIT.size :]:
+            if not queue.tail:
+                self._waiting[topic, queue_id] = queue
+            queue.tail += units
+            queue.next_offset += len(units) // UNIT.size
+            self._tail_bytes += len(units)
+        return queue
+
+    def _flush(self, topic: str, queue_id: int) -> None:
         """Write a queue's tail to its file, if it has one."""
         queue = self._waiting.get((topic, queue_id))
-        if queue is not None:
-            self._flush(topic, queue_id, queue)
-
-    def _flush(self, topic: str, queue_id: int, queue: _Queue) -> None:
+        if queue is None:
+            return
         self._files.write(topic, queue_id, queue.tail_offset, bytes(queue.tail))
-        queue.tail_offset = queue.next_offset
         self._tail_bytes -= len(queue.tail)
         queue.tail = bytearray()
         del self._waiting[topic, queue_id]

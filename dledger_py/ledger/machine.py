@@ -12,13 +12,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Literal, Protocol, runtime_checkable
 
-from attrs import field, frozen
+from attrs import frozen
+from msgspec import Struct
 
 RoleName = Literal["leader", "follower", "candidate"]
 
 
-@frozen(kw_only=True)
-class Committed:
+# Two msgspec structs: each entry makes both, and attrs takes a Python call for each.
+class Committed(Struct, frozen=True):
     """One command of the log, durable on a quorum."""
 
     index: int
@@ -30,14 +31,13 @@ class Committed:
     last."""
 
 
-@frozen(kw_only=True)
-class Applied:
+class Applied(Struct, frozen=True):
     """The result of applying one command."""
 
     reply: Any = None
     """For the proposer, if it still waits on this member. `Any`: only the machine knows its
     replies."""
-    effects: Sequence[Any] = field(default=(), kw_only=True)
+    effects: Sequence[Any] = ()
     """For `perform`, on every member. `Any`: only the machine knows its effects."""
 
 

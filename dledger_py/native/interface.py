@@ -46,10 +46,24 @@ class HotPath(Protocol):
     def encode_put_messages(self, stamped_ms: int, messages: Sequence[Message], /) -> bytes | None:
         """`put_messages.encode_put_messages`. (puts.c)"""
 
-    def assign_offsets(
-        self, table: memoryview, first_offsets: list[Any], position: int, /
-    ) -> tuple[list[Any], list[bytes], int, int] | None:
-        """`queues._assign_offsets`. (puts.c)"""
+    def apply_put_messages(
+        self,
+        payload: bytes | memoryview,
+        position: int,
+        configs: dict[str, Any],
+        queues: dict[str, dict[int, Any]],
+        declined_topic: str,
+        effect: Callable[[str, int, int, bytes], object],
+        /,
+    ) -> tuple[list[Any], list[Any], int] | None:
+        """`decode_put_messages` and `Queues.put`, for queues that had messages before. Returns the
+        replies, the effects, and the bytes stored; the caller adds to the totals. (puts.c)"""
+
+    def append_units(
+        self, effects: Sequence[Any], queues: dict[str, dict[int, Any]], full_bytes: int, /
+    ) -> tuple[list[Any], int]:
+        """`ConsumeQueues._append`, for tails that neither begin nor get full. Returns the effects
+        that it declined, and the bytes that it appended. (puts.c)"""
 
     def plan_reads(
         self,

@@ -7,7 +7,8 @@ static PyMethodDef functions[] = {
     {"render_answers", render_answers, METH_VARARGS, NULL},
     {"encode_batch", encode_batch, METH_VARARGS, NULL},
     {"encode_put_messages", encode_put_messages, METH_VARARGS, NULL},
-    {"assign_offsets", assign_offsets, METH_VARARGS, NULL},
+    {"apply_put_messages", apply_put_messages, METH_VARARGS, NULL},
+    {"append_units", append_units, METH_VARARGS, NULL},
     {"plan_reads", plan_reads, METH_VARARGS, NULL},
     {"extract_records", extract_records, METH_VARARGS, NULL},
     {"encode_integers", encode_integers, METH_VARARGS, NULL},
@@ -23,5 +24,6 @@ static PyModuleDef definition = {
 };
 
 PyMODINIT_FUNC PyInit__hot_path(void) {
-    return import_crc32() && intern_hash_methods() ? PyModule_Create(&definition) : NULL;
+    bool ready = import_crc32() && intern_hash_methods() && intern_queue_attributes();
+    return ready ? PyModule_Create(&definition) : NULL;
 }

@@ -112,6 +112,9 @@ bool import_crc32(void);
 int64_t body_crc(Span body);
 PyObject *encode_record(const Record *record);
 
+/* puts.c */
+bool intern_queue_attributes(void);
+
 /* properties.c */
 bool contains_any(Span properties, PyObject *words);
 bool find_property(Span properties, Span key, Span *value);
@@ -119,5 +122,5 @@ bool find_tags_code(Span properties, int *code);
 
 /* The module's functions: interface.py */
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
-Function read_sends, render_answers, encode_batch, encode_put_messages, assign_offsets, plan_reads,
-    extract_records, encode_integers, decode_integers;
+Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
+    append_units, plan_reads, extract_records, encode_integers, decode_integers;

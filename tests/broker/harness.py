@@ -25,13 +25,12 @@ from dledger_py.broker.state.commands.topics_and_groups import Initialise
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import standard_groups
 from dledger_py.broker.state.machine import Machine
-from dledger_py.broker.state.replies import Applied
 from dledger_py.broker.state.topics import standard_topics
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.ledger.machine import RoleView
+from dledger_py.ledger.machine import Applied, RoleView
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
 from dledger_py.broker.formats import UNIT, place_in_file, queue_file_name
-from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
+from dledger_py.broker.state.effects import IndexMessages
+from dledger_py.broker.store.consume_queues import FULL_TAILS_PER_ENTRY, Boundary, ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
 
 
@@ -305,3 +306,14 @@ def test_queues_are_lists(tmp_path: Path, steps: list[tuple[str, int, int]]) -> 
         assert dense(0, count) == queues.range(topic, queue_id, 0, 1000)
         assert count == queues.next_offset(topic, queue_id)
     queues.close()
+
+
+def test_one_entry_writes_few_tails_and_the_next_the_others(tmp_path: Path) -> None:
+    queues = small(tmp_path, tail_units=4)
+    ids = range(FULL_TAILS_PER_ENTRY + 3)
+    queues.index_all([IndexMessages("orders", each, 0, dense(0, 4)) for each in ids])
+    assert FULL_TAILS_PER_ENTRY == queues.statistics().flushes
+    queues.index_all([IndexMessages("orders", each, 4, dense(4, 1)) for each in ids])
+
+    assert len(ids) == queues.statistics().flushes
+    assert {dense(0, 5)} == {queues.range("orders", each, 0, 9) for each in ids}

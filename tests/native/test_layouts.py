@@ -7,10 +7,7 @@ import pytest
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
-from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.put_messages import decode_put_messages, encode_put_messages
-from dledger_py.broker.state.queues import _assign_offsets
-from dledger_py.broker.state.replies import Reason
+from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.store.message_reader import _extract_records, _runs
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peer_frames import FrameError, _decode_integers, encode_array
@@ -46,7 +43,7 @@ def test_batches(both, seed) -> None:
     assert ROUNDS / 5 < both.taken["encode_batch"]
 
 
-def test_put_commands_and_their_offsets(both, seed) -> None:
+def test_put_commands(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         messages = [
@@ -58,15 +55,9 @@ def test_put_commands_and_their_offsets(both, seed) -> None:
             )
             for _ in range(random.randint(1, 12))
         ]
-        put = decode_put_messages(both.agree(encode_put_messages, 2**41, messages))
-        firsts = random.choices([0, 2**40, Reason.UNKNOWN_QUEUE], [9, 9, 1], k=len(put.queues))
-        for table in (put.table, memoryview(mutated(bytes(put.table), random))):
-            both.agree(
-                _assign_offsets, table, firsts, 2**45, raising=(MalformedCommand, struct.error)
-            )
+        both.agree(encode_put_messages, 2**41, messages)
 
     assert ROUNDS == both.taken["encode_put_messages"]
-    assert ROUNDS / 2 < both.taken["assign_offsets"]
 
 
 def test_plans_of_reads(both, seed) -> None:

@@ -18,8 +18,8 @@ sends (`state.put_messages`).
 
 from typing import Protocol
 
-from dledger_py.broker.state.replies import Applied
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 
 class Command(Protocol):

@@ -15,8 +15,9 @@ from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
-from dledger_py.broker.state.replies import Applied, Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 MOVE_TAG: Final = 13
 MOVE_VERSION: Final = 1

@@ -3,8 +3,9 @@
 from attrs import frozen
 
 from dledger_py.broker.state.locks import Queue
-from dledger_py.broker.state.replies import Applied, Done, Owned
+from dledger_py.broker.state.replies import Done, Owned
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 
 @frozen(kw_only=True)

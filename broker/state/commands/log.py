@@ -6,8 +6,9 @@ from dledger_py.broker.state.commands.pops import trim_pops
 from dledger_py.broker.state.effects import DropEntries, Effect, TrimQueues
 from dledger_py.broker.state.errors import UnknownLevel
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
-from dledger_py.broker.state.replies import Applied, Done
+from dledger_py.broker.state.replies import Done
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 QueueStart = tuple[str, int, int]
 """(topic, queue id, first offset that stays)."""

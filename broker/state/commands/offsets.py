@@ -5,9 +5,10 @@ from attrs import frozen
 from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.effects import OffsetsReset
 from dledger_py.broker.state.feature_level import LIFECYCLES
-from dledger_py.broker.state.replies import Applied, Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.resets import RESETS_MAX
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 Commit = tuple[str, str, int, int]
 """(group, topic, queue id, offset)."""

@@ -18,9 +18,10 @@ from dledger_py.broker.state.effects import Effect, PopsBegan, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.pops import MESSAGES_MAX, Claim, PopKey, Run, count_of, offsets_of
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
-from dledger_py.broker.state.replies import Applied, Completed, Declined, Done, Popped, Reason
+from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1

@@ -18,10 +18,11 @@ from dledger_py.broker.state.effects import (
 )
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.replies import Applied, Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import WAITING_TOPICS
 from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.ledger.machine import Applied
 
 
 @frozen(kw_only=True)

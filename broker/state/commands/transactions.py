@@ -26,8 +26,9 @@ from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import Effect
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 from dledger_py.broker.state.put_messages import MESSAGE, PutMessages, decode_put_messages
-from dledger_py.broker.state.replies import Applied, Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 END_TAG: Final = 15
 END_VERSION: Final = 1

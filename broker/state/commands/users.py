@@ -14,8 +14,9 @@ from attrs import evolve, frozen
 from dledger_py.access.policies import Entry
 from dledger_py.access.users import TABLE_BYTES_MAX, User
 from dledger_py.broker.state.effects import UsersChanged
-from dledger_py.broker.state.replies import Applied, Declined, Done, Reason
+from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
 
 
 @frozen(kw_only=True)
