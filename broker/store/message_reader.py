@@ -35,6 +35,7 @@ SELECT_UNITS: Final = 64  # read at a time: one answer seldom needs more
 SELECT_BYTES_MAX: Final = 4 * BYTES_MAX  # of records read for one pull; checking them takes 1 ms
 
 _SIZE = struct.Struct(">i")
+_place = UNIT_PLACE.unpack_from  # (log position, size)
 _TIME_HEAD_BYTES: Final = 76  # up to the end of the store timestamp behind an IPv6 born host
 
 
@@ -77,15 +78,15 @@ class MessageReader:
         **Blocks** unless `nowait`, which raises `BlockingIOError` instead: then call it without
         `nowait` in a worker thread. **Raises** `Reopen` if the log or the index is corrupt.
         """
-        runs, more_at = _runs(units, chosen, messages_max, bytes_max)
-        parts: list[bytes] = []
+        parts = []
         messages = 0
-        for run in runs:
-            start = run[0][1]
-            end = run[-1][1] + run[-1][2]
-            buffer = self.log.read_bytes(start, end - start, nowait=nowait)
-            parts.append(_extract_records(buffer, run, first_offset))
-            messages += len(run)
+        for start, length, numbers in _runs(units, chosen, messages_max, bytes_max):
+            buffer = self.log.read_bytes(start, length, nowait=nowait)
+            size = _extract_records(buffer, units, numbers, first_offset)
+            del buffer[size:]
+            parts.append(buffer)
+            messages += len(numbers)
+        more_at = chosen[messages] if messages < len(chosen) else len(units) // UNIT.size
         return Fetched(body=b"".join(parts), messages=messages, next_offset=first_offset + more_at)
 
     def select(
@@ -108,11 +109,11 @@ class MessageReader:
         parts: list[memoryview] = []
         total = 0
         following = 0
-        for run in _all_runs(units):
-            start = run[0][1]
-            buffer = self.log.read_bytes(start, run[-1][1] + run[-1][2] - start, nowait=nowait)
+        for start, length, numbers in _all_runs(units):
+            buffer = self.log.read_bytes(start, length, nowait=nowait)
             view = memoryview(buffer)
-            for number, position, size in run:
+            for number in numbers:
+                position, size = _place(units, number * UNIT.size)
                 at = position - start
                 if not is_intact(view, at, size):
                     raise _damaged(position, size, buffer, at)
@@ -136,64 +137,66 @@ def _fetched(parts: Sequence[memoryview], next_offset: int) -> Fetched:
     return Fetched(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
 
 
-Wanted = tuple[int, int, int]
-"""(number of the unit, log position, size)."""
+Run = tuple[int, int, Sequence[int]]
+"""One read: (log position, length, numbers of the units whose records it holds)."""
 
 
-def _extract_records(buffer: bytearray, run: list[Wanted], first_offset: int) -> bytes:
-    """The records of one read, checked and with their offsets. **Raises** `Reopen`."""
-    if native.compiled and (records := native.compiled.extract_records(buffer, run, first_offset)):
-        return records
-    view, start = memoryview(buffer), run[0][1]
-    parts = []
-    for number, position, size in run:
-        at = position - start
-        if not is_intact(view, at, size):
-            raise _damaged(position, size, buffer, at)
-        patch_offsets(buffer, at, first_offset + number, position)
-        parts.append(view[at : at + size])
-    return b"".join(parts)
+def _extract_records(
+    buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int
+) -> int:
+    """Check the records of one read, fill in their offsets, and close the gaps between them.
+    Returns how many bytes they take at the front of the buffer. **Raises** `Reopen`."""
+    compiled = native.compiled
+    if compiled and (total := compiled.extract_records(buffer, units, numbers, first_offset)):
+        return total
+    start, _size = _place(units, numbers[0] * UNIT.size)
+    total = 0
+    with memoryview(buffer) as view:
+        for number in numbers:
+            position, size = _place(units, number * UNIT.size)
+            at = position - start
+            if not is_intact(view, at, size):
+                raise _damaged(position, size, buffer, at)
+            patch_offsets(buffer, at, first_offset + number, position)
+            if at != total:
+                view[total : total + size] = view[at : at + size]
+            total += size
+    return total
 
 
-def _runs(
-    units: bytes, chosen: Sequence[int], messages_max: int, bytes_max: int
-) -> tuple[list[list[Wanted]], int]:
-    """The units to read, grouped into single reads, and the number of the next unit."""
+def _runs(units: bytes, chosen: Sequence[int], messages_max: int, bytes_max: int) -> list[Run]:
+    """The chosen units that fit the limits, at least one, grouped into single reads."""
     limits = (messages_max, bytes_max, GAP_BYTES_MAX, READ_BYTES_MAX)
     if native.compiled and (planned := native.compiled.plan_reads(units, chosen, *limits)):
         return planned
-    runs: list[list[Wanted]] = []
-    run: list[Wanted] = []
-    run_start = run_end = -READ_BYTES_MAX
-    total = 0
-    place, unit_size = UNIT_PLACE.unpack_from, UNIT.size
+    runs: list[Run] = []
+    start = end = first = count = total = 0
     for number in chosen:
-        position, size = place(units, number * unit_size)
+        position, size = _place(units, number * UNIT.size)
         total += size
-        if runs and (total > bytes_max or messages_max <= 0):
-            return runs, number
-        messages_max -= 1
-        ends = position + size
-        if 0 <= position - run_end <= GAP_BYTES_MAX and ends - run_start <= READ_BYTES_MAX:
-            run.append((number, position, size))
-        else:
-            run = [(number, position, size)]
-            runs.append(run)
-            run_start = position
-        run_end = ends
-    return runs, len(units) // unit_size
+        if not count:
+            start = position
+        elif total > bytes_max or count >= messages_max:
+            break
+        elif not 0 <= position - end <= GAP_BYTES_MAX or position + size - start > READ_BYTES_MAX:
+            runs.append((start, end - start, chosen[first:count]))
+            start, first = position, count
+        end = position + size
+        count += 1
+    if count:
+        runs.append((start, end - start, chosen[first:count]))
+    return runs
 
 
-def _all_runs(units: bytes) -> Iterator[list[Wanted]]:
+def _all_runs(units: bytes) -> Iterator[Run]:
     """The same for all units, a few at a time, since the first few often fill an answer."""
     count = len(units) // UNIT.size
     left = SELECT_BYTES_MAX
     for first in range(0, count, SELECT_UNITS):
-        upto = min(first + SELECT_UNITS, count)
-        runs, more_at = _runs(units, range(first, upto), SELECT_UNITS, left)
-        yield from runs
-        left -= sum(size for run in runs for _, _, size in run)
-        if more_at < upto or left <= 0:
+        numbers = range(first, min(first + SELECT_UNITS, count))
+        yield from _runs(units, numbers, SELECT_UNITS, left)
+        left -= sum(_place(units, number * UNIT.size)[1] for number in numbers)
+        if left <= 0:
             return
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 Message = tuple[str, int, int, bytes]
-Wanted = tuple[int, int, int]
+Run = tuple[int, int, Sequence[int]]
 
 
 class HotPath(Protocol):
@@ -74,12 +74,12 @@ class HotPath(Protocol):
         gap_bytes_max: int,
         read_bytes_max: int,
         /,
-    ) -> tuple[list[list[Wanted]], int] | None:
+    ) -> list[Run] | None:
         """`message_reader._runs`. (pulls.c)"""
 
     def extract_records(
-        self, buffer: bytearray, run: list[Wanted], first_offset: int, /
-    ) -> bytes | None:
+        self, buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int, /
+    ) -> int | None:
         """`message_reader._extract_records`. (pulls.c)"""
 
     def encode_integers(self, values: Sequence[object], body_length: int, /) -> bytes | None:

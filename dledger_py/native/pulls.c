@@ -9,50 +9,75 @@ typedef struct {
     long long number, position, size;
 } Wanted;
 
-static bool is_plausible(Wanted wanted) {
-    return wanted.position >= 0 && wanted.position <= POSITION_MAX &&
-           wanted.size >= RECORD_OVERHEAD && wanted.size <= INT32_MAX;
-}
-
-static Outcome read_unit(Span units, PyObject *chosen, Py_ssize_t i, Wanted *wanted) {
-    PyObject *item = PySequence_GetItem(chosen, i);
+/* The unit whose number the iterator gives next. */
+static Outcome next_unit(Span units, PyObject *numbers, Wanted *wanted) {
+    PyObject *item = PyIter_Next(numbers);
     long long number = item ? PyLong_AsLongLong(item) : -1;
     Py_XDECREF(item);
     if (number < 0 || number >= units.size / UNIT_BYTES)
         return PyErr_Occurred() ? FAILED : DECLINED;
     const char *unit = units.at + number * UNIT_BYTES;
     *wanted = (Wanted){number, (long long)get_number(unit, 8), get_number(unit + 8, 4)};
-    return is_plausible(*wanted) ? DONE : DECLINED;
+    bool is_plausible = wanted->position >= 0 && wanted->position <= POSITION_MAX &&
+                        wanted->size >= RECORD_OVERHEAD && wanted->size <= INT32_MAX;
+    return is_plausible ? DONE : DECLINED;
+}
+
+/* The units with these numbers. The caller frees `*all`, whatever the outcome. */
+static Outcome read_units(Span units, PyObject *numbers, Wanted **all, Py_ssize_t *count) {
+    *all = NULL;
+    if ((*count = PySequence_Size(numbers)) < 0)
+        return FAILED;
+    *all = PyMem_New(Wanted, *count);
+    PyObject *iterator = *all ? PyObject_GetIter(numbers) : PyErr_NoMemory();
+    Outcome outcome = iterator ? DONE : FAILED;
+    for (Py_ssize_t i = 0; outcome == DONE && i < *count; i++)
+        outcome = next_unit(units, iterator, *all + i);
+    Py_XDECREF(iterator);
+    return outcome;
+}
+
+static long long end_of(Wanted wanted) { return wanted.position + wanted.size; }
+
+/* How many fit the limits; the first one always does. */
+static Py_ssize_t count_within(const Wanted *all, Py_ssize_t count, long long messages_max,
+                               long long bytes_max) {
+    long long total = 0;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        total += all[i].size;
+        if (i && (total > bytes_max || i >= messages_max))
+            return i;
+    }
+    return count;
 }
 
 PyObject *plan_reads(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Span units;
-    PyObject *chosen, *run = NULL;
-    long long messages_max, bytes_max, gap_max, read_max, total = 0, run_start = 0, run_end = 0;
+    PyObject *chosen, *runs = NULL;
+    long long messages_max, bytes_max, gap_max, read_max;
     if (!PyArg_ParseTuple(arguments, "y#OLLLL", &units.at, &units.size, &chosen, &messages_max,
                           &bytes_max, &gap_max, &read_max))
         return NULL;
-    Py_ssize_t count = PySequence_Size(chosen);
-    PyObject *runs = count < 0 ? NULL : PyList_New(0);
-    for (Py_ssize_t i = 0; runs && i < count; i++) {
-        Wanted wanted;
-        Outcome outcome = read_unit(units, chosen, i, &wanted);
-        if (outcome != DONE)
-            return result_of(outcome, runs);
-        total += wanted.size;
-        if (run && (total > bytes_max || i >= messages_max))
-            return Py_BuildValue("NL", runs, wanted.number);
-        long long gap = wanted.position - run_end;
-        run_end = wanted.position + wanted.size;
-        if (!run || gap < 0 || gap > gap_max || run_end - run_start > read_max) {
-            run_start = wanted.position;
-            if (!append_new(runs, run = PyList_New(0)))
-                return result_of(FAILED, runs);
-        }
-        if (!append_new(run, Py_BuildValue("LLL", wanted.number, wanted.position, wanted.size)))
-            return result_of(FAILED, runs);
+    Wanted *all;
+    Py_ssize_t count;
+    Outcome outcome = read_units(units, chosen, &all, &count);
+    if (outcome == DONE) {
+        count = count_within(all, count, messages_max, bytes_max);
+        outcome = (runs = PyList_New(0)) ? DONE : FAILED;
     }
-    return Py_BuildValue("Nn", runs, units.size / UNIT_BYTES);
+    for (Py_ssize_t first = 0, stop; outcome == DONE && first < count; first = stop) {
+        long long start = all[first].position;
+        for (stop = first + 1; stop < count; stop++) {
+            long long gap = all[stop].position - end_of(all[stop - 1]);
+            if (gap < 0 || gap > gap_max || end_of(all[stop]) - start > read_max)
+                break;
+        }
+        PyObject *numbers = PySequence_GetSlice(chosen, first, stop);
+        if (!append_new(runs, Py_BuildValue("LLN", start, end_of(all[stop - 1]) - start, numbers)))
+            outcome = FAILED;
+    }
+    PyMem_Free(all);
+    return result_of(outcome, runs);
 }
 
 /* As `is_intact`, for a record between IPv4 hosts of at least RECORD_OVERHEAD bytes. */
@@ -66,45 +91,40 @@ static Outcome check_record(Span record) {
     return crc < 0 ? FAILED : crc == (int64_t)get_number(record.at + CRC_AT, 4) ? DONE : DECLINED;
 }
 
-/* Declines a run unless its records lie in the buffer, one behind the other. */
-static Outcome unpack_run(PyObject *run, Py_ssize_t buffer_size, Wanted *all, Py_ssize_t *total) {
-    long long end = 0;
-    for (Py_ssize_t i = 0; i < PyList_Size(run); i++) {
-        Wanted *w = &all[i];
-        if (!PyArg_ParseTuple(PyList_GetItem(run, i), "LLL", &w->number, &w->position, &w->size))
-            return FAILED;
-        if (!is_plausible(*w) || w->position < end)
+/* Declines a run unless its records lie in the buffer, one behind the other, and are intact. */
+static Outcome check_run(Span buffer, const Wanted *all, Py_ssize_t count) {
+    Outcome outcome = DONE;
+    for (Py_ssize_t i = 0; outcome == DONE && i < count; i++) {
+        long long at = all[i].position - all[0].position;
+        if ((i && all[i].position < end_of(all[i - 1])) || at + all[i].size > buffer.size)
             return DECLINED;
-        end = w->position + w->size;
-        if (end - all[0].position > buffer_size)
-            return DECLINED;
-        *total += w->size;
+        outcome = check_record((Span){buffer.at + at, all[i].size});
     }
-    return DONE;
+    return outcome;
 }
 
 PyObject *extract_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer buffer;
-    PyObject *run, *records = NULL;
+    Span units;
+    PyObject *numbers;
     unsigned long long first_offset;
-    if (!PyArg_ParseTuple(arguments, "y*O!K", &buffer, &PyList_Type, &run, &first_offset))
+    if (!PyArg_ParseTuple(arguments, "w*y#OK", &buffer, &units.at, &units.size, &numbers,
+                          &first_offset))
         return NULL;
-    Py_ssize_t count = PyList_Size(run), total = 0, at = 0;
-    Wanted *all = PyMem_New(Wanted, count);
-    if (!all)
-        PyErr_NoMemory();
-    Outcome outcome = all ? unpack_run(run, buffer.len, all, &total) : FAILED;
-    if (outcome == DONE && !(records = PyBytes_FromStringAndSize(NULL, total)))
-        outcome = FAILED;
-    for (Py_ssize_t i = 0; outcome == DONE && i < count; at += all[i++].size) {
-        Span record = {(char *)buffer.buf + (all[i].position - all[0].position), all[i].size};
-        char *copy = PyBytes_AsString(records) + at;
-        put_span(copy, record);
-        char *to = put_number(copy + QUEUE_OFFSET_AT, first_offset + all[i].number, 8);
+    Wanted *all;
+    Py_ssize_t count, total = 0;
+    Outcome outcome = read_units(units, numbers, &all, &count);
+    if (outcome == DONE) /* before the first change: Python gets a declined buffer as it was */
+        outcome = check_run((Span){buffer.buf, buffer.len}, all, count);
+    for (Py_ssize_t i = 0; outcome == DONE && i < count; total += all[i++].size) {
+        char *from = (char *)buffer.buf + (all[i].position - all[0].position);
+        char *to = (char *)buffer.buf + total;
+        if (to != from)
+            memmove(to, from, all[i].size);
+        to = put_number(to + QUEUE_OFFSET_AT, first_offset + all[i].number, 8);
         put_number(to, all[i].position, 8);
-        outcome = check_record(record);
     }
     PyMem_Free(all);
     PyBuffer_Release(&buffer);
-    return result_of(outcome, records);
+    return outcome == DONE ? PyLong_FromSsize_t(total) : result_of(outcome, NULL);
 }

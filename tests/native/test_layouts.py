@@ -77,19 +77,26 @@ def test_plans_of_reads(both, seed) -> None:
 
 
 def test_records_of_a_pull(both, seed) -> None:
-    def extract(log: bytes, run: list) -> bytes:
-        return _extract_records(bytearray(log), run, 2**33)
+    def extract(log: bytes, units: bytes, numbers: range) -> bytearray:
+        buffer = bytearray(log)
+        return buffer[: _extract_records(buffer, units, numbers, 2**33)]
 
     random = Random(seed)
     for _ in range(ROUNDS):
-        log, run = b"", []
+        log = units = b""
         for *_, record in fast_batch(batch(random, PROPERTIES), SHARED, 9, 9999):
-            run.append((2 * len(run), 2**40 + len(log), len(record)))
+            units += UNIT.pack(2**40 + len(log), len(record), 7) + bytes(UNIT.size)
             log += record + bytes(random.choice([0, 0, 40]))
-        for each in (log, mutated(log, random)):
-            both.agree(extract, each, run, raising=(Reopen, struct.error))
+        every_other = range(0, len(units) // UNIT.size, 2)
+        for each in ((log, units), (mutated(log, random), units), (log, mutated(units, random))):
+            both.agree(
+                extract,
+                *each,
+                every_other,
+                raising=(Reopen, struct.error, OverflowError, IndexError),
+            )
 
-    assert ROUNDS < both.taken["extract_records"] < 2 * ROUNDS
+    assert ROUNDS < both.taken["extract_records"] < 3 * ROUNDS
 
 
 def test_headers_of_raft_messages(both, seed) -> None:
