@@ -38,10 +38,13 @@ from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.store.cold_reads import ColdReads
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.log_readers import IndexedReader, LogReader
-from dledger_py.broker.store.message_reader import MessageReader
+from dledger_py.broker.store.message_reader import (
+    IndexedReader,
+    LogReader,
+    MessageReader,
+    StoredTimes,
+)
 from dledger_py.broker.store.queue_files import QueueFiles
-from dledger_py.broker.store.stored_times import StoredTimes
 from dledger_py.broker.transaction.half_messages import HalfMessages
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger

@@ -23,7 +23,7 @@ from dledger_py.broker.errors import GroupNotFound, NoLeader, NotOnline
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import Boundary
-from dledger_py.broker.store.stored_times import Cold
+from dledger_py.broker.store.message_reader import Cold
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.resets import (
     CloneOffsets,

@@ -3,12 +3,15 @@
 Source: docs/development/protocol/consuming.md; FilterAPI.java, FilterFactory.java.
 """
 
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from typing import Final
 
 from dledger_py.broker.errors import ExpressionUnreadable, SubscriptionUnreadable
 from dledger_py.broker.filters.errors import FilterError
 from dledger_py.broker.filters.sql import SqlFilter, compile_sql
+from dledger_py.broker.formats import UNIT, UNIT_TAGS_CODE
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
     TAG_EXPRESSION,
@@ -32,6 +35,19 @@ def filter_of(expression_type: str | None, expression: str | None) -> MessageFil
     if len(expression or "") > _REMEMBERED_MAX:
         return _codes_of(expression_type, expression)
     return _codes(expression_type, expression)
+
+
+def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
+    """The numbers of the units (from 0) that have one of the codes; `codes` None chooses all.
+
+    A unit holds the 32-bit hash of its tag, sign-extended, or 0 without a tag. Two tags may have
+    the same hash, so consumers compare the tag again.
+    """
+    if codes is None:
+        return range(len(units) // UNIT.size)
+    return [
+        number for number, (code,) in enumerate(UNIT_TAGS_CODE.iter_unpack(units)) if code in codes
+    ]
 
 
 def is_by_tag(expression_type: str | None) -> bool:

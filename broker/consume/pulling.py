@@ -27,7 +27,7 @@ from attrs import define, frozen
 
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
-from dledger_py.broker.consume.message_filters import MessageFilter, filter_of, is_by_tag
+from dledger_py.broker.consume.message_filters import MessageFilter, filter_of, is_by_tag, matching
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ExpressionUnreadable,
@@ -45,7 +45,6 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.resets import Reset
 from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, Fetched
-from dledger_py.broker.store.tag_filter import matching
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.pulling import (
     CARRIES_SUBSCRIPTION,

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.message_reader import LogReader, corrupt_record
+from dledger_py.broker.store.message_reader import ReadableLog, corrupt_record
 from dledger_py.remoting.wire.message import (
     RECORD_OVERHEAD,
     MalformedRecord,
@@ -21,7 +21,7 @@ RECORD_BYTES_MAX: Final = 16 * 1024 * 1024  # the largest frame, which brought i
 
 
 async def record_at(
-    log: LogReader,
+    log: ReadableLog,
     queues: ConsumeQueues,
     position: int,
     run_in_thread: Callable[..., Awaitable[Any]],
@@ -37,7 +37,7 @@ async def record_at(
     return confirmed(queues, position, found) if found is not None else None
 
 
-def candidate_at(log: LogReader, position: int, *, nowait: bool = False) -> bytearray | None:
+def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> bytearray | None:
     """The bytes of a possible record at a position, or None.
 
     **Blocks** unless `nowait`, which raises `BlockingIOError` instead; any thread.

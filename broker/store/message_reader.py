@@ -1,12 +1,12 @@
-"""Reads the records of consume-queue units, as consumers get them.
+"""Reads messages from the log: their records as consumers get them, and their store times.
 
 Invariants: a consumer gets whole records with intact bodies. Their queue offset and physical
 offset, which are blank in the log, are filled in. If messages were asked for, at least one is
 returned. Records near each other are read together. No state is kept between calls, so a call that
 would block the event loop can be repeated unchanged in a worker thread.
 
-See also: choosing units (`tag_filter`), finding them (`consume_queues`), parsing records
-(`dledger_py.remoting.wire.message`), what makes properties match (`filters`).
+See also: choosing units (`consume.message_filters`), finding them (`consume_queues`), parsing
+records (`dledger_py.remoting.wire.message`), what makes properties match (`filters`).
 """
 
 import struct
@@ -16,8 +16,12 @@ from typing import Final, Protocol
 from attrs import define, frozen
 
 from dledger_py import native
+from dledger_py.actors import FailStop
+from dledger_py.broker.errors import MessagesGone
 from dledger_py.broker.formats import UNIT, UNIT_PLACE
-from dledger_py.ledger.errors import Reopen
+from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
+from dledger_py.ledger.errors import Reopen, as_fail_stop
+from dledger_py.ledger.ledger import Ledger
 from dledger_py.remoting.wire import properties
 from dledger_py.remoting.wire.message import (
     is_intact,
@@ -25,6 +29,8 @@ from dledger_py.remoting.wire.message import (
     properties_of,
     store_timestamp_ms,
 )
+from dledger_py.runtime.host import Host
+from dledger_py.storage import Corrupt
 
 MESSAGES_MAX: Final = 256  # per pull, if the client asks for so many; RocketMQ stops at 32
 BYTES_MAX: Final = 256 * 1024  # per pull, as in RocketMQ; a larger first message is sent alone
@@ -39,7 +45,7 @@ _place = UNIT_PLACE.unpack_from  # (log position, size)
 _TIME_HEAD_BYTES: Final = 76  # up to the end of the store timestamp behind an IPv6 born host
 
 
-class LogReader(Protocol):
+class ReadableLog(Protocol):
     """The log, as far as this module reads it."""
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
@@ -61,7 +67,7 @@ class Fetched:
 class MessageReader:
     """Reads records of one log."""
 
-    log: LogReader
+    log: ReadableLog
 
     def read(
         self,
@@ -131,6 +137,119 @@ class MessageReader:
     def stored_ms(self, position: int, *, nowait: bool = False) -> int:
         """When the record at this position was stored. **Blocks**, **Raises**: as `read`."""
         return store_timestamp_ms(self.log.read_bytes(position, _TIME_HEAD_BYTES, nowait=nowait))
+
+
+class Cold(Exception):
+    """The time at this position must be read from the disk."""
+
+    def __init__(self, position: int) -> None:
+        super().__init__(position)
+        self.position = position
+
+
+@define(eq=False)
+class StoredTimes:
+    """Store times of messages, by queue and offset.
+
+    The event loop reads the index, because one thread owns it. The time is in the record; a worker
+    thread reads that if it is not in the page cache.
+    """
+
+    queues: ConsumeQueues
+    reader: MessageReader
+    host: Host
+
+    async def of(self, topic: str, queue_id: int, offset: int) -> int | None:
+        """When the message at this offset was stored, in ms; None if there is none."""
+        unit = self.queues.range(topic, queue_id, offset, 1)
+        if not unit:
+            return None
+        return await self._stored_ms(UNIT_PLACE.unpack(unit)[0])
+
+    async def search(self, topic: str, queue_id: int, time_ms: int, boundary: Boundary) -> int:
+        """The offset for a point in time.
+
+        A search that meets a record on the disk starts again when its time is known; it meets some
+        twenty at most.
+        """
+        known: dict[int, int] = {}
+        while True:
+            try:
+                return self.search_nowait(topic, queue_id, time_ms, boundary, known)
+            except Cold as cold:
+                known[cold.position] = await self._stored_ms(cold.position)
+
+    def search_nowait(
+        self, topic: str, queue_id: int, time_ms: int, boundary: Boundary, known: dict[int, int]
+    ) -> int:
+        """The same without waiting; it adds the times that it reads to `known`.
+
+        **Raises** Cold for a position whose time the caller must add to `known` before it tries
+        again.
+        """
+
+        def stored_ms(position: int) -> int:
+            if position not in known:
+                try:
+                    known[position] = self.reader.stored_ms(position, nowait=True)
+                except BlockingIOError:
+                    raise Cold(position) from None
+            return known[position]
+
+        return self.queues.offset_by_time(stored_ms, topic, queue_id, time_ms, boundary)
+
+    async def _stored_ms(self, position: int) -> int:
+        try:
+            return self.reader.stored_ms(position, nowait=True)
+        except BlockingIOError:
+            return await self.host.run_in_thread(self.reader.stored_ms, position)
+
+
+@define(eq=False)
+class LogReader:
+    """Reads at positions that clients name; LookupError if the log does not have one."""
+
+    ledger: Ledger
+
+    def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
+        try:
+            return self.ledger.log.read_bytes(position, length, nowait=nowait)
+        except BlockingIOError:
+            raise
+        except (Corrupt, OSError) as error:
+            raise as_fail_stop(error, f"the log cannot be read: {error}") from error
+
+    def position_of(self, index: int) -> int:
+        """Where an entry begins; the nearest end of the log if it has no such entry. **Blocks**."""
+        log = self.ledger.log
+        try:
+            entries = log.read(max(index, log.first_index), 1)
+        except LookupError:
+            entries = ()
+        except (Corrupt, OSError) as error:
+            raise as_fail_stop(error, f"the log cannot be read: {error}") from error
+        return entries[0].position if entries else log.end_position
+
+
+@define(eq=False)
+class IndexedReader:
+    """Reads at positions that the consume queues name.
+
+    **Raises** `MessagesGone` if retention has just deleted them; otherwise a missing position is
+    corruption.
+    """
+
+    log: LogReader
+
+    def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
+        try:
+            return self.log.read_bytes(position, length, nowait=nowait)
+        except LookupError as error:
+            if position < self.log.ledger.first_position:
+                raise MessagesGone from error
+            raise FailStop(
+                f"a consume queue names a position that the log does not have: {error}"
+            ) from error
 
 
 def _fetched(parts: Sequence[memoryview], next_offset: int) -> Fetched:

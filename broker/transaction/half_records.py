@@ -22,7 +22,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import Half
-from dledger_py.broker.store.message_reader import LogReader, corrupt_record
+from dledger_py.broker.store.message_reader import ReadableLog, corrupt_record
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, Record
@@ -72,7 +72,7 @@ def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
     return max(timeout_ms, int(text) * 1000)
 
 
-def read_half(log: LogReader, position: int, half: Half, *, nowait: bool = False) -> Record:
+def read_half(log: ReadableLog, position: int, half: Half, *, nowait: bool = False) -> Record:
     """The record of a pending half message. **Blocks** unless `nowait`, which raises
     `BlockingIOError` instead. **Raises** `Reopen` if the record is corrupt."""
     data = log.read_bytes(position, half.size, nowait=nowait)
