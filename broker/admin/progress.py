@@ -1,5 +1,5 @@
-"""Shows operators the offsets of groups, the age of messages, what is left to consume, and the
-entries of a queue.
+"""Shows operators the offsets of queues and groups, the age of messages, what is left to consume,
+and the entries of a queue.
 
 Every member answers from what it has applied. It knows the connected clients from their heartbeats,
 which go to every member.
@@ -8,22 +8,21 @@ Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java,
 ConsumerOffsetManager.java.
 """
 
+from collections.abc import Iterator
 from typing import Final
 
 from attrs import define
 
-from dledger_py.broker.admin.left_queues import unconsumed_queues
-from dledger_py.broker.admin.left_topics import has_left
-from dledger_py.broker.admin.operations import TPS_WINDOW_S
-from dledger_py.broker.admission import known_topic
+from dledger_py.broker.admission import known_queue, known_topic
+from dledger_py.broker.clients.client_table import has_left
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import QueueNotFound
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
 from dledger_py.remoting.commands.progress import (
     AllConsumeStats,
     CorrectionOffsets,
@@ -44,19 +43,58 @@ from dledger_py.remoting.commands.progress import (
     TimeSpans,
 )
 from dledger_py.remoting.commands.routes import TopicList
-from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, QueueProgress
+from dledger_py.remoting.commands.statistics import (
+    ConsumeStats,
+    MessageQueue,
+    QueueOffsets,
+    QueueProgress,
+    TopicStats,
+)
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 from dledger_py.remoting.wire.message import unpack_host
 
 ENTRIES_MAX: Final = 1_000  # of a queue's index in one answer: tools ask for 10
+TPS_WINDOW_S: Final = 10  # what the tables of the tools call TPS
 INT64_MAX: Final = 2**63 - 1
 
 
 @define(eq=False)
 class Progress:
-    """Codes 43, 45, 303, 308, 317, 321, 343 and 345."""
+    """Codes 43, 45, 202, 208, 303, 308, 317, 321, 343 and 345."""
 
     broker: BrokerContext
+
+    @handles(GetTopicStats)
+    async def topic_stats(self, request: GetTopicStats, context: RequestContext) -> Answer[None]:
+        """Where the topic's queues begin and end."""
+        broker = self.broker
+        topic = known_topic(broker.state, request.topic)
+        table = {}
+        for queue_id in self._queue_ids(topic.name, topic.queues):
+            end = broker.queues.next_offset(topic.name, queue_id)
+            newest = await broker.stored_times.of(topic.name, queue_id, end - 1) if end else None
+            table[self._queue(topic.name, queue_id)] = QueueOffsets(
+                min_offset=broker.queues.min_offset(topic.name, queue_id),
+                max_offset=end,
+                last_update_timestamp=newest or 0,
+            )
+        tps = broker.rates.put_by_topic.of(topic.name).per_second(TPS_WINDOW_S)
+        return Answer(body=encode_body(TopicStats(offset_table=table, topic_put_tps=tps)))
+
+    @handles(GetConsumeStats)
+    async def consume_stats(
+        self, request: GetConsumeStats, context: RequestContext
+    ) -> Answer[None]:
+        """How far the group has come in each queue of its topics."""
+        broker = self.broker
+        group = request.consumer_group
+        table = {}
+        tps = 0.0
+        for topic, queue_id in self._queues_of(group, request.topic, request.topic_list):
+            table[self._queue(topic, queue_id)] = await self._progress(group, topic, queue_id)
+            if queue_id == 0:
+                tps += broker.rates.got_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
+        return Answer(body=encode_body(ConsumeStats(offset_table=table, consume_tps=tps)))
 
     @handles(GetAllOffsets)
     def all_offsets(self, request: GetAllOffsets, context: RequestContext) -> Answer[None]:
@@ -158,9 +196,7 @@ class Progress:
     def entries(self, request: QueryConsumeQueue, context: RequestContext) -> Answer[None]:
         """Entries of a queue's index. Raises: TopicNotFound, QueueNotFound, Refused."""
         broker = self.broker
-        topic = known_topic(broker.state, request.topic)
-        if not 0 <= request.queue_id < topic.queues:
-            raise QueueNotFound(topic.name, request.queue_id, topic.queues)
+        topic = known_queue(broker.state, request.topic, request.queue_id)
         limit = max(0, min(request.count, ENTRIES_MAX))
         units = broker.queues.range(topic.name, request.queue_id, request.index, limit)
         if not units:
@@ -215,20 +251,64 @@ class Progress:
         return -1 if stored_ms is None else stored_ms
 
     async def _consume_stats(self, group: str, topic: TopicConfig) -> ConsumeStats:
+        table = {
+            self._queue(topic.name, queue_id): await self._progress(group, topic.name, queue_id)
+            for queue_id in self._queue_ids(topic.name, topic.write_queues, group)
+        }
+        tps = self.broker.rates.got_by_group.of((topic.name, group)).per_second(TPS_WINDOW_S)
+        return ConsumeStats(offset_table=table, consume_tps=tps)
+
+    async def _progress(self, group: str, topic: str, queue_id: int) -> QueueProgress:
+        broker = self.broker
+        offset = broker.state.offsets.get(group, topic, queue_id) or 0
+        last_ms = await broker.stored_times.of(topic, queue_id, offset - 1)
+        connected = broker.client_table.consumer_group(group)
+        pulled = connected.pulled.get((topic, queue_id), 0) if connected else 0
+        return QueueProgress(
+            broker_offset=broker.queues.next_offset(topic, queue_id),
+            consumer_offset=offset,
+            pull_offset=max(pulled, offset),
+            last_timestamp=last_ms or 0,
+        )
+
+    def _queues_of(
+        self, group: str, topic: str | None, topic_list: str | None
+    ) -> Iterator[tuple[str, int]]:
+        """Every readable queue of the topics asked for, or of all topics that the group has offsets
+        of or subscribes to, and queues beyond `readQueueNums` with messages that it has not
+        consumed.
+
+        Deleted topics are left out: the tools stop at one without a route. So are topics that the
+        group has left, unless they are in the list.
+        """
         broker = self.broker
         connected = broker.client_table.consumer_group(group)
-        table = {}
-        first = topic.write_queues
-        left = unconsumed_queues(broker.state, broker.queues, topic.name, first, group)
-        for queue_id in (*range(first), *left):
-            offset = broker.state.offsets.get(group, topic.name, queue_id) or 0
-            last = await self._stored_ms(topic.name, queue_id, offset - 1) if offset else 0
-            pulled = connected.pulled.get((topic.name, queue_id), 0) if connected else 0
-            table[self._queue(topic.name, queue_id)] = QueueProgress(
-                broker_offset=broker.queues.next_offset(topic.name, queue_id),
-                consumer_offset=offset,
-                pull_offset=max(pulled, offset),
-                last_timestamp=max(0, last),
-            )
-        tps = broker.rates.got_by_group.of((topic.name, group)).per_second(TPS_WINDOW_S)
-        return ConsumeStats(offset_table=table, consume_tps=tps)
+        if topic_list:
+            wanted = topic_list.split(";")
+        elif topic:
+            wanted = [] if has_left(connected, topic) else [topic]
+        else:
+            subscribed = connected.subscriptions if connected else {}
+            wanted = sorted({*broker.state.offsets.topics_of(group), *subscribed})
+            retry = names.retry_topic_name(group)
+            if retry in broker.state.topics and retry not in wanted:
+                wanted.append(retry)
+            wanted = [name for name in wanted if not has_left(connected, name)]
+        for name in wanted:
+            config = broker.state.topics.get(name)
+            if config is not None:
+                for queue_id in self._queue_ids(name, config.read_queues, group):
+                    yield name, queue_id
+
+    def _queue_ids(self, topic: str, count: int, group: str | None = None) -> list[int]:
+        """The first `count` queues, and later ones that have messages, as after the topic was
+        reduced to fewer queues. With a group, only messages that it has not consumed count."""
+        state, queues = self.broker.state, self.broker.queues
+        queue_ids = list(range(count))
+        for queue_id in state.queues.written(topic):
+            if queue_id >= count:
+                consumed = state.offsets.get(group, topic, queue_id) if group else None
+                first = max(consumed or 0, queues.min_offset(topic, queue_id))
+                if first < queues.next_offset(topic, queue_id):
+                    queue_ids.append(queue_id)
+        return queue_ids

@@ -21,6 +21,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.clients.subscriptions import Disagreement, Subscriptions
+from dledger_py.broker.state import names
 from dledger_py.remoting.commands.heartbeats import (
     ConsumeFromWhere,
     ConsumerData,
@@ -435,3 +436,18 @@ def _newer(old: SubscriptionData | None, new: SubscriptionData) -> SubscriptionD
 def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str, str]]:
     """What decides which messages consumers receive."""
     return {topic: (s.sub_string, s.expression_type) for topic, s in subscriptions.items()}
+
+
+def has_left(group: ConsumerGroup | None, topic: str) -> bool:
+    """Whether connected consumers subscribe to other topics and not to this one. A group of which
+    no consumer is connected (None) has left none, nor does a group leave its own retries.
+
+    Messages of such a topic do not count as lag (AdminBrokerProcessor.java,
+    getTopicsForCollectingConsumeStats).
+    """
+    if group is None or not group.subscriptions or topic in group.subscriptions:
+        return False
+    if not names.is_retry_topic(topic):
+        return True
+    popped = (names.pop_retry_topic_name(group.name, each) for each in group.subscriptions)
+    return topic != names.retry_topic_name(group.name) and topic not in popped

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.broker.admin.left_topics import has_left
+from dledger_py.broker.clients.client_table import has_left
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.state import names

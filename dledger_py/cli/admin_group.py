@@ -1,6 +1,6 @@
 """What the commands of `dledger admin` share. Their names and options are mqadmin's.
 
-To add a command, follow the steps in docs/development/architecture.md, "Add an admin command".
+To add a command, follow the steps in docs/development/admin-commands.md.
 
 The functions here import Trio and `Admin` when they run, so that `--help` stays fast.
 """
