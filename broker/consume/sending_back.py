@@ -13,6 +13,7 @@ Source: docs/development/protocol/consuming.md; AbstractSendMessageProcessor.jav
 
 import random
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from attrs import define, frozen
@@ -87,19 +88,11 @@ class SendingBack:
             return Answer()  # the group wants no retries
         retries_max = max_retries(group, request.max_reconsume_times, context)
         deferred = context.deferred()
-
-        def found(candidate: bytearray | None) -> None:
-            try:
-                self._store(request, context, group, retries_max, candidate, deferred)
-            except Refused as error:
-                deferred.refuse(error)
-
-        try:
-            found(candidate_at(broker.log_reader, request.offset, nowait=True))
-        except BlockingIOError:
-            broker.cold_reads.submit(
-                lambda: candidate_at(broker.log_reader, request.offset), found, deferred.refuse
-            )
+        broker.cold_reads.read(
+            partial(candidate_at, broker.log_reader, request.offset),
+            partial(self._store, request, context, group, retries_max, deferred=deferred),
+            deferred.refuse,
+        )
         return deferred
 
     def _store(

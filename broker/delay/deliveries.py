@@ -21,6 +21,7 @@ See also: why no message is moved twice (`state.moves`); why the log is kept for
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 import structlog
@@ -161,14 +162,11 @@ class Deliveries(Scheduler[Queue]):
             return
         part = _Due(queue, first, units[: count * UNIT.size], first + count)
         self._unproposed[queue] = first
-        try:
-            self._propose(part, self._read(part, nowait=True))
-        except BlockingIOError:
-            broker.cold_reads.submit(
-                lambda: self._read(part, nowait=False),
-                lambda found: self._propose(part, found),
-                lambda _error: self._finish(queue, pause=True),
-            )
+        broker.cold_reads.read(
+            partial(self._read, part),
+            partial(self._propose, part),
+            lambda _error: self._finish(queue, pause=True),
+        )
 
     def _read(self, part: _Due, *, nowait: bool) -> list[Record]:
         """**Blocks** unless `nowait`; may run in any thread. **Raises** `FailStop`."""

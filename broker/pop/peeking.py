@@ -25,7 +25,7 @@ from dledger_py.remoting.commands.popping import (
     PollingInfoReply,
     PopReply,
 )
-from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
+from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
@@ -98,12 +98,7 @@ class Peeking:
             code = ResponseCode.SUCCESS if body else ResponseCode.PULL_NOT_FOUND
             deferred.answer(Answer(PopReply(rest_num=left), body=body, code=code))
 
-        try:
-            found(read(nowait=True))
-        except BlockingIOError:
-            self.broker.cold_reads.submit(lambda: read(nowait=False), found, deferred.refuse)
-        except Refused as error:
-            deferred.refuse(error)
+        self.broker.cold_reads.read(read, found, deferred.refuse)
         return deferred
 
     def _next(self, request: PeekMessage) -> tuple[list[Selected], int]:

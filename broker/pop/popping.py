@@ -389,12 +389,7 @@ class Popping:
             self._count_popped(pop, got, len(answer.body))
             pop.deferred.answer(answer)
 
-        try:
-            found(read(nowait=True))
-        except BlockingIOError:
-            broker.cold_reads.submit(lambda: read(nowait=False), found, pop.deferred.refuse)
-        except Refused as error:
-            pop.deferred.refuse(error)
+        broker.cold_reads.read(read, found, pop.deferred.refuse)
 
     def _count_popped(self, pop: _Pop, got: Sequence[Popped], size: int) -> None:
         """Update the statistics."""

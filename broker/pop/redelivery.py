@@ -15,12 +15,12 @@ Source: PopReviveService.java.
 """
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 import structlog
 from attrs import define, field, frozen
 
-from dledger_py.broker.errors import MessagesGone
 from dledger_py.broker.formats import UNIT_PLACE
 from dledger_py.broker.record_copies import OLD_TIMES, copy_for_retry
 from dledger_py.broker.replication.scheduler import Scheduler
@@ -119,16 +119,11 @@ class Redelivery(Scheduler[PopKey]):
         if part is None:
             self.finish(key)  # the messages were acknowledged, or the clock was set back
             return
-        try:
-            self._propose(part, self._read(part, nowait=True))
-        except BlockingIOError:
-            self.broker.cold_reads.submit(
-                lambda: self._read(part, nowait=False),
-                lambda found: self._propose(part, found),
-                lambda _error: self._finish(key, pause_ms=PAUSE_MS),
-            )
-        except MessagesGone:
-            self._finish(key, pause_ms=PAUSE_MS)
+        self.broker.cold_reads.read(
+            partial(self._read, part),
+            partial(self._propose, part),
+            lambda _error: self._finish(key, pause_ms=PAUSE_MS),
+        )
 
     def _due(self, key: PopKey, now_ms: int) -> _Due | None:
         """The first pops whose invisible time is over, with their messages in flight."""

@@ -5,7 +5,8 @@ acknowledged messages must not serve.
 """
 
 from collections.abc import Callable
-from typing import Any, Never
+from functools import partial
+from typing import Any, Never, Protocol
 
 import trio
 from attrs import define, field
@@ -23,6 +24,12 @@ Failed = Callable[[Exception], None]
 Job = tuple[Callable[[], Any], Found, Failed]
 
 
+class Read(Protocol):
+    """A read that raises `BlockingIOError` rather than wait for the disk, if `nowait` is set."""
+
+    def __call__(self, *, nowait: bool) -> Any: ...
+
+
 @define(eq=False)
 class ColdReads:
     """Runs blocking reads, and passes their results to callbacks on the event loop."""
@@ -33,6 +40,27 @@ class ColdReads:
     _jobs: tuple[trio.MemorySendChannel[Job], trio.MemoryReceiveChannel[Job]] = field(
         factory=lambda: trio.open_memory_channel[Job](WAITING_MAX)
     )
+
+    def read(self, read: Read, found: Found, failed: Failed) -> None:
+        """Read at once from the page cache, or else in a thread; then call `found` on the loop.
+
+        A refusal, by the read or by `found`, goes to `failed`.
+        """
+
+        def deliver(result: object) -> None:
+            try:
+                found(result)
+            except Refused as error:
+                failed(error)
+
+        try:
+            result = read(nowait=True)
+        except BlockingIOError:
+            self.submit(partial(read, nowait=False), deliver, failed)
+        except Refused as error:
+            failed(error)
+        else:
+            deliver(result)
 
     def submit(self, read: Callable[[], Any], found: Found, failed: Failed) -> None:
         """Run `read` in a thread, then `found` with its result on the loop.

@@ -7,6 +7,7 @@ Source: docs/development/protocol/transactions-delays-pop.md; EndTransactionProc
 """
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 
 from attrs import define
@@ -77,23 +78,11 @@ class EndingTransactions:
         deferred = context.deferred()
 
         def found(record: Record) -> None:
-            try:
-                broker.guard.require(context, on_topic(destination_of(record), PUB))
-                self._end(request, verdict, record, deferred)
-            except Refused as error:
-                deferred.refuse(error)
+            broker.guard.require(context, on_topic(destination_of(record), PUB))
+            self._end(request, verdict, record, deferred)
 
-        position = request.commit_log_offset
-        try:
-            record = read_half(broker.indexed_reader, position, half, nowait=True)
-        except BlockingIOError:
-            broker.cold_reads.submit(
-                lambda: read_half(broker.indexed_reader, position, half),
-                found,
-                deferred.refuse,
-            )
-        else:
-            found(record)
+        read = partial(read_half, broker.indexed_reader, request.commit_log_offset, half)
+        broker.cold_reads.read(read, found, deferred.refuse)
         return deferred
 
     def _pending(self, request: EndTransaction) -> Half | None:

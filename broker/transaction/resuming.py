@@ -7,6 +7,7 @@ Source: docs/development/protocol/requests.md; AdminBrokerProcessor.java.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from attrs import define
@@ -51,19 +52,11 @@ class Resuming:
         except MalformedRecord as error:
             raise InvalidParameter(str(error)) from error
         deferred = context.deferred()
-
-        def found(candidate: bytearray | None) -> None:
-            try:
-                self._begin(context, position, candidate, deferred)
-            except Refused as error:
-                deferred.refuse(error)
-
-        try:
-            found(candidate_at(broker.log_reader, position, nowait=True))
-        except BlockingIOError:
-            broker.cold_reads.submit(
-                lambda: candidate_at(broker.log_reader, position), found, deferred.refuse
-            )
+        broker.cold_reads.read(
+            partial(candidate_at, broker.log_reader, position),
+            partial(self._begin, context, position, deferred=deferred),
+            deferred.refuse,
+        )
         return deferred
 
     def _begin(

@@ -26,6 +26,7 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import standard_groups
 from dledger_py.broker.state.machine import Machine
 from dledger_py.broker.state.topics import standard_topics
+from dledger_py.broker.store.cold_reads import ColdReads
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.config import LedgerConfig
@@ -265,6 +266,8 @@ class FakeColdReads:
     """Cold reads, run when the test says so."""
 
     jobs: list[tuple[Any, Any, Any]] = field(factory=list)
+
+    read = ColdReads.read
 
     def submit(self, read: Any, found: Any, failed: Any) -> None:
         self.jobs.append((read, found, failed))
