@@ -108,7 +108,7 @@ class BrokerContext:
         # Clients, and the requests of theirs that wait for messages.
         self.client_table = ClientTable()
         self.long_polls = LongPolls()
-        self.held_pops = HeldPops(now_ms=now_ms, monotonic_ms=monotonic_ms)
+        self.held_pops = HeldPops(environment=environment)
 
         # Access control and TLS.
         self.guard = self._make_guard()
@@ -122,21 +122,15 @@ class BrokerContext:
         # The group: who leads it, who is told, whether there is room.
         self.leadership = leadership or Leadership(
             node=config.node,
-            address_of=self.client_address_of,
+            broker=self,
             wait_ms=config.forward_wait_ms,
-            view=self.view,
-            alone=lambda: ledger.alone,
-            redispatch=self.redispatch,
-            flush=self.flush,
             dialer=self.dialer,
         )
         self.registrar = Registrar(
             config=config,
             topics=state.topics,
             users=state.users,
-            ledger=ledger,
-            view=self.view,
-            flush=self.flush,
+            broker=self,
             dialer=self.dialer,
         )
         self.disk = DiskWatch(settings, environment.files, ledger)
@@ -145,9 +139,9 @@ class BrokerContext:
         self.put_batch = PutBatch(ledger, now_ms, deduplication_cache, self.put_durations)
         self.pop_batch = PopBatch(ledger, now_ms)
         self.offset_commits = OffsetCommits(ledger, now_ms, monotonic_ms)
-        self.proposals = Proposals(ledger, self.put_batch, self.registrar.once_known)
+        self.proposals = Proposals(ledger, self.put_batch, self.registrar)
         self.half_messages = HalfMessages(
-            pending=state.transactions, ledger=ledger, rates=self.rates, now_ms=now_ms
+            pending=state.transactions, ledger=ledger, rates=self.rates, environment=environment
         )
 
     def _make_guard(self) -> Guard:

@@ -86,6 +86,6 @@ class Consensus:
 
     def _require_leading(self) -> None:
         if not self.broker.leadership.leads:
-            leader = self.broker.leadership.view().leader
+            leader = self.broker.view().leader
             does = f"{leader} does" if leader else "the group has no leader"
             raise NoLeader(f"this member does not lead, {does}")

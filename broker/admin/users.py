@@ -230,7 +230,7 @@ class UserAdministration:
         def applied(reply: Reply) -> None:
             if reply == Done(changed=True):
                 log.info("access.changed", change=type(command).__name__, user=name, by=caller.name)
-            broker.proposals.once_known(lambda: deferred.answer(Answer()))
+            broker.registrar.once_known(lambda: deferred.answer(Answer()))
 
         broker.proposals.ask(command, applied, deferred.refuse)
         return deferred

@@ -115,7 +115,7 @@ class Heartbeats:
             return answer
         deferred = context.deferred()
         if not missing:  # another consumer may have created the group just before
-            broker.proposals.once_known(lambda: deferred.answer(answer))
+            broker.registrar.once_known(lambda: deferred.answer(answer))
             return deferred
         *before, last = missing
         for command in before:

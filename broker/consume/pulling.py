@@ -88,8 +88,6 @@ NO_MATCH: Final = "NO_MATCHED_MESSAGE"
 _DROPS_HELD_PULLS: Final = "drops held pulls when it closes"
 _RESETS_TOLD: Final = "resets told"
 
-ReadBarrier = Callable[[Callable[[object], None]], None]
-
 
 @frozen
 class _Pull:

@@ -12,6 +12,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.consume.long_polls import ANY_QUEUE, HOLD_MS_MAX, HeldPull, LongPolls
+from dledger_py.broker.environment import Environment
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.popping import Notification, PopMessage
 from dledger_py.remoting.router import RequestContext
@@ -26,8 +27,7 @@ _WATCHED: Final = "held pops watch"
 class HeldPops:
     """Long polls of pops and of `Notification` requests."""
 
-    now_ms: Callable[[], int]
-    monotonic_ms: Callable[[], int]
+    environment: Environment
     polls: LongPolls = field(factory=LongPolls)
     ending: bool = field(default=False, init=False)
     """Whether the member stops, and all held pops have to be answered."""
@@ -46,7 +46,7 @@ class HeldPops:
 
     def wait_ms(self, born_ms: int, poll_ms: int) -> int | None:
         """How long a request may be held; None if its client has given up."""
-        now_ms = self.now_ms()
+        now_ms = self.environment.now_ms()
         left_ms = (born_ms or now_ms) + poll_ms - now_ms
         return None if left_ms < -LATE_MS else max(0, min(left_ms, poll_ms, HOLD_MS_MAX))
 

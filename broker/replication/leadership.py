@@ -18,10 +18,10 @@ Invariants:
   ones.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
-from typing import Any, Final, Never
+from typing import Any, Final, Never, Protocol
 
 import trio
 from attrs import define, field, frozen
@@ -34,6 +34,7 @@ from dledger_py.broker.replication.dialer import Dialer
 from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientClosed, ConnectionLost, Indefinite, Unreachable
 from dledger_py.ledger.config import split_address
+from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.router import (
     Answer,
@@ -62,21 +63,24 @@ class LeadershipStatistics:
     in_hand: int
 
 
+class LocalMember(Protocol):
+    """What the parts of a `BrokerContext` use of it; they cannot import it."""
+
+    @property
+    def ledger(self) -> Ledger: ...
+    def view(self) -> RoleView: ...
+    def client_address_of(self, node: str) -> str | None: ...
+    def redispatch(self, connection: ResponseWriter, frame: Frame) -> None: ...
+    def flush(self) -> None: ...
+
+
 @define(eq=False)
 class Leadership:
     """Checks before every write; an actor, because it keeps connections to the other members."""
 
     node: str
-    address_of: Callable[[str], str | None]
-    """Where clients reach another member, if that is known."""
+    broker: LocalMember
     wait_ms: int
-    view: Callable[[], RoleView]
-    alone: Callable[[], bool]
-    """Whether no other member was heard for so long that no leader is to be expected."""
-    redispatch: Callable[[ResponseWriter, Frame], None]
-    """Handle a request as if it had just arrived; used when this member has become the leader."""
-    flush: Callable[[], None]
-    """Send the answers: a forwarded request ends outside of the server's iterations."""
     dialer: Dialer = field(factory=Dialer)
     leads: bool = field(default=False, init=False)
     """Whether this member may write: it leads, and has applied all earlier entries."""
@@ -128,7 +132,7 @@ class Leadership:
     def role_changed(self) -> None:
         """Have waiting requests look for the leader again. To be called at once when the role or
         the leader changes."""
-        view = self.view()
+        view = self.broker.view()
         self.leads = view.role == "leader" and view.ready
         self._changed.set()
         self._changed = trio.Event()
@@ -161,7 +165,7 @@ class Leadership:
             self._in_hand_bytes -= context.frame.size
         if answer is not None:
             deferred.answer(answer)
-            self.flush()
+            self.broker.flush()
 
     async def _answer(
         self, context: RequestContext, deferred: DeferredResponse[Any]
@@ -172,11 +176,11 @@ class Leadership:
         deadline = came_at + self.wait_ms / 1000
         refused: Answer[Any] = refusal(NoLeader())
         while not deferred.abandoned:
-            changed, leader = self._changed, self.view().leader
+            changed, leader = self._changed, self.broker.view().leader
             if self.leads:
-                self.redispatch(context.connection, context.frame)
+                self.broker.redispatch(context.connection, context.frame)
                 return None
-            if leader is None and self.alone():
+            if leader is None and self.broker.ledger.alone:
                 self._refused += 1
                 return refused
             if leader is None or leader == self.node:
@@ -263,7 +267,7 @@ class Leadership:
             return connection
 
     async def _keep_connection(self, member: str, task_status: trio.TaskStatus[Connection]) -> None:
-        address = self.address_of(member)
+        address = self.broker.client_address_of(member)
         if address is None:
             raise Unreachable(member, "its address for clients is not known yet")
         host, port = split_address(address, of=member)

@@ -13,6 +13,7 @@ from dledger_py.broker.errors import (
 )
 from dledger_py.broker.produce.put_batch import PutBatch
 from dledger_py.broker.replication.pipeline import Proposer, refusal_of
+from dledger_py.broker.replication.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics, PutTopic
@@ -23,16 +24,8 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 Refusal = Exception
 
-OnceKnown = Callable[[Callable[[], None]], None]
-"""Calls its argument once the name servers know all topics of this broker."""
-
 CREATING: Final = (EnsureGroups, EnsureTopics, PutTopic)
 """Commands that may create topics. Their clients ask a name server for the route next."""
-
-
-def at_once(then: Callable[[], None]) -> None:
-    """The `OnceKnown` of a broker without name servers."""
-    then()
 
 
 @define(eq=False)
@@ -41,7 +34,7 @@ class Proposals:
 
     ledger: Proposer
     batch: PutBatch
-    once_known: OnceKnown = at_once
+    registrar: Registrar
 
     def propose(self, command: Command, done: Callable[[Refusal | None], None]) -> None:
         """Propose the command behind the messages gathered so far, so that order is kept.
@@ -65,7 +58,7 @@ class Proposals:
             elif isinstance(outcome, Declined):
                 refused(_declined(outcome))
             elif isinstance(command, CREATING):
-                self.once_known(lambda: replied(outcome))
+                self.registrar.once_known(lambda: replied(outcome))
             else:
                 replied(outcome)
 

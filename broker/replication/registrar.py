@@ -26,12 +26,11 @@ from dledger_py.actors import Inbox
 from dledger_py.broker.admin.wire_records import topic_table_on_wire
 from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.replication.dialer import Dialer
+from dledger_py.broker.replication.leadership import LocalMember
 from dledger_py.broker.state.topics import Topics
 from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.ledger.config import split_address
-from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.registrations import RegisterBody, crc_of, encode_registration
 from dledger_py.remoting.commands.routing import RegisterBroker
@@ -76,10 +75,7 @@ class Registrar:
     config: BrokerConfig
     topics: Topics
     users: Users
-    ledger: Ledger
-    view: Callable[[], RoleView]
-    flush: Callable[[], None]
-    """Send what was answered: it happens outside of the server's iterations."""
+    broker: LocalMember
     dialer: Dialer
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
@@ -170,7 +166,7 @@ class Registrar:
             over, self._waiting = self._waiting[:count], self._waiting[count:]
             for each in over:
                 each.then()
-            self.flush()
+            self.broker.flush()
 
     async def _limit_waits(self) -> None:
         while True:
@@ -223,7 +219,7 @@ class Registrar:
                         "registrar.registered",
                         name_server=name_server,
                         broker_id=request.broker_id,
-                        term=self.view().term,
+                        term=self.broker.view().term,
                         topics=len(self.topics),
                     )
                 self._registered[name_server] = changes
@@ -242,7 +238,7 @@ class Registrar:
         request = RegisterUsers(
             cluster_name=self.config.cluster_name,
             broker_name=self.config.broker_name,
-            version=self.ledger.applied_index,
+            version=self.broker.ledger.applied_index,
         )
         accept = (
             ResponseCode.SUCCESS,
@@ -270,7 +266,7 @@ class Registrar:
         return True
 
     def _registration(self) -> tuple[RegisterBroker, bytes]:
-        view = self.view()
+        view = self.broker.view()
         table = topic_table_on_wire(self.topics, view.term)
         body = encode_registration(RegisterBody(topic_config_serialize_wrapper=table))
         leads = view.role == "leader" and view.ready
@@ -284,7 +280,7 @@ class Registrar:
             body_crc32=crc_of(body),
             ledger_cluster=self.config.cluster_id,
             ledger_folders=",".join(
-                f"{directory_id:x}" for directory_id in self.ledger.members.folders()
+                f"{directory_id:x}" for directory_id in self.broker.ledger.members.folders()
             ),
         )
         return request, body

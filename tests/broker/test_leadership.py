@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -40,15 +41,14 @@ class Gate:
     _opaque: int = 0
 
     def __attrs_post_init__(self) -> None:
-        self.leadership = Leadership(
-            node="n0",
-            address_of=self.members.get,
-            wait_ms=self.wait_ms,
+        broker = SimpleNamespace(
+            client_address_of=self.members.get,
             view=lambda: self.view,
-            alone=lambda: self.alone,
+            ledger=self,  # for `alone`
             redispatch=lambda connection, frame: self.redispatched.append(frame),
             flush=lambda: None,
         )
+        self.leadership = Leadership(node="n0", broker=broker, wait_ms=self.wait_ms)
 
     def become(self, role: str, leader: str | None, *, ready: bool = False) -> None:
         self.view = RoleView(role=role, term=self.view.term + 1, leader=leader, ready=ready)
