@@ -53,7 +53,7 @@ class NameServer:
         clock = self._now_ms
         file = KvFile(self.config.data_dir)
         self.table = RouteTable(self.config.policy)
-        entries = ConfigEntries(file.load(), file.save)
+        entries = ConfigEntries(file.load(), file)
         keys = self.config.access.read_keys()
         users = RegisteredUsers(keys)
         public = ROUTE_CODES if self.config.anonymous_routes else ()
@@ -104,7 +104,7 @@ class NameServer:
             "kvConfigPath": KvFile(config.data_dir).path.absolute(),
             "scanNotActiveBrokerInterval": config.expiry_scan_ms,
         }
-        return PolicySettings(self.table, file.load(), file.save, shown)
+        return PolicySettings(self.table, file, shown)
 
     def _now_ms(self) -> int:
         return self.clock() if self.clock else self.host.monotonic_ns() // 1_000_000

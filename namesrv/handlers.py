@@ -11,6 +11,7 @@ import structlog
 from attrs import define, evolve, frozen
 
 from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
+from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.loopback import for_client
 from dledger_py.namesrv.records import Origin, Registration, RegistrationRefused, RemovedMember
 from dledger_py.namesrv.routes import RouteTable
@@ -289,8 +290,8 @@ class ConfigEntries:
     """Requests that read and change configuration entries."""
 
     table: KvTable
-    save: Callable[[str], None]
-    """Makes the table's text durable, or raises OSError; called before a change is in force."""
+    file: KvFile
+    """A change is saved there before it is in force."""
 
     @handles(PutSetting)
     def put(self, request: PutSetting, context: RequestContext) -> Answer[None]:
@@ -331,7 +332,7 @@ class ConfigEntries:
 
     def _replace(self, changed: KvTable) -> None:
         try:
-            self.save(changed.to_text())
+            self.file.save(changed.to_text())
         except OSError as error:
             log.warning("entries.save_failed", error=str(error))
             raise Refused(f"the entries could not be saved: {error}") from error

@@ -6,7 +6,7 @@ file; an empty value returns a setting to the configuration file.
 Source: RocketMQ `namesrv/processor/DefaultRequestProcessor.java`, `NamesrvConfig.java`.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -81,16 +81,17 @@ class PolicySettings:
 
     table: RouteTable
     """Its policy is in force."""
-    changed: dict[str, bool] = field(factory=dict)
+    file: PolicyFile
+    """A change is saved there before it is in force."""
+    changed: dict[str, bool] = field(init=False)
     """Settings that differ from the configuration file, by RocketMQ's names."""
-    save: Callable[[Mapping[str, bool]], None] = lambda changed: None
-    """Makes changes durable, or raises OSError; called before they are in force."""
     fixed: Mapping[str, object] = field(factory=dict)
     """Settings that are shown, but cannot be changed."""
     _start: RoutePolicy = field(init=False)
     """The policy of file, environment and command line."""
 
     def __attrs_post_init__(self) -> None:
+        self.changed = self.file.load()
         self._start = self.table.policy
         self.table.policy = self._with(self.changed)
         if self.changed:
@@ -123,7 +124,7 @@ class PolicySettings:
                     code=ResponseCode.INVALID_PARAMETER,
                 )
         try:
-            self.save(changed)
+            self.file.save(changed)
         except OSError as error:
             log.warning("settings.save_failed", error=str(error))
             raise Refused(f"the change cannot be saved: {error}") from error

@@ -2,6 +2,7 @@
 
 import zlib
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -87,13 +88,13 @@ class NameServer:
         self.now_ms = 1000
         self.table = RouteTable()
         self.saved: list[str] = []
-        self.entries = ConfigEntries(KvTable(), self.saved.append)
+        self.entries = ConfigEntries(KvTable(), SimpleNamespace(save=self.saved.append))
         handlers = [
             Registrations(self.table, self.entries, lambda: self.now_ms),
             Routes(self.table, self.entries, lambda: self.now_ms, self.now_ms),
             self.entries,
             Operations(self.table),
-            PolicySettings(self.table),
+            PolicySettings(self.table, SimpleNamespace(load=dict, save=lambda changed: None)),
         ]
         self.routes = routes(handlers)
         self.port = FakePort()
@@ -567,7 +568,7 @@ def test_an_entry_that_cannot_be_saved_is_not_kept(server: NameServer) -> None:
     def fail(text: str) -> None:
         raise OSError(28, "No space left on device")
 
-    server.entries.save = fail
+    server.entries.file.save = fail
 
     answer = server.ask(routing.PutSetting(namespace="ns", key="k", value="v"))
 
