@@ -20,7 +20,7 @@ See also: reading from the beginning of the log (`consume.pulling`), dropping fi
 (`ledger.snapshotter`).
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
 import structlog
@@ -45,8 +45,8 @@ LOOK_S: Final = 10.0
 HELD_BYTES_MAX: Final = 1 << 30
 """How much longer than wanted the log may get for a member that is behind."""
 
-QUEUES_MAX: Final = 1000
-"""In one command; looking them up and applying them blocks the event loop for some ms."""
+QUEUES_MAX: Final = 100
+"""Looked up for one command: each takes a binary search in a file, on the event loop."""
 
 FIRST_MESSAGE_WITHIN_BYTES: Final = 64 * 1024
 """How far from the log's beginning its oldest message is looked for: topics come first."""
@@ -151,9 +151,7 @@ class Retention(SupervisedTask):
         if chosen is None:
             return None
         try:
-            for command in self._commands(chosen):
-                await trio.lowlevel.checkpoint()
-                await self.broker.ledger.commit(encode_command(command))
+            await self._trim(chosen)
         except LedgerError as error:
             log.info("retention.put_off", reason=str(error))  # the next check tries again
             return None
@@ -213,25 +211,28 @@ class Retention(SupervisedTask):
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)
         return held_back(boundaries, chosen, needed_index)
 
-    def _commands(self, chosen: End) -> Iterator[TrimLog]:
-        """The last of them drops the entries."""
+    async def _trim(self, chosen: End) -> None:
+        """Commit where the queues begin; the last command drops the entries."""
         starts: list[QueueStart] = []
-        for topic, queue_id in self.broker.state.queues.all():
+        for number, (topic, queue_id) in enumerate(self.broker.state.queues.all(), 1):
             first = self.broker.queues.first_at(topic, queue_id, chosen.position)
             if first > self.broker.state.queues.min_offset(topic, queue_id):
                 starts.append((topic, queue_id, first))
-            if len(starts) == QUEUES_MAX:
-                yield self._command(0, chosen, starts)
-                starts = []
-        yield self._command(chosen.index, chosen, starts)
+            if number % QUEUES_MAX == 0:
+                if starts:  # before other tasks run, which may replace a topic
+                    await self._commit(0, chosen, starts)
+                    starts = []
+                await trio.lowlevel.checkpoint()
+        await self._commit(chosen.index, chosen, starts)
 
-    def _command(self, index: int, chosen: End, starts: list[QueueStart]) -> TrimLog:
-        return TrimLog(
+    async def _commit(self, index: int, chosen: End, starts: list[QueueStart]) -> None:
+        command = TrimLog(
             stamped_ms=self.broker.now_ms(),
             index=index,
             position=chosen.position,
             queues=tuple(starts),
         )
+        await self.broker.ledger.commit(encode_command(command))
 
 
 def stamp_behind(of: Entries, index: int) -> int | None:
