@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
+GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group.")
+
 
 @click.group(cls=AdminGroup, context_settings={"help_option_names": ["-h", "--help"]})
 def admin() -> None:

@@ -2,7 +2,14 @@
 
 import click
 
-from dledger_py.cli.admin_group import admin, ask, common, one_place, where
+from dledger_py.cli.admin_group import (
+    TOPIC,
+    admin,
+    ask,
+    common,
+    one_place,
+    where,
+)
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import columns, print_json, print_table, say
 
@@ -61,7 +68,7 @@ def update_broker_config(
 @admin.command("updateTopicPerm")
 @common
 @where
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 @click.option(
     "-p",
     "--perm",

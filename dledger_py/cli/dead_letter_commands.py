@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dledger_py.cli.admin_group import admin, ask, common
+from dledger_py.cli.admin_group import GROUP, admin, ask, common
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.message_commands import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.moments import when
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @admin.command("deadLetters")
 @common
-@click.option("-g", "--groupName", "group", required=True, help="Consumer group.")
+@GROUP
 @click.option("--body", is_flag=True, help="Print the body of each.")
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
     """List what a group could not consume, the oldest first."""
@@ -58,7 +58,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
 
 @admin.command("resendDeadLetters")
 @common
-@click.option("-g", "--groupName", "group", required=True, help="Consumer group.")
+@GROUP
 @click.option("-o", "--offset", "offsets", type=int, multiple=True, help="Only these; repeatable.")
 @click.option("--all", "every", is_flag=True, help="Every one there is now.")
 @click.option("--to", help="Topic to send to; without it only this group gets them again.")

@@ -5,7 +5,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.admin_group import BROKER_ADDRESS, admin, ask, common, one_place, where
+from dledger_py.cli.admin_group import (
+    BROKER_ADDRESS,
+    GROUP,
+    TOPIC,
+    admin,
+    ask,
+    common,
+    one_place,
+    where,
+)
 from dledger_py.cli.exits import fail
 from dledger_py.cli.moments import MOMENT, when
 from dledger_py.cli.output import (
@@ -24,8 +33,6 @@ if TYPE_CHECKING:
     from dledger_py.admin import Admin, GroupProgress
     from dledger_py.admin.topics import UnreadQueues
     from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
-
-GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group.")
 
 
 class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3 only
@@ -333,7 +340,7 @@ RESET_TO = (
 @admin.command("resetOffsetByTime")
 @common
 @click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group.")
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 @click.option(
     "-s",
     "--timestamp",
@@ -365,7 +372,7 @@ def reset_offset(
 @admin.command("skipAccumulatedMessage")
 @common
 @click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group.")
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 def skip(name_servers: str, as_json: bool, group: str, topic: str) -> None:
     """Let a consumer group pass over everything that it has not consumed yet."""
     _reset(name_servers, as_json, group, topic, -1, None, None, None)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.admin_group import admin, ask, common
+from dledger_py.cli.admin_group import TOPIC, admin, ask, common
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.exits import FAILED
 from dledger_py.cli.moments import MOMENT, MOMENT_MS_MAX, when
@@ -34,8 +34,6 @@ BODY_SHOWN_CHARACTERS = 40
 PRINTED_MAX = 1000
 PRINTED_MESSAGES_MAX = 1000
 """The default limit of messages to print."""
-
-TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
 
 
 def between(command: Callable[..., None]) -> Callable[..., None]:

@@ -5,7 +5,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dledger_py.cli.admin_group import BROKER_ADDRESS, admin, ask, common, one_place
+from dledger_py.cli.admin_group import (
+    BROKER_ADDRESS,
+    TOPIC,
+    admin,
+    ask,
+    common,
+    one_place,
+)
 from dledger_py.cli.exits import fail
 from dledger_py.cli.moments import when
 from dledger_py.cli.output import Field, columns, hint, print_json, print_records, print_table, say
@@ -43,7 +50,7 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 
 @admin.command("topicRoute")
 @common
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
     """Which brokers hold a topic, and with how many queues."""
     route = ask(name_servers, lambda admin: admin.topic_route(topic))
@@ -80,7 +87,7 @@ QUEUE: Final = (
 
 @admin.command("topicStatus")
 @common
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
     """The offsets of every queue of a topic."""
 
@@ -98,7 +105,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
 @common
 @click.option("-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="On this broker only.")
 @click.option("-c", "--clusterName", "cluster", help="On every broker group of this cluster.")
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 @click.option("-r", "--readQueueNums", "read", type=QUEUES, help="Of a new topic: 8.")
 @click.option("-w", "--writeQueueNums", "write", type=QUEUES, help="Of a new topic: 8.")
 @click.option(
@@ -145,7 +152,7 @@ def update_topic(
 @admin.command("deleteTopic")
 @common
 @click.option("-c", "--clusterName", "cluster", help="From which cluster, if there are several.")
-@click.option("-t", "--topic", required=True, help="Topic name.")
+@TOPIC
 def delete_topic(name_servers: str, as_json: bool, cluster: str | None, topic: str) -> None:
     """Remove a topic from brokers and name servers."""
     addresses = ask(name_servers, lambda admin: admin.delete_topic(topic, cluster=cluster))
