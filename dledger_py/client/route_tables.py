@@ -14,7 +14,6 @@ from dledger_py.remoting.commands.routes import TopicRoute as RouteBody
 
 READABLE = 4
 WRITABLE = 2
-INHERITABLE = 1
 
 LEADER_ID = 0
 

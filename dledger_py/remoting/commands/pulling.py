@@ -11,15 +11,6 @@ from dledger_py.remoting.wire.schema import Int32, Reply, Request, spelled
 COMMITS_OFFSET: Final = 1
 MAY_SUSPEND: Final = 2
 CARRIES_SUBSCRIPTION: Final = 4
-CLASS_FILTER: Final = 8
-LITE_PULL: Final = 16
-
-# forbiddenType of a refusal with NO_PERMISSION
-FORBIDDEN_BY_BROKER: Final = 1
-FORBIDDEN_BY_GROUP: Final = 2
-FORBIDDEN_BY_TOPIC: Final = 3
-FORBIDDEN_BROADCASTING: Final = 4
-FORBIDDEN_BY_SUBSCRIPTION: Final = 5
 
 
 @define(kw_only=True)

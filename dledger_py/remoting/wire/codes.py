@@ -216,8 +216,6 @@ OUR_VERSION = 479
 # Thresholds at which a peer's version changes an answer (MQVersion ordinals).
 VERSION_3_0_7 = 28  # below: no reset-offset push
 VERSION_MAX_RECONSUME_TIMES = 121  # below: the header's maxReconsumeTimes is not honoured
-VERSION_STRICT_ROUTE_JSON = 401
-VERSION_MAPPING_IN_REGISTER_BODY = 413
 
 # Binary headers carry the code in 16 bits, so the codes of the pop family arrive truncated. Java
 # does not map them back, so popping over binary headers fails there; here it works.

@@ -27,11 +27,8 @@ from dledger_py.remoting.wire.schema import Malformed
 
 MAGIC_V1: Final = 0xDAA320A7
 MAGIC_V2: Final = 0xDAA320AB
-MAGIC_BLANK: Final = 0xCBD43194
 
-QUEUE_ID_AT: Final = 12
 QUEUE_OFFSET_AT: Final = 20
-PHYSICAL_OFFSET_AT: Final = 28
 SYS_FLAG_AT: Final = 36
 BORN_HOST_AT: Final = 48
 
@@ -39,7 +36,6 @@ BORN_HOST_AT: Final = 48
 COMPRESSED: Final = 1
 MULTI_TAGS: Final = 2
 TRANSACTION_MASK: Final = 12
-TRANSACTION_NONE: Final = 0
 TRANSACTION_PREPARED: Final = 4
 TRANSACTION_COMMIT: Final = 8
 TRANSACTION_ROLLBACK: Final = 12
