@@ -170,11 +170,11 @@ class BrokerConfig:
     )
     deduplication_messages: int = setting(
         60_000,
-        doc="how many of the newest messages are recognised when a producer sends them again,"
+        doc="how many of the newest messages are deduplicated when a producer sends them again,"
         " and not stored twice; each takes 80 bytes of memory; 0: none",
     )
     deduplication_s: int = setting(
-        120, doc="how long a message is recognised after it was stored, in s; 0: not at all"
+        120, doc="how long a message is deduplicated after it was stored, in s; 0: not at all"
     )
     deduplication_not_in: tuple[str, ...] = setting((), doc="topics without deduplication")
     auto_create_topics: bool = setting(True, doc="create a topic when a producer first sends to it")
@@ -405,7 +405,7 @@ class BrokerConfig:
 
     @property
     def deduplicates(self) -> bool:
-        """Whether repeated sends are recognised."""
+        """Whether repeated sends are detected."""
         return bool(self.deduplication_messages and self.deduplication_s)
 
     @property

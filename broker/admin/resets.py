@@ -137,7 +137,7 @@ class Resets:
         return offset
 
     def _continue(self, search: _Search) -> None:
-        """Look up further queues; finish, or continue after other requests had their turn."""
+        """Look up further queues; finish, or continue after other requests were served."""
         for _ in range(QUEUES_PER_SLICE):
             if not search.left:
                 search.finish(search)

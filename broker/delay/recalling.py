@@ -55,7 +55,7 @@ class Recalling:
 
     def _admit(self, handle: RecallHandle, topic: str) -> None:
         broker = self.broker
-        if names.is_retry_topic(topic):  # delayed by a retry policy, and promised to its group
+        if names.is_retry_topic(topic):  # delayed by a retry policy, and owed to its group
             raise IllegalOperation("the retry of a consumer group cannot be recalled")
         if handle.topic != topic:
             raise IllegalOperation(f"the recall handle is of topic {handle.topic[:127]!r}")

@@ -78,9 +78,9 @@ def collect_requests(out: Samples, broker: BrokerContext, ledger: LedgerStatisti
     sends.histogram("rocketmq_rpc_latency_milliseconds", "From proposal to answer.", took_ms)
     out.histogram("rocketmq_message_size", "Bytes of bodies.", rates.sizes.statistics())
     counter("dledger_sends_refused_total", "Sends that failed.", rates.put_refused.total)
-    counter("dledger_duplicates_total", "Repeated sends recognised.", rates.put_duplicates.total)
+    counter("dledger_duplicates_total", "Repeated sends detected.", rates.put_duplicates.total)
     remembered = len(broker.deduplication_cache or ())
-    gauge("dledger_deduplication_messages", "Messages that would be recognised.", remembered)
+    gauge("dledger_deduplication_messages", "Messages in the deduplication cache.", remembered)
     forwarded = broker.leadership.statistics().forwarded
     counter("dledger_forwarded_requests_total", "Requests forwarded to the leader.", forwarded)
     gauge("dledger_held_pulls", "Pulls that wait.", broker.long_polls.statistics().held)

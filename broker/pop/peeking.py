@@ -103,20 +103,20 @@ class Peeking:
 
     def _next(self, request: PeekMessage) -> tuple[list[Selected], int]:
         """The messages that a pop would take, and how many it would leave."""
-        room, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
+        messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
         parts: list[Selected] = []
         left = 0
         for query in islice(self.pop_queues.queries(request, None), COUNTED_MAX):
             left += self.pop_queues.selection.count_left(query)
-            if room <= 0 or bytes_left <= 0:
+            if messages_left <= 0 or bytes_left <= 0:
                 continue
             try:
-                part = self.pop_queues.selection.select(query, room, bytes_left)
+                part = self.pop_queues.selection.select(query, messages_left, bytes_left)
             except Full:
                 continue
             if isinstance(part, Selected) and part.chosen:
                 parts.append(part)
-                room -= len(part.chosen)
+                messages_left -= len(part.chosen)
                 bytes_left -= part.size
                 left -= len(part.chosen)
         return parts, max(0, left)

@@ -116,8 +116,8 @@ class KeySearch:
         first_index = max(self.index.next_index, self.broker.ledger.log.first_index)
         complete = True
         if end - self.index.next_position > UNINDEXED_BYTES_MAX:
-            near = end - UNINDEXED_BYTES_MAX
-            skipped_to = await self._of_log(_entry_at, near, first_index, last_index)
+            scan_from = end - UNINDEXED_BYTES_MAX
+            skipped_to = await self._of_log(_entry_at, scan_from, first_index, last_index)
             complete = skipped_to == first_index
             first_index = skipped_to
         positions, _looked_at = await self._search(first_index, last_index, wanted)

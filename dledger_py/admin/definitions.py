@@ -75,21 +75,21 @@ def from_text(text: str) -> Definitions:
         topics = decode_body(TopicTable, text.encode()).topic_config_table
         groups = decode_body(GroupTable, text.encode()).subscription_group_table
     except MalformedBody as error:
-        raise DefinitionsError(_fault(text, error)) from error
+        raise DefinitionsError(_describe_error(text, error)) from error
     if not topics and not groups:
         raise DefinitionsError("neither topicConfigTable nor subscriptionGroupTable has an entry")
     return Definitions(topics=_users_topics(topics), groups=_users_groups(groups))
 
 
-def _fault(text: str, error: MalformedBody) -> str:
+def _describe_error(text: str, error: MalformedBody) -> str:
     """What is wrong with a file, for its author."""
     expected = "JSON as dledger export writes it is expected"
     if not text.strip():
         return f"it is empty; {expected}"
     try:
         content = json.loads(text)
-    except json.JSONDecodeError as fault:
-        return f"line {fault.lineno}, column {fault.colno}: {fault.msg}; {expected}"
+    except json.JSONDecodeError as invalid:
+        return f"line {invalid.lineno}, column {invalid.colno}: {invalid.msg}; {expected}"
     except RecursionError:
         return f"it is nested too deeply; {expected}"
     if not isinstance(content, dict):

@@ -54,7 +54,7 @@ def cluster() -> None:
     type=click.Choice(["fixed", "free"]),
     default="fixed",
     show_default=True,
-    help="fixed: RocketMQ's usual ones; free: whichever the system gives.",
+    help="fixed: RocketMQ's default ones; free: whichever the system gives.",
 )
 @click.option("--namesrv-port", type=int, default=9876, show_default=True)
 @click.option(

@@ -202,7 +202,7 @@ async def _keep(cluster: LocalCluster, ready_fd: int | None) -> None:
 
 
 def _listen_for_console(cluster: LocalCluster) -> socket.socket:
-    """At its usual port beside the usual ones, if that is free."""
+    """At its default port beside the default ones, if that is free."""
     wanted = partial(Wanted, setting="console", host="127.0.0.1")
     if cluster.ports == FixedPorts():
         with suppress(CannotListen):

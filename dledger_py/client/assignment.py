@@ -393,7 +393,7 @@ class Assignment:
 
     async def _retire(self, reader: QueueReader) -> None:
         if self._locks is not None:
-            await self._consumer.wait_settled(reader)
+            await self._consumer.wait_completed(reader)
             reader.stop()
             await self._commit_one(reader)
         else:
@@ -406,7 +406,7 @@ class Assignment:
     async def _hand_over(self, reader: QueueReader) -> None:
         await self._commit_one(reader)  # members of other clients do not wait
         with anyio.move_on_after(IN_WORK_S):
-            await self._consumer.wait_settled(reader)
+            await self._consumer.wait_completed(reader)
         await self._consumer.return_stragglers(reader)
         reader.stop()
         try:

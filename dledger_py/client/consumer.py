@@ -181,7 +181,7 @@ class Consumer:
         if self._tracer is not None:
             self._tracer.delivery_ended(message, self.group, success=True)
         if self._metrics is not None:
-            self._metrics.settled(message, self.group, success=True)
+            self._metrics.completed(message, self.group, success=True)
         self._stall.completed += 1
         handed = self._handed.pop(id(message), None)
         if handed is not None:
@@ -218,7 +218,7 @@ class Consumer:
         if self._tracer is not None:
             self._tracer.delivery_ended(message, self.group, success=False)
         if self._metrics is not None:
-            self._metrics.settled(message, self.group, success=False)
+            self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
         return self._handed.pop(id(message), None)
 
@@ -337,7 +337,7 @@ class Consumer:
         if self._by_queue is not None:
             self._by_queue.forget(reader)
 
-    async def wait_settled(self, reader: QueueReader) -> None:
+    async def wait_completed(self, reader: QueueReader) -> None:
         """Wait until no message of *reader* is handed out or on its way back to the broker."""
         while any(each is reader for _, each in self._handed.values()) or any(
             each is reader for each in self._returning.values()
@@ -345,6 +345,8 @@ class Consumer:
             if self._news.is_set():
                 self._news = anyio.Event()
             await self._news.wait()
+
+    wait_settled = wait_completed  # the released name
 
     def fail(self, error: ConsumerFailed) -> None:
         """End the consumer: every iteration raises *error*."""

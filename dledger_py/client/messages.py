@@ -224,7 +224,7 @@ class Received:
 
     def ack(self) -> None:
         """Acknowledge: once the offset is committed, the group does not get this message again."""
-        self.settled_by().acknowledge(self)
+        self._checked_source().acknowledge(self)
 
     def nack(self, retry_after: float | timedelta | None = None) -> None:
         """Report a failure: the message is delivered again, after a growing pause or *retry_after*
@@ -234,13 +234,13 @@ class Received:
         of the consumer, it becomes a dead letter. Spans are rounded up to the broker's levels: 1 s,
         5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h, 2 h.
         """
-        self.settled_by().give_back(self, as_seconds(retry_after))
+        self._checked_source().give_back(self, as_seconds(retry_after))
 
     def reject(self) -> None:
         """Send the message to the dead letters of the group at once, without retries."""
-        self.settled_by().give_up(self)
+        self._checked_source().give_up(self)
 
-    def settled_by(self) -> MessageSource:
+    def _checked_source(self) -> MessageSource:
         """The consumer that is told what became of this message.
 
         **Raises** RuntimeError if the message was pulled, or is a reply: neither is acknowledged.
@@ -248,6 +248,8 @@ class Received:
         if self._source is None:
             raise RuntimeError("only messages of a consumer are acknowledged: this one was pulled")
         return self._source
+
+    settled_by = _checked_source  # the released name
 
 
 @frozen(kw_only=True)
@@ -264,7 +266,7 @@ class Message(Received):
         message is then delivered again as after `nack(retry_after)`. A cancellation propagates and
         does not count as a failure: the message is delivered again.
         """
-        return _AckScope(self, self.settled_by(), as_seconds(retry_after))
+        return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
     async def reply(
         self,
@@ -278,7 +280,7 @@ class Message(Received):
         **Raises** ResponseError if the requester is gone or has stopped waiting; ValueError if this
         message is not a request.
         """
-        await self.settled_by().reply(self, checked_body(body), properties, timeout_s)
+        await self._checked_source().reply(self, checked_body(body), properties, timeout_s)
 
 
 def as_message(record: Record, queue: Queue, source: MessageSource | None = None) -> Message:

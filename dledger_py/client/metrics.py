@@ -48,7 +48,7 @@ class _Instruments:
                 ("rocketmq_send_cost_time", "A send with its retries, in ms.", sent, NETWORK_MS),
                 ("rocketmq_delivery_latency", "From stored to received, in ms.", got, NETWORK_MS),
                 ("rocketmq_await_time", "From received to handed out, in ms.", got, AWAIT_MS),
-                ("rocketmq_process_time", "From then to settled, in ms.", handled, PROCESS_MS),
+                ("rocketmq_process_time", "From then to completed, in ms.", handled, PROCESS_MS),
             )
         ]
         gauges = [
@@ -145,7 +145,7 @@ class ClientMetrics:
             self._instruments.waiting.labels(*labels).observe(waited_ms)
         self._handed.add(message)
 
-    def settled(self, message: Received, group: str, *, success: bool) -> None:
+    def completed(self, message: Received, group: str, *, success: bool) -> None:
         """Only the first call for a message counts."""
         if (took_ms := self._handed.take_ms(message)) is not None:
             labels = self._labels(message.topic, group, "success" if success else "failure")

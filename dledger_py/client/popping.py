@@ -203,7 +203,7 @@ class PopConsumer:
     def acknowledge(self, message: Received) -> None:
         """*message* was handled."""
         if self._metrics is not None:
-            self._metrics.settled(message, self.group, success=True)
+            self._metrics.completed(message, self.group, success=True)
         if (popped := self._taken_back(message)) is not None:
             self._complete(popped, self._ack)
             self._go_on(popped)
@@ -254,7 +254,7 @@ class PopConsumer:
     def _taken_back(self, message: Received) -> _Popped | None:
         """*message*, if it is still handed out. It is not handed out after this."""
         if self._metrics is not None:
-            self._metrics.settled(message, self.group, success=False)
+            self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
         popped = self._handed.pop(id(message), None)
         if popped is not None and not self._late and popped.until < anyio.current_time():

@@ -155,7 +155,7 @@ class Message(Received):
         An `Exception` is logged and suppressed; the message is then delivered again as after
         `nack(retry_after)`. Ctrl-C does not count as a failure.
         """
-        return _AckScope(self, self.settled_by(), as_seconds(retry_after))
+        return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
     def reply(
         self,
@@ -165,7 +165,7 @@ class Message(Received):
         timeout_s: float | None = None,
     ) -> None:
         """Reply to a request (see `Client.request`). This does not acknowledge the message."""
-        source = self.settled_by()
+        source = self._checked_source()
         assert isinstance(source, _ThreadedSource)
         source.reply_now(async_messages.checked_body(body), properties, timeout_s)
 
@@ -179,7 +179,7 @@ def _wrapped(
     message: async_messages.Message, thread: LoopThread, *, from_consumer: bool
 ) -> Message:
     values = {alias: getattr(message, name) for name, alias in _FIELDS}
-    source = _ThreadedSource(thread, message.settled_by(), message) if from_consumer else None
+    source = _ThreadedSource(thread, message._checked_source(), message) if from_consumer else None
     return Message(**values, settlement=source)
 
 

@@ -150,5 +150,5 @@ class _Dispatcher:
         except AccessDenied:
             if visit.viewer.user is None or not await visit.viewer.is_admitted():
                 self.sessions.end(visit.cookie)
-                visit.viewer = self.sessions.guest
+                visit.viewer = self.sessions.anonymous
                 raise

@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from dledger_py.client.credentials import Credentials
-from dledger_py.console.viewer import GUEST, Viewer
+from dledger_py.console.viewer import ANONYMOUS, Viewer
 
 SESSIONS_MAX: Final = 64  # each has a connection to every server
 USER_SESSIONS_MAX: Final = 8  # so that one user does not push the others out
@@ -22,14 +22,14 @@ def new_cookie() -> str:
 
 
 class Sessions:
-    """Viewers by the cookie of their browser. All other browsers share the guest."""
+    """Viewers by the cookie of their browser. All other browsers share the anonymous one."""
 
     def __init__(self, nursery: trio.Nursery, name_servers: str, tls: ssl.SSLContext | None):
         self._nursery, self._name_servers, self._tls = nursery, name_servers, tls
         self._key = secrets.token_bytes()
         self._signed_in: dict[str, tuple[Viewer, float]] = {}
         self._notices: dict[str, str] = {}
-        self.guest = self.new_viewer(GUEST)
+        self.anonymous = self.new_viewer(ANONYMOUS)
 
     def new_viewer(self, credentials: Credentials) -> Viewer:
         return Viewer(self._nursery, self._name_servers, self._tls, credentials)
@@ -39,7 +39,7 @@ class Sessions:
         for each, (viewer, since_s) in list(self._signed_in.items()):
             if now_s - viewer.seen_s > IDLE_S_MAX or now_s - since_s > AGE_S_MAX:
                 self.end(each)
-        viewer = self._signed_in[cookie][0] if cookie in self._signed_in else self.guest
+        viewer = self._signed_in[cookie][0] if cookie in self._signed_in else self.anonymous
         viewer.seen_s = now_s
         return viewer
 

@@ -33,7 +33,7 @@ SURVEY_REUSED_S: Final = 1.0
 READ_TIMEOUT_S: Final = 5.0
 CHANGE_TIMEOUT_S: Final = 15.0
 
-GUEST: Final = Credentials("console-guest", secrets.token_urlsafe())
+ANONYMOUS: Final = Credentials("console-guest", secrets.token_urlsafe())
 """The keys of people who have not signed in; no cluster knows them. Without keys, the client would
 take those of the environment, and lend them to every visitor."""
 
@@ -48,7 +48,7 @@ class Viewer:
         tls: ssl.SSLContext | None,
         credentials: Credentials,
     ) -> None:
-        self.user = None if credentials is GUEST else credentials.access_key
+        self.user = None if credentials is ANONYMOUS else credentials.access_key
         self._security: dict[str, Any] = {
             "access_key": credentials.access_key,
             "secret_key": credentials.secret_key,

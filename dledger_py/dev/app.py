@@ -66,8 +66,8 @@ async def _serve_beside(cluster: Cluster, options: Options, arguments: Arguments
     tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
     host, local = (LOOPBACK,) * 2 if protected else (options.host, options.local_host)
 
-    def listen(option: str, given: int | None, usual: int) -> socket.socket:
-        port = arguments.choose_port(option, given, usual)
+    def listen(option: str, given: int | None, default: int) -> socket.socket:
+        port = arguments.choose_port(option, given, default)
         return listen_at(Wanted(setting=option, host=host, port=port))
 
     with (

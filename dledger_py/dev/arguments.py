@@ -62,13 +62,13 @@ class Arguments:
             ),
         )
 
-    def choose_port(self, option: str, given: int | None, usual: int) -> int:
-        """The given port; else the usual one if it is free and `--port` is not 0; else 0."""
+    def choose_port(self, option: str, given: int | None, default: int) -> int:
+        """The given port; else the default one if it is free and `--port` is not 0; else 0."""
         if given is not None or not self.port:
             return given or 0
         try:
-            listen_at(Wanted(setting=option, host=self.host, port=usual)).close()
+            listen_at(Wanted(setting=option, host=self.host, port=default)).close()
         except CannotListen:
-            log.warning("dev.port_replaced", option=option, taken=usual)
+            log.warning("dev.port_replaced", option=option, taken=default)
             return 0
-        return usual
+        return default

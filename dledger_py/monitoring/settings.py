@@ -35,7 +35,7 @@ class MetricsSettings:
         """Listen as the settings say, by default at `host` and `port`. None if metrics are off, or
         the default port is taken.
 
-        Metrics name topics and groups, so a server that is `protected` from strangers defaults to
+        Metrics name topics and groups, so a server that is `protected` defaults to
         loopback. `own_ports` are those that the server is about to open.
 
         **Blocks** for the resolver. **Raises** FailStop.

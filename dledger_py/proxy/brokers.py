@@ -5,7 +5,7 @@ one, so a failover does not wait for the name servers.
 
 Invariants:
 - A client's request is signed as that client's user or not at all, never as a server.
-- A request is repeated only within its broker group, which recognises a repeated send.
+- A request is repeated only within its broker group, which detects a repeated send.
 """
 
 import random

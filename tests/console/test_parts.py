@@ -97,7 +97,7 @@ async def test_sessions_are_bounded_and_expire(nursery, mock_clock, reserved_por
         return table.begin(SimpleNamespace(user=user, close=lambda: None))
 
     def alive(cookies):
-        return sum(table.viewer_of(each) is not table.guest for each in cookies)
+        return sum(table.viewer_of(each) is not table.anonymous for each in cookies)
 
     assert sessions.USER_SESSIONS_MAX == alive([begin("ada") for _ in range(20)])
     cookies = [begin(f"user-{number}") for number in range(100)]

@@ -81,7 +81,9 @@ def _section(group: BrokerGroup, events: Sequence[Event], span_s: int | None) ->
         "members": list(zip(group.members, states, strict=True)),
         "newest": newest,
         "scale": max([LAG_ENTRIES_MAX, *lags]),
-        "lanes": {node: [each for each in periods if each.node == node] for node in nodes if node},
+        "periods_by_node": {
+            node: [each for each in periods if each.node == node] for node in nodes if node
+        },
         "begin_ms": begin_ms,
         "end_ms": end_ms,
         "events": [each for each in own if each.at_ms >= begin_ms],

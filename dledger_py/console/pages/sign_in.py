@@ -22,7 +22,7 @@ async def form(visit: Visit) -> Response:
 
 async def sign_in(visit: Visit) -> Response:
     user = visit.text("user")
-    if await visit.sessions.guest.is_admitted():  # any name would pass, and stand in the log
+    if await visit.sessions.anonymous.is_admitted():  # any name would pass, and stand in the log
         return visit.go_to("/", "This cluster does not enforce access control: no need to sign in.")
     viewer = visit.sessions.new_viewer(Credentials(user, visit.fields.get("secret", "")))
     with ExitStack() as on_failure:
