@@ -43,7 +43,8 @@ class EffectPerformer:
         broker = self.broker
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
-        if committed.payload[0] == put_messages.TAG:
+        # A woken pop takes from all queues. Indexing them one by one leaves some for the next pop.
+        if committed.payload[0] == put_messages.TAG and not broker.held_pops.busy:
             self._index(applied.effects)  # it has no other effects
         else:
             for effect in applied.effects:
