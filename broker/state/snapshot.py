@@ -130,7 +130,7 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[Machine, Pla
 
 def _read_header(view: memoryview) -> tuple[Place, int]:
     if len(view) < HEADER.size:
-        raise SnapshotRefused(f"{len(view)} bytes, a header has {HEADER.size}: cut off")
+        raise SnapshotRefused(f"{len(view)} bytes, a header has {HEADER.size}: truncated")
     magic, version, flags, index, term, position, crc = HEADER.unpack_from(view)
     if magic != MAGIC:
         raise SnapshotRefused(f"magic {magic.hex()}, expected {MAGIC.hex()}: not a snapshot")
@@ -147,11 +147,11 @@ def _read_header(view: memoryview) -> tuple[Place, int]:
 def _read_section(view: memoryview, place: int, before: int) -> tuple[Kind, bytes, int]:
     left = len(view) - place - SECTION.size
     if left < 0:
-        raise SnapshotRefused(f"byte {place}: the snapshot is cut off, a section is missing")
+        raise SnapshotRefused(f"byte {place}: the snapshot is truncated, a section is missing")
     number, length, crc = SECTION.unpack_from(view, place)
     if length > left:
         raise SnapshotRefused(
-            f"byte {place}: a section of {length} bytes, only {left} follow: cut off or damaged"
+            f"byte {place}: a section of {length} bytes, only {left} follow: truncated or damaged"
         )
     body = bytes(view[place + SECTION.size : place + SECTION.size + length])
     found = _chained(before, number, body)

@@ -341,7 +341,7 @@ def test_every_flipped_bit_is_found() -> None:
 def test_every_truncation_is_found() -> None:
     data = encode_snapshot(example(), AT)
     for length in range(len(data)):
-        with pytest.raises(SnapshotRefused, match="cut off"):
+        with pytest.raises(SnapshotRefused, match="truncated"):
             restore_snapshot(data[:length])
 
 
@@ -387,14 +387,14 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
 @pytest.mark.parametrize(
     "data, reason",
     [
-        (b"", "0 bytes, a header has 40: cut off"),
+        (b"", "0 bytes, a header has 40: truncated"),
         (b"x" + GOOD[1:], "magic .* not a snapshot"),
         (damaged(20), "header: crc .* damaged"),
         (headed(6), "version 6 flags 0, this build knows versions up to 5, flags 0"),
         (headed(0), "version 0 flags 0, this build knows"),
         (headed(1, 1), "version 1 flags 1, this build knows"),
-        (GOOD[: HEADER.size], "byte 40: the snapshot is cut off, a section is missing"),
-        (GOOD[:-1], "only 3 follow: cut off or damaged"),
+        (GOOD[: HEADER.size], "byte 40: the snapshot is truncated, a section is missing"),
+        (GOOD[:-1], "only 3 follow: truncated or damaged"),
         (damaged(HEADER.size + SECTION.size), "byte 40: section crc .* damaged or out of place"),
         (damaged(HEADER.size), "byte 40: section crc"),
         (without(Kind.GROUPS), "section crc .* out of place"),
