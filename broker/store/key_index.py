@@ -145,7 +145,7 @@ class KeyIndex(SupervisedTask):
             applied, now_s = self.broker.applied_place()[1], trio.current_time()
             grown = (applied - seen) / max(now_s - seen_s, 1e-3)
             seen, seen_s = applied, now_s
-            self._drop_trimmed_files()
+            await self._drop_trimmed_files()
             share = share_of_time(bytes_per_s=grown, behind_bytes=self._behind_bytes())
             used_s = 0.0
             while self._behind_bytes() >= RANGE_BYTES and used_s < share * ROUND_S:
@@ -161,7 +161,7 @@ class KeyIndex(SupervisedTask):
             of = self.broker.ledger.log
             key_range = await self._in_thread(read_range, of, first_index, last_index)
         except LookupError:
-            self._drop_trimmed_files()  # retention has just deleted the entry
+            await self._drop_trimmed_files()  # retention has just deleted the entry
             return
         if changes != self._changes:
             return  # ranges were dropped meanwhile
@@ -183,11 +183,11 @@ class KeyIndex(SupervisedTask):
     def _behind_bytes(self) -> int:
         return self.broker.applied_place()[1] - self.next_position
 
-    def _drop_trimmed_files(self) -> None:
+    async def _drop_trimmed_files(self) -> None:
         """Remove files whose entries the log has deleted. **Raises** OSError."""
         of = self.broker.ledger.log
         while self.files and self.files[0].last_index < of.first_index:
-            remove(self.files.pop(0))
+            await self._in_thread(remove, self.files.pop(0))
         if self.next_index < of.first_index:
             self._restart()
 

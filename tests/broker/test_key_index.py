@@ -102,10 +102,10 @@ async def test_key_files_are_removed_with_their_entries(tmp_path, small) -> None
     log = log_of(15)
     index = await indexed(log, tmp_path)
     log.first_index = 6
-    index._drop_trimmed_files()
+    await index._drop_trimmed_files()
     kept, left = spans(index), len(list(tmp_path.iterdir()))
     log.first_index = 15
-    index._drop_trimmed_files()
+    await index._drop_trimmed_files()
 
     assert ([(5, 8), (9, 12)], 2) == (kept, left)
     assert ([], [], 15) == (index.files, list(tmp_path.iterdir()), index.next_index)
