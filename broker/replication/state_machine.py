@@ -7,6 +7,7 @@ trimmed, it rebuilds the queues from the rest of the log and the snapshot.
 """
 
 from collections.abc import Callable, Iterator
+from typing import Final
 
 import structlog
 from attrs import define, field
@@ -14,13 +15,16 @@ from attrs import define, field
 from dledger_py.actors import FailStop
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.machine import Machine
-from dledger_py.broker.state.snapshot import Captured, Place, capture, restore_snapshot
+from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
 from dledger_py.broker.store.checkpoints import CannotResume, Checkpoint, Reached
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.rebuilding import index_again
 from dledger_py.ledger.machine import Applied, Committed, StatePlace
 
 log = structlog.get_logger()
+
+SLICE_BYTES: Final = 4096
+"""Of a snapshot, encoded at a time: all small sections, or one large one."""
 
 
 @define(eq=False)
@@ -39,7 +43,9 @@ class BrokerStateMachine:
     def capture(self, place: StatePlace) -> "WrittenState":
         self._begin()  # a member may be told to stop before it has applied anything
         at = Place(index=place.index, term=place.term, position=place.position)
-        return WrittenState(capture(self.machine, at), self.queues.checkpoint(), self.queues)
+        return WrittenState(
+            capture(self.machine, at).chunks(), self.queues.checkpoint(), self.queues
+        )
 
     def restore(self, body: bytes) -> bool:
         restored, at = self._read(body)
@@ -92,18 +98,30 @@ class BrokerStateMachine:
 class WrittenState:
     """The tables of one moment, and the consume queues as far as they reached then."""
 
-    captured: Captured
+    unencoded: Iterator[bytes]
     checkpoint: Checkpoint
     queues: ConsumeQueues
+    _chunks: list[bytes] = field(factory=list, init=False)
 
     def prepare(self) -> bool:
-        return self.checkpoint.write_some()
+        return self._encode_some() or self.checkpoint.write_some()
+
+    def _encode_some(self) -> bool:
+        """Not in a thread: it would take the interpreter at each system call of the event loop, and
+        so stall one iteration for most of the encoding."""
+        size = 0
+        for chunk in self.unencoded:
+            self._chunks.append(chunk)
+            size += len(chunk)
+            if size >= SLICE_BYTES:
+                return True
+        return False
 
     def sync(self) -> None:
         self.checkpoint.sync()
 
     def chunks(self) -> Iterator[bytes]:
-        return self.captured.chunks()
+        return iter(self._chunks)
 
     def release(self) -> None:
         self.checkpoint.release()

@@ -83,9 +83,9 @@ class Queues:
     def rows(self) -> list[Primitives]:
         """(topic, queue id, min offset, next offset, last stored ms), sorted."""
         return [
-            [topic, queue_id, queue.min_offset, queue.next_offset, queue.last_stored_ms]
-            for topic, queues in sorted(self.by_topic.items())
-            for queue_id, queue in sorted(queues.items())
+            (topic, queue_id, queue.min_offset, queue.next_offset, queue.last_stored_ms)
+            for topic in sorted(self.by_topic)
+            for queue_id, queue in sorted(self.by_topic[topic].items())
         ]
 
     def restore(self, topic: str, queue_id: int, queue: Queue) -> None:

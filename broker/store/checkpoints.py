@@ -13,7 +13,7 @@ caller's snapshot, which exists only after `sync`, says how far the files can be
 of topics that were deleted since the last snapshot are set aside, since a start from that snapshot
 has these topics. A failed sync is `FailStop`, never tried again.
 
-Only the loop writes; the thread syncs by descriptors of its own. It may sync files of a topic that
+Only the loop writes; the thread opens the files that it syncs. It may sync files of a topic that
 is being deleted or created again: this is harmless, since syncing changes nothing.
 """
 
@@ -30,7 +30,11 @@ from dledger_py.broker.formats import UNIT, UNIT_PLACE, place_in_file, queue_fil
 from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, folder_name, remove
 from dledger_py.runtime import system
 
-TAILS_PER_SLICE: Final = 16  # 0.1 to 0.4 ms each where folders are new, far less where not
+TAILS_PER_SLICE: Final = 2  # 0.1 to 0.4 ms each where folders are new, far less where not
+
+SINGLE_SYNCS_MAX: Final = 500
+"""More files are synced by one call for their file system. That takes a tenth of the time, but also
+writes what other programs have left unsynced there."""
 
 
 class CannotResume(Exception):
@@ -74,29 +78,22 @@ class Checkpoint:
         if not self._tails and not self._written:
             self._written = True
             self._files.prepare_aside()
-            for key, new in self._files.take_unsynced().items():
-                self._unsynced[key] = new or self._unsynced.get(key, False)
+            self._files.give_back_unsynced(self._unsynced)  # those of topics set aside meanwhile
+            self._unsynced = self._files.take_unsynced()
         return bool(self._tails)
 
     def sync(self) -> None:
         """Make the files and their names durable. Any thread, after `write_some` returned False.
 
         **Blocks**: for one fdatasync per file written since the last checkpoint, one fsync per
-        folder with a new one. **Durability**: what was indexed when the checkpoint began.
-        **Raises** `FailStop`.
+        folder with a new one; for many files, one sync of the file system. **Durability**: what was
+        indexed when the checkpoint began. **Raises** `FailStop`.
         """
         assert self._written, "tails are not written yet"
-        new_folders: dict[tuple[str, str], None] = {}
-        for (topic, queue_id, name), new in self._unsynced.items():
-            self._sync(topic, f"{queue_id}/{name}", _sync_file)
-            if new:
-                new_folders[topic, str(queue_id)] = None
-                new_folders[topic, ""] = None
-        for topic, within in new_folders:
-            self._sync(topic, within, _sync_folder)
+        if len(self._unsynced) <= SINGLE_SYNCS_MAX or not self._sync_file_system():
+            self._sync_each()
         # Also if no file is new: topics may have been removed. The folder for topics set aside
-        # exists
-        # by now, so the directory need not be synced again for topics that are set aside later.
+        # exists by now, so the directory need not be synced again for those set aside later.
         root = self._files.directory
         _sync_folder(root.parent)
         _sync_folder(root)
@@ -134,9 +131,31 @@ class Checkpoint:
                 (topic, queue_id, name): new
                 for (topic, queue_id, name), new in self._unsynced.items()
                 # Of a topic that was set aside, only files created afterwards matter.
-                if topic not in self._moved or (self._files.folder(topic, queue_id) / name).exists()
+                if topic not in self._moved
+                or os.path.exists(f"{self._files.folder(topic, queue_id)}/{name}")
             }
         )
+
+    def _sync_file_system(self) -> bool:
+        """False where the system cannot."""
+        descriptor = self._files.directory_descriptor
+        if descriptor is None or not system.can_sync_file_system(descriptor):
+            return False
+        try:
+            system.sync_file_system(descriptor)
+        except OSError as error:
+            raise FailStop(f"syncing consume queues {self._files.directory}: {error}") from error
+        return True
+
+    def _sync_each(self) -> None:
+        new_folders: dict[tuple[str, str], None] = {}
+        for (topic, queue_id, name), new in self._unsynced.items():
+            self._sync(topic, f"{queue_id}/{name}", _sync_file)
+            if new:
+                new_folders[topic, str(queue_id)] = None
+                new_folders[topic, ""] = None
+        for topic, within in new_folders:
+            self._sync(topic, within, _sync_folder)
 
     def _sync(self, topic: str, within: str, sync: Callable[[Path], bool]) -> None:
         """Sync a file or folder of a topic, also if the topic was set aside."""

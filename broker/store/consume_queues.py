@@ -22,7 +22,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py import native
-from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.formats import UNIT, UNIT_PLACE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import Checkpoint, Reached, resume
 from dledger_py.broker.store.queue_files import QueueFiles
@@ -88,7 +88,7 @@ class ConsumeQueues:
     _flushes: int = field(default=0, init=False)
     _checkpoint: Checkpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The first offsets of queues that were trimmed since the last checkpoint began."""
+    """The first offsets of queues that were trimmed past a file since the last checkpoint began."""
     _outgrown: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """The same, before the current checkpoint began."""
     _covered: bool = field(default=False, init=False)
@@ -213,8 +213,9 @@ class ConsumeQueues:
         queue = self._get(topic, queue_id)
         if queue is not None and queue.min_offset < first_offset:
             assert first_offset <= queue.next_offset
+            if queue_file_name(first_offset) != queue_file_name(queue.min_offset):
+                self._trimmed[topic, queue_id] = first_offset
             queue.min_offset = first_offset
-            self._trimmed[topic, queue_id] = first_offset
 
     def first_at(self, topic: str, queue_id: int, position: int) -> int:
         """The first offset whose message is at this log position or behind it.

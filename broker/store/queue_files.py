@@ -42,6 +42,8 @@ class QueueFiles:
 
     directory: Path
     open_files_max: int = OPEN_FILES_MAX
+    directory_descriptor: int | None = field(default=None, init=False)
+    """Open since before the first write, so that a sync by it reports each write that failed."""
     _open: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
     _unsynced: dict[Key, bool] = field(factory=dict, init=False)
     """Files written since the last sync, and whether they are new."""
@@ -75,6 +77,8 @@ class QueueFiles:
             try:
                 key = (topic, queue_id, name)
                 descriptor = self._descriptor(key)
+                if self.directory_descriptor is None:
+                    self.directory_descriptor = os.open(self.directory, os.O_RDONLY)
                 self._unsynced.setdefault(key, False)
                 _write_all(descriptor, part, place_in_file(offset))
             except OSError as error:
@@ -115,7 +119,7 @@ class QueueFiles:
                 if descriptor is not None:
                     os.close(descriptor)
                 self._unsynced.pop((topic, queue_id, name), None)
-                os.unlink(folder / name)
+                os.unlink(f"{folder}/{name}")
         except FileNotFoundError:
             pass  # it has no files yet
         except OSError as error:
@@ -168,14 +172,17 @@ class QueueFiles:
         """The folder of a topic."""
         return self.directory / folder_name(topic)
 
-    def folder(self, topic: str, queue_id: int) -> Path:
-        """The folder of a queue."""
-        return self.topic_folder(topic) / str(queue_id)
+    def folder(self, topic: str, queue_id: int) -> str:
+        """The folder of a queue. No `Path`: building one takes longer than opening a file."""
+        return f"{self.directory}/{folder_name(topic)}/{queue_id}"
 
     def close(self) -> None:
         """Close all files."""
         while self._open:
             os.close(self._open.popitem()[1])
+        if self.directory_descriptor is not None:
+            os.close(self.directory_descriptor)
+            self.directory_descriptor = None
 
     def _descriptor(self, key: Key) -> int:
         descriptor = self._open.get(key)
@@ -185,11 +192,12 @@ class QueueFiles:
         while len(self._open) >= self.open_files_max:
             os.close(self._open.popitem(last=False)[1])
         topic, queue_id, name = key
-        path = self.folder(topic, queue_id) / name
+        folder = self.folder(topic, queue_id)
+        path = f"{folder}/{name}"
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
-            path.parent.mkdir(parents=True, exist_ok=True)
+            os.makedirs(folder, exist_ok=True)
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             self._unsynced[key] = True
         self._open[key] = descriptor

@@ -54,6 +54,20 @@ FOLDER = "snapshots"
 LOOK_S = 0.2
 """How often the log's growth is checked, and whether it is on the disk."""
 
+SLICE_S = 0.002
+"""How long a snapshot is prepared on the event loop at a time."""
+
+PAUSE_FACTOR = 30
+"""After a slice of preparing, the snapshotter pauses up to so many times as long: a snapshot of
+thousands of queues then takes 3 % of the event loop's time."""
+
+PAUSE_S_MAX = 0.1
+"""A slice in which the process stalled must not delay the snapshot, or a stop, for long."""
+
+PACED_INTERVALS = 4
+"""Pauses shrink as the log grows behind the snapshot, and end at so many `snapshot_every_bytes`: a
+start after a crash applies all of that again."""
+
 
 @frozen(kw_only=True)
 class MachineSnapshots:
@@ -182,6 +196,7 @@ class Snapshotter:
         self._every_bytes = config.snapshot_every_bytes
         self._run_in_thread = host.run_in_thread
         self._last_position = applier.applied_position
+        self._stopping = False
         self.taken = 0
 
     def trim(self, index: int) -> None:
@@ -192,10 +207,14 @@ class Snapshotter:
 
     async def run(self, inbox: Inbox[Never]) -> None:
         """**Raises** FailStop."""
+        self._stopping = False
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._take_from_time_to_time)
             inbox.ready()
-            await inbox.wait_closed()
+            try:
+                await inbox.wait_closed()
+            finally:
+                self._stopping = True
             nursery.cancel_scope.cancel()
         if self._applier.applied_position > self._last_position:
             await self._take()
@@ -225,8 +244,7 @@ class Snapshotter:
             return  # the log is being applied again, up to the newest snapshot
         snapshot = self._machine.capture(place)
         try:
-            while snapshot.prepare():
-                await trio.lowlevel.checkpoint()
+            await self._prepare(place, snapshot)
             # Asynchronous flush lags behind, in a thread that tells the loop of no sync of its own.
             while self._log.durable_index < place.index:  # noqa: ASYNC110
                 await trio.sleep(LOOK_S)
@@ -238,6 +256,16 @@ class Snapshotter:
         self._last_position = place.position
         self.taken += 1
         log.info("snapshot.taken", index=place.index, term=place.term, size_bytes=size)
+
+    async def _prepare(self, place: StatePlace, snapshot: Snapshot) -> None:
+        await trio.lowlevel.checkpoint()  # capturing was a slice, too
+        began_s = trio.current_time()
+        while snapshot.prepare():
+            if (slice_s := trio.current_time() - began_s) < SLICE_S:
+                continue
+            intervals = (self._applier.applied_position - place.position) / self._every_bytes
+            await trio.sleep(0 if self._stopping else pause_s(slice_s, intervals=intervals))
+            began_s = trio.current_time()
 
     def _write(self, place: StatePlace, snapshot: Snapshot) -> int:
         entry: StoredEntry
@@ -262,3 +290,9 @@ class Snapshotter:
         )
         snapshot.release()
         return size
+
+
+def pause_s(slice_s: float, *, intervals: float) -> float:
+    """The pause after a slice, when the log has grown by so many `snapshot_every_bytes` since the
+    snapshot began."""
+    return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(0.0, 1 - intervals / PACED_INTERVALS)

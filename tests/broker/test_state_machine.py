@@ -9,6 +9,8 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.snapshot import Place, encode_snapshot
+from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.ledger.machine import Committed, StatePlace
@@ -164,3 +166,17 @@ def test_an_empty_state_can_be_saved_while_the_first_command_arrives(tmp_path) -
 
     assert not more
     assert () == tuple(applied.effects)
+
+
+def test_a_large_state_is_encoded_in_slices_as_it_was_captured(tmp_path) -> None:
+    machine = Machine()
+    machine.topics.put([TopicConfig(name=f"t{number}") for number in range(3000)], 0)
+    expected = encode_snapshot(machine, Place(index=1, term=1, position=40))
+    of = BrokerStateMachine(machine, ConsumeQueues(QueueFiles(tmp_path / "consumequeue")))
+    written = of.capture(StatePlace(index=1, term=1, position=40))
+    slices = 0
+    while written.prepare():
+        slices += 1
+        machine.topics.drop(f"t99{slices}", 0)
+
+    assert (3, expected) == (slices, b"".join(written.chunks()))

@@ -303,3 +303,24 @@ async def test_a_disk_that_fails_under_a_snapshot_ends_the_member(open_group):
     assert failure is not None
     assert "the snapshot at" in str(failure)
     assert "No space left" in str(failure)
+
+
+@pytest.mark.parametrize(
+    "slice_s, intervals, pause_s",
+    [(0.001, 0, 0.03), (0.001, 2, 0.015), (0.001, 4, 0), (0.001, 9, 0), (5, 0, 0.1)],
+)
+def test_pauses_between_slices_shrink_as_the_log_grows(slice_s, intervals, pause_s):
+    assert pytest.approx(pause_s) == snapshotter.pause_s(slice_s, intervals=intervals)
+
+
+async def test_the_snapshot_of_a_stop_does_not_pause(open_group, monkeypatch):
+    pauses = []
+    monkeypatch.setattr(snapshotter, "SLICE_S", 0)
+    monkeypatch.setattr(snapshotter, "pause_s", lambda slice_s, **_: pauses.append(slice_s) or 0)
+    async with open_group(1, machine=Diary) as group:
+        await group.start()
+        leader = await group.wait_leader()
+        await commit_all(leader, texts(1))
+        await group.stop("n0")
+
+    assert (2, []) == (leader.machine.calls.count("prepare"), pauses)
