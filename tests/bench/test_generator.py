@@ -21,6 +21,7 @@ from dledger_py.client import Client, Message, NoRoute, Queue, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.wire.frame import Framer
 from dledger_py.remoting.wire.signatures import signature_of
+from tests.polling import wait_next_poll
 
 DEADLINE_S = 180
 DIALECTS = ("remoting", "amqp", "nats", "kafka")
@@ -66,7 +67,7 @@ async def queues_of(mq: Client, topic: str) -> tuple[Queue, ...]:
         try:
             return await mq.queues(topic)
         except NoRoute:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
 
 
 async def stored(mq: Client, topic: str) -> list[Message]:
@@ -164,7 +165,7 @@ async def test_a_stall_is_charged_to_all_that_was_due(generator: Path, tmp_path:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(publish, address)
                 while await stored_count(mq, "Stalled") < 10:
-                    await trio.lowlevel.checkpoint()
+                    await wait_next_poll()
                 (node,) = cluster.members
                 cluster.pause(node)
                 await trio.sleep(1)  # the stall itself, not a wait for something

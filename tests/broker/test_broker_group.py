@@ -18,6 +18,7 @@ from dledger_py.remoting.wire.frame import Framer, encode_request
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.schema import encode
 from tests.broker.running_brokers import GROUP, brokers, dial, pull, send
+from tests.polling import wait_next_poll
 
 
 def bodies(reply) -> list[bytes]:
@@ -246,7 +247,7 @@ async def test_a_fourth_member_joins_leads_and_is_found_by_the_others(tmp_path) 
             newcomer = group.members["n3"]
             members = newcomer.broker.context.ledger.members
             while "n3" not in members.voters or members.changing:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             with pytest.raises(ResponseError) as again:
                 await client.call(ChangeMembers(change="add", node="n3", address=group.peer("n3")))
             await client.call(TransferLeadership(transferee_id="n3"))

@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-import trio
 
 from dledger_py.broker.replication import retention
 from dledger_py.client.connection import Connection
@@ -14,6 +13,7 @@ from dledger_py.remoting.wire.message import decode_records
 from tests.broker.running_brokers import BrokerGroup, brokers, dial, pull, send
 from tests.broker.test_reopening import Dialled, Nodes
 from tests.broker.transaction_requests import half_send
+from tests.polling import wait_next_poll
 
 TIMED = {"TIMER_DELAY_SEC": "3600"}
 
@@ -141,13 +141,13 @@ async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, m
         leader = await nodes.wait_leader(*group.names)
         away, _third = (name for name in group.names if name != leader)
         while len(nodes.broker(away).context.state.topics) < 10:  # or it has nothing to go on from
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         await nodes.stop(away)
         async with dial(Dialled(nodes.broker(leader))) as client:
             for number in range(200):
                 last = await send(client, "orders", b"%0500d" % number, properties=text(number, {}))
             while nodes.broker(leader).context.ledger.first_position < 60_000:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             nodes.start(away)
             await nodes.until(lambda: nodes.ready.count(away) == 1)
             await client.call(TransferLeadership(transferee_id=away))

@@ -16,6 +16,7 @@ from dledger_py.remoting.wire.message import (
     pack_host,
 )
 from tests.broker.running_brokers import PATIENCE_S, brokers, dial, send
+from tests.polling import wait_next_poll
 
 FOR_EVER_MS = (1 << 63) - 1
 
@@ -46,12 +47,12 @@ def keyed(keys: str, unique: str = "") -> str:
 
 @pytest.fixture
 def small(monkeypatch):
-    """An index with small files that does not pause."""
+    """An index with small files that hardly pauses."""
     for module in (key_ranges, key_index):
         monkeypatch.setattr(module, "RANGE_BYTES", 1000)
     monkeypatch.setattr(key_index, "FILE_RANGES", 3)
     monkeypatch.setattr(key_index, "ROUND_S", 0.001)
-    monkeypatch.setattr(key_index, "IDLE_S", 0)
+    monkeypatch.setattr(key_index, "IDLE_S", 0.005)
 
 
 async def wait_indexed(member) -> None:
@@ -59,7 +60,7 @@ async def wait_indexed(member) -> None:
     index, broker = member.broker.key_index, member.broker
     with trio.fail_after(PATIENCE_S):
         while broker.context.applied_place()[1] - index.next_position >= 1000 or not index.files:
-            await trio.to_thread.run_sync(int)  # releases the GIL for the index's thread
+            await wait_next_poll()
 
 
 async def fill(client, count: int = 40) -> None:
@@ -304,7 +305,7 @@ async def test_a_start_reuses_key_files_and_rebuilds_corrupt_ones(tmp_path, smal
             answers = [await found(client, "orders", f"U{number}") for number in range(40)]
         with trio.fail_after(PATIENCE_S):
             while before != names_in(folder)[: len(before)]:  # the last is written behind its index
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
 
     assert [[b"m%d" % n + bytes(100)] for n in range(40)] == answers
 

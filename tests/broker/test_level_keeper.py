@@ -17,6 +17,7 @@ from dledger_py.broker.state.feature_level import FIRST, HIGHEST, FeatureLevel
 from dledger_py.remoting.router import routes
 from dledger_py.remoting.server import Server
 from tests.broker.running_brokers import brokers
+from tests.polling import wait_next_poll
 
 
 @define(eq=False)
@@ -87,4 +88,4 @@ async def test_a_new_group_goes_by_the_newest_rules(tmp_path) -> None:
         await group.start()
         members = [await group.wait_leader(), *await group.wait_followers()]
         while not all(each.broker.context.state.feature_level.has(HIGHEST) for each in members):
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()

@@ -48,6 +48,7 @@ from dledger_py.remoting.wire.message import (
     parse_offset_message_id,
 )
 from tests.broker.running_brokers import GROUP, brokers, dial, pull, send
+from tests.polling import wait_next_poll
 
 
 async def refused(awaitable) -> tuple[int, str]:
@@ -378,7 +379,7 @@ async def test_a_crashed_actor_comes_back_and_so_do_those_that_need_it(
                 broken.setattr(LongPolls, "expire", _crash)  # the clock calls it
                 await client.wait_closed()
         while broker.context.server is server or not broker.context.server.addresses:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         async with dial(member) as client:
             await send(client, "orders", b"after")
             pulled = await pull(client, "orders")

@@ -25,6 +25,7 @@ from dledger_py.ledger.errors import TransferFailed
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.ledger.machine import RoleView
 from tests.broker.running_brokers import brokers, dial, send
+from tests.polling import wait_next_poll
 
 LEADS = Observation(leader="n1", leads=True, in_step=True)
 FOLLOWS = Observation(leader="n0", leads=False, in_step=False)
@@ -314,7 +315,7 @@ async def test_a_preferred_member_that_may_not_lead_does_not_stop_the_others(tmp
         group.members["n1"].broker.context.ledger.set_electable(False)
         policy = leader.broker.preferred_leader.policy
         while not policy.failures:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         async with dial(leader) as client:
             stored = await send(client, "orders")
         still = leader.leads

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
@@ -37,6 +36,7 @@ from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send
 from tests.broker.test_reopening import Dialled, Nodes
+from tests.polling import wait_next_poll
 from tests.state.example_commands import Entry, log_of
 
 TOPICS = ("a", "b")
@@ -345,7 +345,7 @@ async def test_a_member_that_fell_behind_serves_what_the_others_serve(tmp_path) 
         leader = await nodes.wait_leader("n0", "n1")
         index = nodes.broker(leader).context.ledger.applied_index
         while nodes.broker("n2").context.ledger.applied_index < index:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         first = nodes.broker("n2").context.queues.min_offset("orders", 0)
         bodies = []
         for name in (leader, "n2"):

@@ -13,6 +13,7 @@ from dledger_py.ledger import scrubber
 from dledger_py.ledger.errors import Reopen
 from dledger_py.storage import sparse_index
 from tests.broker.running_brokers import LOOK_S, BrokerGroup, brokers, dial, pull, send
+from tests.polling import wait_next_poll
 
 TOPIC = "TopicTest"
 
@@ -60,7 +61,7 @@ class Nodes:
             ]
 
         while not leading():
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         return leading()[0]
 
     def broker(self, name: str):
@@ -132,7 +133,7 @@ async def _start_and_store(nodes: Nodes) -> str:
     ledger = nodes.broker(victim).context.ledger
     index = nodes.broker(leader).context.ledger.applied_index
     while ledger.applied_index < index:
-        await trio.lowlevel.checkpoint()
+        await wait_next_poll()
     return victim
 
 

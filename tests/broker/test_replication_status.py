@@ -1,6 +1,5 @@
 """What `haStatus`, `getBrokerEpoch` and the commands that clean up are told."""
 
-import trio
 from attrs import evolve
 
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -14,6 +13,7 @@ from dledger_py.remoting.commands.upkeep import (
     ReplicationStatus,
 )
 from tests.broker.running_brokers import brokers, dial, send
+from tests.polling import wait_next_poll
 
 
 async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
@@ -76,6 +76,6 @@ async def test_expired_messages_go_as_soon_as_any_member_is_asked(tmp_path, monk
         while not all(
             member.broker.context.queues.min_offset("orders", 0) for member in (leader, follower)
         ):
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
 
     assert kept == 0

@@ -26,6 +26,7 @@ from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import End, segment_start
 from tests.broker.running_brokers import brokers, dial, pull, send
 from tests.broker.test_broker_group import bodies
+from tests.polling import wait_next_poll
 
 HOUR_MS = 3_600_000
 BOUNDARIES = tuple(End(index, 1, 100 * index, 0) for index in (10, 20, 30))
@@ -212,7 +213,7 @@ async def test_a_group_lets_the_oldest_messages_go_and_serves_the_rest(tmp_path,
                 await send(client, "orders", b"%0500d" % number)
             members = list(group.members.values())
             while not all(short_enough(m.broker.context.ledger.log, 40_000) for m in members):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             await group.wait_applied_alike()
             first = (await client.call(GetMinOffset(topic="orders", queue_id=0))).header.offset
             too_old = await pull(client, "orders", 0)

@@ -11,6 +11,7 @@ from dledger_py.cluster import control
 from dledger_py.cluster.attached import AttachedCluster
 from dledger_py.cluster.errors import ClusterError, NotRunning
 from dledger_py.cluster.local import LocalCluster
+from tests.polling import wait_next_poll
 
 MODULES = {"namesrv": "dledger_py.namesrv", "broker": "standin_server"}
 
@@ -49,7 +50,7 @@ async def test_a_killed_broker_is_gone_and_the_keeper_reports_it(tmp_path: Path)
             pid = await trio.to_thread.run_sync(attached.kill, "n0")
 
             while not ended:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             with pytest.raises(NotRunning):
                 attached.kill("n0")
             with pytest.raises(ClusterError, match="no member 'n5': there are n0"):

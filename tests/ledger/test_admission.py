@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-import trio
 from structlog.testing import capture_logs
 
 from tests.ledger.test_group import commands, commit_all
+from tests.polling import wait_next_poll
 
 
 def said(logs, event, **facts):
@@ -26,7 +26,7 @@ async def dialled(member, times):
         (link,) = member.ledger.parts.links.all()
         if link.statistics().dials >= times:
             return
-        await trio.lowlevel.checkpoint()
+        await wait_next_poll()
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ async def test_an_unknown_peer_is_refused_and_the_group_goes_on(open_group):
         with capture_logs() as logs:
             await group.start("n2", cluster="berlin")
             while len(said(logs, "peer.dial_refused")) < 4:  # two directions, seen from either end
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
         await commit_all(leader, commands(5))
 
         assert leader is await group.wait_leader()

@@ -9,6 +9,7 @@ from dledger_py.ledger.peer_frames import encode_head
 from dledger_py.raft.vocabulary import AppendEntries, Entry
 from dledger_py.storage import batch
 from dledger_py.storage.formats import EMPTY
+from tests.polling import wait_next_poll
 
 
 class Leader:
@@ -53,7 +54,7 @@ async def written(follower, position):
     log = follower.ledger.log
     with trio.fail_after(20):
         while log.durable_position != position:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
     return bytes(log.read_bytes(0, position))
 
 

@@ -13,6 +13,7 @@ from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.raft.membership import decode
 from dledger_py.runtime.host import RealHost
 from tests.ledger.test_snapshotter import Diary, commit_all, texts
+from tests.polling import wait_next_poll
 
 HOST = RealHost()
 
@@ -80,7 +81,7 @@ async def test_what_is_not_committed_is_never_handed_out(open_group):
         committed = leader.ledger.committed_position
         leader.ledger.propose(b"alone", lambda _: None)
         while leader.ledger.log.durable_position == committed:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         async with fetch_from(leader) as fetch:
             told = await fetch.describe()
             with pytest.raises(FetchFailed, match="committed up to"):

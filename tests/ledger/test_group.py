@@ -15,6 +15,7 @@ from dledger_py.ledger.fetch_frames import decode_refusal, encode_refusal
 from dledger_py.ledger.peer_frames import Hello, encode_hello
 from dledger_py.storage import Identity, recover
 from dledger_py.storage.fault_injection import FaultyFiles
+from tests.polling import wait_next_poll
 
 POISON = b"poison"
 """The machine of these tests fails on it."""
@@ -38,7 +39,7 @@ async def wait_written_down(group, *names):
         )
 
     while not known():
-        await trio.lowlevel.checkpoint()
+        await wait_next_poll()
 
 
 async def commit_all(member, payloads):
@@ -693,7 +694,7 @@ async def test_a_member_of_another_cluster_is_not_let_in(open_group):
         unknown_peer = group.members["n2"]
         # Its dials were closed and so were those to it, more than once.
         while min(link.dials for link in unknown_peer.ledger.statistics().links) < 3:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
 
         assert [] == unknown_peer.machine.commands
         assert "leader" != unknown_peer.ledger.view.role
@@ -850,6 +851,6 @@ async def test_async_flush_commits_and_reaches_the_disk_in_the_end(open_group):
         log = leader.ledger.log
         with trio.fail_after(20):
             while log.durable_position < log.end_position:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
 
         assert commands(10) == leader.machine.commands

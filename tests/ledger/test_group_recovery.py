@@ -3,7 +3,6 @@
 import shutil
 
 import pytest
-import trio
 from attrs import evolve
 
 from dledger_py.ledger.details import Details
@@ -25,6 +24,7 @@ from dledger_py.storage.inspection import NoLog
 from tests.ledger.test_group import commands, commit_all, wait_written_down
 from tests.ledger.test_membership import members_of as members_in
 from tests.ledger.test_membership import wait_voters
+from tests.polling import wait_next_poll
 
 ME = Identity(cluster="dledger", group="broker-a", member="n1")
 FILES = RealFiles()
@@ -237,7 +237,7 @@ async def test_a_restored_group_has_what_was_committed(open_group, tmp_path):
         written = leader.ledger.parts.writer._hard_state
         last = leader.ledger.statistics().raft.last_index
         while written.load().commit < last:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         backup = str(tmp_path / "backup")
         made = back_up(
             FILES,

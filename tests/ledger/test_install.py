@@ -23,6 +23,7 @@ from tests.ledger.test_membership import (
 )
 from tests.ledger.test_repair import Died, Disks, others_than
 from tests.ledger.test_snapshotter import Diary, texts
+from tests.polling import wait_next_poll
 
 SEGMENT_BYTES = 700
 SETTINGS = {"machine": Diary, "segment_size_bytes": SEGMENT_BYTES}
@@ -191,7 +192,7 @@ async def test_a_damaged_log_is_not_replaced_by_a_copy_that_may_lack_what_it_hel
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
             while not any(each["event"] == "log.install_delayed" for each in logs):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             delayed = next(each for each in logs if each["event"] == "log.install_delayed")
             assert "to be committed" in delayed["reasons"][0]
             await commit_all(await group.wait_leader(), [b"%d" % n * 2000 for n in range(4)])
@@ -268,7 +269,7 @@ async def test_a_copy_goes_on_after_a_power_failure_at_any_point(open_group, mon
             member = group.make(name)
             await group.nursery.start(member.run)
             while not member.ended.is_set() and member.ledger.statistics() is None:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             if member.ledger.statistics() is not None:
                 break  # the data directory was opened before the end
             assert "cannot be opened" in str(fail_stop_in(member.error))
@@ -371,7 +372,7 @@ async def test_an_installation_that_waits_says_so_and_can_be_stopped(open_group,
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
             while not any(each["event"] == "log.install_delayed" for each in logs):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
         assert member.ledger.statistics() is None, "no Raft runs"
         await group.stop(name)
 

@@ -8,6 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader
 from tests.ledger.test_group import commands, commit_all, wait_written_down
+from tests.polling import wait_next_poll
 
 INITIAL_MEMBERS = ("n0", "n1", "n2")
 
@@ -39,7 +40,7 @@ async def wait_voters(group, voters, *names):
         )
 
     while not completed():
-        await trio.lowlevel.checkpoint()
+        await wait_next_poll()
 
 
 async def test_initial_members_are_written_down_together_and_only_once(open_group):
@@ -230,7 +231,7 @@ async def test_the_last_that_can_be_reached_is_not_removed(open_group):
         gone, there = (name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(gone)
         while gone in leader.ledger._heard_lately():
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
 
         with pytest.raises(ChangeRefused, match=f"no majority: {gone} cannot be reached"):
             await leader.ledger.remove_member(there)
@@ -301,7 +302,7 @@ async def test_an_emptied_folder_is_refused_and_comes_back_as_a_new_member(
         await group.start(wiped)
         said = ""
         while "member.folder_unknown" not in said or "peer.refused" not in said:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
             said += capsys.readouterr().out
         assert f"replaceMember -m {wiped}" in said
         assert "another data folder" in said
@@ -425,7 +426,7 @@ async def test_a_member_that_moved_is_found_where_the_log_says_it_is(open_group)
             return found == (group.peers[moved], group.peers["n3"])
 
         while not known():
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         await commit_all(leader, commands(5))
         await group.wait_applied(5, moved)
 

@@ -15,6 +15,7 @@ from dledger_py.ledger.peer_frames import Hello, encode_hello
 from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.ledger.peer_listener import PeerListener, open_listener
 from dledger_py.runtime.host import RealHost
+from tests.polling import wait_next_poll
 
 HELLO = encode_hello(Hello(cluster="c", group="g", sender="a", receiver="b", incarnation=1))
 FRAME = b"\0\0\0\x05" + b"\0\0\0\x01" + b"\x80"
@@ -178,7 +179,7 @@ async def test_an_unreachable_peer_is_logged_once(listener, monkeypatch):
         async with running(link=link):
             with trio.fail_after(20):
                 while link.statistics().dials < 4:
-                    await trio.lowlevel.checkpoint()
+                    await wait_next_poll()
 
     (told,) = [each for each in logs if each["event"] == "peer.not_reached"]
     assert ("b", f"{host}:{port}", "Connection refused") == (

@@ -15,6 +15,7 @@ from dledger_py.storage import fault_injection
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.formats import EMPTY, ENTRY_HEADER_BYTES, HEADER_BLOCK_BYTES, walk
 from tests.ledger.test_group import commands, commit_all
+from tests.polling import wait_next_poll
 
 SEGMENT_BYTES = 700
 BYTE_CLASSES = {
@@ -234,7 +235,7 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
             while not any(each["event"] == "log.repair_delayed" for each in logs):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             delayed = next(each for each in logs if each["event"] == "log.repair_delayed")
             assert ["n0", "n1", "n2"] == sorted([name, *[r[:2] for r in delayed["reasons"]]])
             assert member.ledger.statistics() is None, "no Raft runs"
@@ -256,7 +257,7 @@ async def test_a_repair_that_waits_can_be_stopped(open_group, tmp_path, monkeypa
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
             while not any(each["event"] == "log.repair_delayed" for each in logs):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
         await group.stop(name)
 
         assert member.error is None
@@ -357,7 +358,7 @@ async def test_a_repair_begins_again_after_a_power_failure_at_any_point(
             member = group.make(name)
             await group.nursery.start(member.run)
             while not member.ended.is_set() and member.ledger.statistics() is None:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             if member.ledger.statistics() is not None:
                 break  # the data directory was opened before the end
             assert "cannot be opened" in str(fail_stop_in(member.error))

@@ -14,6 +14,7 @@ from dledger_py.storage import sparse_index
 from dledger_py.storage.log import Scrubbed
 from tests.ledger.test_group import commands, commit_all
 from tests.ledger.test_repair import Disks, places
+from tests.polling import wait_next_poll
 
 SETTINGS = {"segment_size_bytes": 700, "scrub_max_bytes_per_s": 1 << 40}
 
@@ -87,7 +88,7 @@ async def test_a_member_that_is_alone_goes_on_with_what_it_has(open_group, tmp_p
         with capture_logs() as logs:
             leader = await corrupt_leader(group, disks, tmp_path)
             while not any(each["event"] == "log.corrupted" for each in logs):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
 
         assert 41 == await leader.ledger.commit(b"goes on")
 
@@ -107,7 +108,7 @@ async def test_an_intact_log_is_read_again_and_again_while_members_go_on(open_gr
         await commit_all(leader, commands(40))
         begun = len(passes)
         while passes[begun:].count(0) < 10:
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         await commit_all(leader, commands(5, first=40))
         await group.wait_applied(45)
 

@@ -28,6 +28,7 @@ from tests.ledger.test_fetch_channel import hello_to
 from tests.ledger.test_group import closed_by_the_other_side, commands, commit_all
 from tests.ledger.test_peer_link import Inbox, link_to, running
 from tests.ledger.test_repair import Disks, filled, places
+from tests.polling import wait_next_poll
 from tests.remoting.test_server import until
 from tests.runtime.test_tls import CA, write_files
 
@@ -120,7 +121,7 @@ async def test_members_with_and_without_tls_refuse_each_other_and_say_why_once(
             await group.start()
             links = [link for m in group.members.values() for link in m.ledger.parts.links.all()]
             while any(link.statistics().dials < 5 for link in links):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
 
         refusals = [each["reason"] for each in said(logs, "peer.refused")]
         dials = [each["reason"] for each in said(logs, "peer.dial_refused")]
@@ -143,11 +144,11 @@ async def test_a_member_of_a_foreign_ca_is_refused_and_both_sides_say_why(open_g
         with capture_logs() as logs:
             await group.start()
             while len(said(logs, "peer.dial_refused")) < 2:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
             # A dialling member without time left closes the connection, and is refused for that.
             told = "refuses us: unknown ca"
             while told not in {each["reason"] for each in said(logs, "peer.refused")}:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
 
         dials = {each["peer"]: each["reason"] for each in said(logs, "peer.dial_refused")}
         foreign = "its certificate does not pass: self-signed certificate in certificate chain"
@@ -161,7 +162,7 @@ async def test_a_member_at_anothers_address_is_not_taken_for_it(open_group, cert
         with capture_logs() as logs:
             await group.start("n0", peers=wrong)
             while not said(logs, "peer.dial_refused", peer="n1"):
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
         (refused,) = said(logs, "peer.dial_refused", peer="n1")
 
         assert "its certificate is for 'n2', not for 'n1'" == refused["reason"]
@@ -257,7 +258,7 @@ async def test_a_link_tells_the_alert_that_comes_after_its_handshake(certified):
         link = link_to(listener, [], credentials=credentials("a", settings), redial_max_s=0.01)
         async with running(link=link):
             while link.statistics().dials < 4:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
         (told,) = said(logs, "peer.dial_refused")
         (refused,) = said(logs, "peer.refused")
 
@@ -316,7 +317,7 @@ async def test_a_peer_that_never_shakes_hands_does_not_hold_the_dialler(certifie
     async with running(link=link):
         with trio.fail_after(20):
             while link.statistics().dials < 3:
-                await trio.lowlevel.checkpoint()
+                await wait_next_poll()
     sock.close()
 
     assert not link.statistics().connected

@@ -1,11 +1,11 @@
 """The log is trimmed behind a snapshot, and members go on."""
 
 import pytest
-import trio
 
 from dledger_py.ledger.machine import Applied
 from dledger_py.storage.formats import segment_start
 from tests.ledger.test_snapshotter import Diary, commit_all, failed_start, often
+from tests.polling import wait_next_poll
 
 __all__ = ["often"]  # a fixture: the log's growth is checked all the time
 
@@ -54,7 +54,7 @@ def segments(folder):
 
 async def wait_first_index(group, first, *names):
     while any(group.members[name].ledger.log.first_index < first for name in names):
-        await trio.lowlevel.checkpoint()
+        await wait_next_poll()
 
 
 @pytest.fixture
@@ -145,7 +145,7 @@ async def test_a_group_whose_members_changed_before_the_trim_still_knows_them(tr
             "n3" in m.ledger.members.voters and not m.ledger.members.changing
             for m in group.members.values()
         ):
-            await trio.lowlevel.checkpoint()
+            await wait_next_poll()
         await commit_all(leader, texts(60))
         boundary = leader.ledger.log.boundaries[-1]
         await leader.ledger.commit(b"trim %d" % boundary.index)
