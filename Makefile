@@ -10,7 +10,7 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup dev cluster test test-all test-console test-integrations image test-container monitoring sanitize dist check sim chaos interop interop-grpc clean
-.PHONY: bench bench-dev bench-versus bench-client bench-console bench-scale bench-peers
+.PHONY: pytest pytest-pure bench bench-dev bench-versus bench-client bench-console bench-scale bench-peers
 
 help:            ## this list
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -43,16 +43,18 @@ check: $(READY)  ## format, lint, types, import contracts
 
 # Tests with real processes wait for much of their time.
 WORKERS ?= $(shell expr $$(nproc) + 2)
-PYTEST   = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup
-PYTEST_PURE = DLEDGER_PURE=1 $(BIN)/python -m pytest --quiet tests/broker/test_fast_*.py \
-	tests/broker/test_pulling.py tests/ledger/test_peer_frames.py
-test: check      ## the checks, then every test, with a sample of crash points and simulation seeds
-	$(PYTEST)
-	$(PYTEST_PURE)
+pytest: $(READY)
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_OPTIONS)
 
-test-all: check  ## the checks, then every test with every crash point and simulation seed
-	$(PYTEST) --exhaustive
-	$(PYTEST_PURE)
+pytest-pure: $(READY)
+	DLEDGER_PURE=1 $(BIN)/python -m pytest --quiet $(PYTEST_OPTIONS) tests/broker/test_fast_*.py \
+		tests/broker/test_pulling.py tests/ledger/test_peer_frames.py
+
+test: $(READY)   ## the checks and every test, with a sample of crash points and simulation seeds
+	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure
+
+test-all:        ## the same with every crash point and simulation seed, and at full size
+	@$(MAKE) --no-print-directory test PYTEST_OPTIONS=--exhaustive
 
 test-console: $(READY)  ## the console's pages in Chromium, with pictures in build/console (needs chromium, chromedriver)
 	$(INSTALL) '.[browser]' --quiet

@@ -4,6 +4,7 @@
 header repeats its choice: `pytest --sample-seed 42`. `make test-all` runs every one of them.
 """
 
+import fcntl
 import gc
 import os
 import threading
@@ -15,6 +16,7 @@ from random import Random, SystemRandom
 from typing import Any
 
 import pytest
+import structlog
 import trio
 from hypothesis import HealthCheck, settings
 
@@ -28,6 +30,11 @@ from tests.forked_servers import ForkServer
 
 CLUSTER_SETTINGS = {"transaction_timeout_ms": "500"}
 """An unfinished transaction is checked soon."""
+
+PLAIN_LOG_LINES = (
+    structlog.processors.add_log_level,
+    structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback),
+)
 
 settings.register_profile(
     "steady", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
@@ -100,6 +107,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = kept
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Any:
+    """One worker rewrites the assertions of a file; the others wait, and read its bytecode."""
+    if isinstance(collector, pytest.Module):
+        with collector.path.open() as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            return (yield)
+    return (yield)
+
+
+def pytest_runtest_setup() -> None:
+    """To render a crash with all its locals, as structlog does by default, takes seconds."""
+    structlog.configure(processors=list(PLAIN_LOG_LINES))
+
+
 def pytest_sessionstart() -> None:
     freeze_heap()  # collecting the tests makes little garbage
 
@@ -113,15 +135,15 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _forked_servers(pytestconfig: pytest.Config) -> Iterator[None]:
     """See `forked_servers`."""
-    fork_servers: dict[tuple[str, str, str | None], ForkServer] = {}
+    fork_servers: dict[tuple[bool, str | None], ForkServer] = {}
     spawn_interpreter = ServerProcess._spawn
 
     def spawn(server: ServerProcess, ready_fd: int) -> Any:
         if pytestconfig.option.exhaustive or server.module not in SERVERS:
             return spawn_interpreter(server, ready_fd)
-        key = (server.module, server.name, os.environ.get("DLEDGER_PURE"))
+        key = (server.name == "n1", os.environ.get("DLEDGER_PURE"))
         if key not in fork_servers:
-            fork_servers[key] = ForkServer(server.module)
+            fork_servers[key] = ForkServer()
         return fork_servers[key].spawn(server, ready_fd)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -149,8 +171,8 @@ def reserved_port() -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three brokers and a name server. A test uses topics and groups of its own, stops no server,
-    and is marked `xdist_group("shared cluster")`.
+    """Three brokers and a name server. A test uses topics and groups of its own, and stops no
+    server.
 
     The cluster runs in a thread, because an event loop ends with its test. It ends with its module:
     idle, it would take a tenth of a core from all later tests.

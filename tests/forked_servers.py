@@ -1,7 +1,7 @@
 """Starts the servers of a `LocalCluster` by forking a process that has imported them already.
 
-Imports take most of a server's start, and the tests start hundreds of servers. Each member's name
-has a fork server of its own, so that members of a group still differ in their hash seeds.
+Imports take most of a server's start, and the tests start hundreds of servers. The member n1 has a
+fork server of its own, so that each group still has members with different hash seeds.
 `make test-all` and the tests of `dledger cluster` start new interpreters, as users do.
 """
 
@@ -14,25 +14,30 @@ import subprocess
 import sys
 import threading
 
-from dledger_py.cluster.child import die_with_parent
+from dledger_py.cluster.child import SERVERS, die_with_parent
 
 MESSAGE_MAX_BYTES = 1 << 17
 
 
 class ForkServer:
-    """Forks servers of one module. It ends with this process, and its servers end with it."""
+    """Forks brokers and name servers. It ends with this process, and its servers end with it."""
 
-    def __init__(self, module):
+    def __init__(self):
         self._lock = threading.Lock()  # shared clusters run in threads
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            command = [sys.executable, "-P", __file__, module]
+            command = [sys.executable, "-P", __file__]
             self._process = subprocess.Popen(command, stdin=theirs, process_group=0)
 
     def spawn(self, server, ready_fd):
         """As `ServerProcess._spawn`."""
         server.log_path.parent.mkdir(parents=True, exist_ok=True)
-        request = {"arguments": server.arguments, "environ": dict(os.environ), "cwd": os.getcwd()}
+        request = {
+            "module": server.module,
+            "arguments": server.arguments,
+            "environ": dict(os.environ),
+            "cwd": os.getcwd(),
+        }
         with server.log_path.open("ab") as log:
             return Forked(self, self.ask(request, log.fileno(), ready_fd))
 
@@ -60,9 +65,9 @@ class Forked:
         return self._parent.ask({"wait": self.pid})
 
 
-def serve(module):
+def serve():
     gc.disable()
-    main = importlib.import_module(f"{module}.__main__").main
+    mains = {each: importlib.import_module(f"{each}.__main__").main for each in SERVERS}
     gc.freeze()
     gc.enable()
     parent = os.getpid()
@@ -78,7 +83,7 @@ def serve(module):
             die_with_parent(parent)
             requests.detach()
             prepare_child(request, *fds)
-            return main(request["arguments"])
+            return mains[request["module"]](request["arguments"])
         for fd in fds:
             os.close(fd)
         requests.send(b"%d" % answer)
@@ -94,4 +99,4 @@ def prepare_child(request, log_fd, ready_fd):
 
 
 if __name__ == "__main__":
-    sys.exit(serve(sys.argv[1]))
+    sys.exit(serve())

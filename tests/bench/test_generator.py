@@ -88,7 +88,6 @@ async def stored_count(mq: Client, topic: str) -> int:
 
 
 @pytest.mark.e2e
-@pytest.mark.xdist_group("shared cluster")
 async def test_what_was_sent_is_stored_and_drained(
     generator: Path, shared_cluster: LocalCluster
 ) -> None:
@@ -111,7 +110,6 @@ async def test_what_was_sent_is_stored_and_drained(
 
 
 @pytest.mark.e2e
-@pytest.mark.xdist_group("shared cluster")
 async def test_batches_and_topics_are_counted_by_message(
     generator: Path, shared_cluster: LocalCluster
 ) -> None:
@@ -131,7 +129,6 @@ async def test_batches_and_topics_are_counted_by_message(
 
 
 @pytest.mark.e2e
-@pytest.mark.xdist_group("shared cluster")
 async def test_each_group_gets_each_message_once(
     generator: Path, shared_cluster: LocalCluster
 ) -> None:

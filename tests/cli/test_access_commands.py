@@ -20,8 +20,6 @@ from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.access import CreateUser
 from dledger_py.remoting.secret_files import create_secret_file
 
-pytestmark = pytest.mark.xdist_group("access commands")
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

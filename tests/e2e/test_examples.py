@@ -9,7 +9,7 @@ import trio
 
 from dledger_py.cluster.local import LocalCluster
 
-pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("shared cluster")]
+pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 300
 FOLDER = Path(__file__).resolve().parents[2] / "examples"

@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.xdist_group("source rules")  # one worker parses the files
-
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("dledger_py", "broker", "namesrv", "chaos", "bench")
 
