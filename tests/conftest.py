@@ -36,15 +36,10 @@ PLAIN_LOG_LINES = (
     structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback),
 )
 
-settings.register_profile(
-    "steady", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
-settings.load_profile("steady")  # the same examples in each run; a busy machine fails none
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--exhaustive", action="store_true", help="run every crash point and simulation seed"
+        "--exhaustive", action="store_true", help="run every crash point and seed, at full size"
     )
     parser.addoption(
         "--sample-seed", type=int, help="run the sample of the run that printed this seed"
@@ -52,6 +47,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    settings.register_profile(
+        "steady",
+        max_examples=100 if config.option.exhaustive else 25,
+        derandomize=True,
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    settings.load_profile("steady")  # the same examples in each run; a busy machine fails none
     if config.option.sample_seed is None:
         given = getattr(config, "workerinput", {})  # of a worker of pytest-xdist
         chosen = SystemRandom().randrange(1_000_000)
@@ -94,6 +97,12 @@ def sample(request: pytest.FixtureRequest) -> Callable[[Iterable[Any], int], lis
     return lambda cases, count: some(request.config, request.node.nodeid, cases, count)
 
 
+@pytest.fixture(scope="session")
+def exhaustive(pytestconfig: pytest.Config) -> bool:
+    """Whether a test is to run at its full size."""
+    return pytestconfig.option.exhaustive
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Of a test that is marked `sampled(count)`, keep that many parameter sets."""
     kept: list[pytest.Item] = []
@@ -133,13 +142,13 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _forked_servers(pytestconfig: pytest.Config) -> Iterator[None]:
+def _forked_servers(exhaustive: bool) -> Iterator[None]:
     """See `forked_servers`."""
     fork_servers: dict[tuple[bool, str | None], ForkServer] = {}
     spawn_interpreter = ServerProcess._spawn
 
     def spawn(server: ServerProcess, ready_fd: int) -> Any:
-        if pytestconfig.option.exhaustive or server.module not in SERVERS:
+        if exhaustive or server.module not in SERVERS:
             return spawn_interpreter(server, ready_fd)
         key = (server.name == "n1", os.environ.get("DLEDGER_PURE"))
         if key not in fork_servers:

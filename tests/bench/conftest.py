@@ -11,11 +11,14 @@ SOURCES = Path(__file__).resolve().parents[2] / "bench" / "generator"
 
 
 @pytest.fixture(scope="session")
-def generator(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def generator(tmp_path_factory: pytest.TempPathFactory, exhaustive: bool) -> Path:
     compiler = os.environ.get("CC", "cc")
     missing = [tool for tool in ("make", compiler) if shutil.which(tool) is None]
     if missing:
         pytest.skip(f"the generator is compiled, and there is no {' and no '.join(missing)}")
     binary = tmp_path_factory.mktemp("generator") / "load"
-    subprocess.run(["make", "-C", SOURCES, f"CC={compiler}", f"BINARY={binary}"], check=True)
+    flags = [] if exhaustive else ["CFLAGS=-O0"]
+    subprocess.run(
+        ["make", "-C", SOURCES, f"CC={compiler}", f"BINARY={binary}", *flags], check=True
+    )
     return binary

@@ -167,7 +167,7 @@ TEXTS = st.lists(WORDS | st.sampled_from([b"\x01", b"\x02"]), max_size=14).map(b
 
 @settings(
     deadline=None,
-    max_examples=300,
+    max_examples=3 * settings.default.max_examples,
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(st.lists(st.builds(BatchItem, st.integers(-9, 9), st.binary(max_size=9), TEXTS), max_size=4))

@@ -295,7 +295,7 @@ TEXTS = st.lists(WORDS | st.sampled_from(["\x01", "\x02"]), max_size=14).map("".
 
 @settings(
     deadline=None,
-    max_examples=300,
+    max_examples=3 * settings.default.max_examples,
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(text=TEXTS, queue=st.sampled_from(["0", "3", "00", "+1", " 2"]), flags=st.integers(-1, 9))
@@ -306,7 +306,6 @@ def test_both_paths_store_any_properties_alike(pair, text, queue, flags) -> None
 
 @settings(
     deadline=None,
-    max_examples=100,
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(texts=st.lists(TEXTS.map("{}\x02UNIQ_KEY\x01U9\x02".format) | TEXTS, max_size=4))

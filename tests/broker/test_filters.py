@@ -430,7 +430,7 @@ def larger(trees: st.SearchStrategy) -> st.SearchStrategy:
 TREES = st.recursive(st.one_of(COMPARISONS, OPERANDS), larger, max_leaves=8)
 
 
-@settings(max_examples=500)
+@settings(max_examples=5 * settings.default.max_examples)
 @given(TREES, st.dictionaries(NAMES, VALUES))
 def test_a_filter_agrees_with_the_model(tree, properties) -> None:
     text = filter_model.text_of(tree)

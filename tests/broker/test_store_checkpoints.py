@@ -668,7 +668,10 @@ _steps = st.lists(
 
 
 @given(steps=_steps)
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=150)
+@settings(
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
+    max_examples=3 * settings.default.max_examples // 2,
+)
 def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
     tmp_path_factory: pytest.TempPathFactory, disk: Disk, steps: list[tuple[Any, ...]]
 ) -> None:

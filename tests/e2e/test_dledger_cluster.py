@@ -123,6 +123,7 @@ def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(tmp_path: Pa
     assert (down.returncode, down.stdout) == (0, "stopped\n")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_cluster_in_the_foreground_ends_in_good_order(
     tmp_path: Path, number: signal.Signals

@@ -13,6 +13,7 @@ from bench import ledger_path
 
 
 @pytest.mark.e2e
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", [[], ["--tls"]])
 def test_the_benchmark_measures_a_load_on_three_processes(tmp_path, how):
     command = [sys.executable, "-m", "bench.ledger_path", "--seconds", "0.2", "--load", "100x2"]

@@ -13,6 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("dledger_py", "broker", "namesrv")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("compiler", ["cc", "no-such-compiler"])
 def test_a_wheel_holds_the_servers_and_one_top_level_name(tmp_path: Path, compiler: str) -> None:
     for folder in FOLDERS:

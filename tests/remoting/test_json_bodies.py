@@ -291,6 +291,7 @@ def test_a_long_body_that_is_no_json_is_refused_at_once() -> None:
     assert ["0"] == list(parse(b'{"t":{0:"x"}}')["t"])
 
 
+@pytest.mark.sampled(11)
 @pytest.mark.parametrize(
     "piece",
     [b'\\"', b'"a\\', b'"a\\\n', b"{", b"[", b"{0:", b"{}:1,", b'{"a":', b" ", b",", b"}"],

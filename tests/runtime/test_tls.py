@@ -102,6 +102,7 @@ async def shaken(one: Wire, other: Wire, tmp_path) -> tuple[TlsSocket, TlsSocket
     return dialler, listener
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(20))
 async def test_what_is_sent_arrives_in_order_whatever_the_socket_takes(tmp_path, seed):
     """The sender repeats what was not counted, in other pieces, as `PeerLink` does after a full

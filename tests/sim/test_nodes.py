@@ -14,7 +14,7 @@ from chaos.sim.nodes.run import plan_of, run
 SECONDS = 20.0
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("members,seed", ((3, 0), (3, 1), (3, 2), (5, 0)))
 def test_whole_members_hold_every_invariant(members: int, seed: int) -> None:
     result = run(seed, members, SECONDS)
@@ -49,7 +49,7 @@ def test_seeds_differ() -> None:
     assert run(1, 3, 2.0).trace != run(2, 3, 2.0).trace
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_in_the_wiring_is_caught(mutant: Mutant) -> None:
     assert hunt(mutant) is not None, f"{mutant.name} survived {mutant.seeds} seeds"

@@ -23,6 +23,7 @@ RUNS = tuple(
 )
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize("profile,members,count,seconds", RUNS)
 def test_every_invariant_holds(
     profile: str,

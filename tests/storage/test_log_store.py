@@ -150,7 +150,9 @@ def test_read_descriptors_are_bounded(tmp_path: Path, monkeypatch: pytest.Monkey
     opened.close()
 
 
-def test_threads_read_while_the_writer_appends_and_truncates(tmp_path: Path) -> None:
+def test_threads_read_while_the_writer_appends_and_truncates(
+    tmp_path: Path, exhaustive: bool
+) -> None:
     opened = open_log(RealFiles(), str(tmp_path), 20_000)
     log = opened.log
     log.write([log.encode(entries_after(log, 1, [500] * 20))])
@@ -180,7 +182,7 @@ def test_threads_read_while_the_writer_appends_and_truncates(tmp_path: Path) -> 
     threads = [threading.Thread(target=read) for _number in range(3)]
     for thread in threads:
         thread.start()
-    for term in range(2, 60):
+    for term in range(2, 60 if exhaustive else 15):
         log.write([log.encode(entries_after(log, term, [500] * 30))], sync=False)
         truncation = log.truncate(10 + term)
         log.write([log.encode(entries_after(log, term, [700, 10, 800]))], truncation, sync=False)

@@ -69,7 +69,7 @@ def test_small_life_has_three_segments_and_a_group_above_the_watermark() -> None
 
 @pytest.mark.parametrize("persisted", [False, True])
 def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
-    persisted: bool,
+    persisted: bool, sample, exhaustive: bool
 ) -> None:
     """Every byte of every kind: headers, payloads, watermarks, hard state."""
     life = small_life(persisted=persisted)
@@ -78,7 +78,7 @@ def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
     refused = 0
     for path in [*segments_of(life), HARD_STATE]:
         content = life.files.content(path)
-        for offset in interesting_offsets(path, len(content)):
+        for offset in sample(interesting_offsets(path, len(content)), 100):
             files = life.files.copy(offset)
             files.flip_bit(path, offset, offset % 8)
             damaged = files.content(path)
@@ -90,7 +90,7 @@ def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
             # A corrupt watermark leaves the older one, which covers one group less.
             assert found[: len(watermark)] == watermark, (path, offset)
             assert whole[: len(found)] == found
-    assert refused > 1000
+    assert refused > (1000 if exhaustive else 20)
 
 
 def interesting_offsets(path: str, size: int) -> list[int]:
