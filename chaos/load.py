@@ -46,11 +46,11 @@ class Load:
         """Record a fault that is about to hit these nodes."""
         self.recorder.add(Fault(at_ns=now_ns(), what=what, nodes=nodes))
 
-    async def more_sends(self, count: int = SENDS_AT_LEAST) -> None:
-        """Until so many more sends were acknowledged. Raises: TimeoutError."""
-        target = len(self.recorder.acknowledged) + count
+    async def more_sends(self) -> None:
+        """Until `SENDS_AT_LEAST` more sends were acknowledged. Raises: TimeoutError."""
+        target = len(self.recorder.acknowledged) + SENDS_AT_LEAST
         await self.wait_until(
-            lambda: len(self.recorder.acknowledged) >= target, what=f"{count} more sends"
+            lambda: len(self.recorder.acknowledged) >= target, what=f"{SENDS_AT_LEAST} more sends"
         )
 
     async def wait_until(self, holds: Callable[[], bool], *, what: str) -> None:

@@ -179,7 +179,7 @@ async def test_the_gap_ends_with_another_leader(generator: Path, tmp_path: Path)
             leader = await cluster.wait_leader()
             nodes = sorted(cluster.members, key=lambda node: node != leader)  # the leader first
             addresses = [cluster.members[node].address for node in nodes]
-            sending = words("gap", "Survivors", *addresses, seconds=8)
+            sending = words("gap", "Survivors", *addresses, seconds=8, in_flight=1)
             process = await trio.lowlevel.open_process(
                 [generator, *sending], stdout=subprocess.PIPE, stderr=subprocess.PIPE
             )

@@ -156,7 +156,11 @@ DELAYS = {
 
 
 @pytest.mark.parametrize("delay_ms", DELAYS.values(), ids=DELAYS.keys())
-def test_delivery_times_are_exact_to_the_millisecond(harness, delay_ms) -> None:
+def test_delivery_times_are_exact_to_the_millisecond(
+    harness, delay_ms, monkeypatch, exhaustive
+) -> None:
+    if not exhaustive:  # five days in steps of a second take four seconds
+        monkeypatch.setattr("dledger_py.broker.replication.scheduler.SLEEP_MAX_S", 60.0)
     send(harness, TIMER_DELIVER_MS=str(harness.now_ms + delay_ms))
     go_on(harness, delay_ms - 1)
     before = bodies(harness)

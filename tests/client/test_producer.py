@@ -30,6 +30,7 @@ from tests.client.fake_broker import (
     running_cluster,
 )
 from tests.client.fake_servers import Peer, on_both_loops, running
+from tests.polling import wait_next_poll
 
 
 @on_both_loops
@@ -169,6 +170,7 @@ async def test_sends_look_for_a_leader_while_the_route_names_none() -> None:
             with anyio.fail_after(10):
                 while not leader.requests_of(SEND):
                     await mq.send("t", b"body")
+                    await wait_next_poll()
 
             asked = len(names.requests_of(ROUTE))
             for _ in range(5):

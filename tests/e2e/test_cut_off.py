@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from chaos import cut_off
-from chaos.load import SENDS_AT_LEAST
 
 pytestmark = pytest.mark.e2e
 
@@ -23,10 +22,10 @@ GAP_MAX_S = 10
     ids=["both ways", "one way"],
 )
 async def test_a_leader_that_is_cut_off_is_replaced_and_nothing_is_lost(
-    plan: cut_off.Plan, tmp_path: Path
+    plan: cut_off.Plan, tmp_path: Path, sends_between_faults: int
 ) -> None:
     verdict = await cut_off.run(tmp_path, plan, say=print)
 
     assert () == verdict.findings
     assert 2 * plan.times == len(verdict.gaps)
-    assert verdict.acknowledged > 2 * SENDS_AT_LEAST * plan.times
+    assert verdict.acknowledged > 2 * sends_between_faults * plan.times

@@ -9,6 +9,7 @@ from chaos import membership
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.usefixtures("sends_between_faults")
 async def test_a_group_changes_its_members_under_load_and_loses_nothing(tmp_path: Path) -> None:
     plan = membership.Plan(gap_max_s=10)  # the long run checks the time
     told: list[str] = []

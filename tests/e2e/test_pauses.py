@@ -5,16 +5,17 @@ from pathlib import Path
 import pytest
 
 from chaos import pauses
-from chaos.load import SENDS_AT_LEAST
 
 pytestmark = pytest.mark.e2e
 
 
-async def test_members_that_stop_for_a_while_lose_nothing(tmp_path: Path) -> None:
+async def test_members_that_stop_for_a_while_lose_nothing(
+    tmp_path: Path, sends_between_faults: int
+) -> None:
     plan = pauses.Plan(times=2, pauses_s=(1.2,), gap_max_s=10)  # the long run checks the time
 
     verdict = await pauses.run(tmp_path, plan, say=print)
 
     assert () == verdict.findings
     assert 2 * plan.times == len(verdict.gaps)
-    assert verdict.acknowledged > SENDS_AT_LEAST * plan.times
+    assert verdict.acknowledged > sends_between_faults * plan.times

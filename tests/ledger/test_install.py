@@ -32,7 +32,7 @@ SETTINGS = {"machine": Diary, "segment_size_bytes": SEGMENT_BYTES}
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
     monkeypatch.setattr(installing, "RETRY_S", 0.01)
-    monkeypatch.setattr(snapshotter, "LOOK_S", 0.0)
+    monkeypatch.setattr(snapshotter, "LOOK_S", 0.005)
 
 
 class Trimmed(Disks):

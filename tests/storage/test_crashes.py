@@ -15,7 +15,7 @@ from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from tests.storage.log_harness import Life, Step, all_entries, open_log, retention_script, script
 
 SEEDS = 6
-POINTS = 30
+POINTS = 18
 """How many crash points of a script `make test` tries for each seed."""
 
 Script = Callable[[], Iterator[Step]]

@@ -206,7 +206,8 @@ def test_a_power_cut_during_a_trim_leaves_it_done_or_not() -> None:
     assert {1, 4} == outcomes
 
 
-def test_threads_read_while_the_log_is_trimmed(tmp_path: Path) -> None:
+def test_threads_read_while_the_log_is_trimmed(tmp_path: Path, exhaustive: bool) -> None:
+    groups = 60 if exhaustive else 15
     opened = open_log(RealFiles(), str(tmp_path), 5_000)
     log = opened.log
     log.write([log.encode(entries_after(log, 1, [500] * 20))])
@@ -236,7 +237,7 @@ def test_threads_read_while_the_log_is_trimmed(tmp_path: Path) -> None:
     threads = [threading.Thread(target=read) for _number in range(2)]
     for thread in threads:
         thread.start()
-    for _group in range(60):
+    for _group in range(groups):
         log.write([log.encode(entries_after(log, 1, [500] * 10))], sync=False)
         log.trim_before(log.last_index - 10, CONFIGURATION)
     stop.set()
@@ -246,4 +247,4 @@ def test_threads_read_while_the_log_is_trimmed(tmp_path: Path) -> None:
     opened.close()
 
     assert [] == failures
-    assert 620 == found[-1].index
+    assert 20 + 10 * groups == found[-1].index

@@ -1,0 +1,15 @@
+"""The load of the fault scenarios."""
+
+import pytest
+
+from chaos import load
+from chaos.workloads import messages
+
+
+@pytest.fixture
+def sends_between_faults(monkeypatch: pytest.MonkeyPatch, exhaustive: bool) -> int:
+    """Lightens the load of a scenario that mostly waits for timeouts: the full one takes a core."""
+    if not exhaustive:
+        monkeypatch.setattr(messages, "PAUSE_S", 0.05)
+        monkeypatch.setattr(load, "SENDS_AT_LEAST", 50)
+    return load.SENDS_AT_LEAST
