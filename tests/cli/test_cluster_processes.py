@@ -14,6 +14,7 @@ import pytest
 
 from dledger_py.cluster.processes import ProcessId
 from dledger_py.cluster.state import read_state
+from tests.cli.conftest import Dledger, Ended
 from tests.dev.running import wait_page
 
 pytestmark = pytest.mark.e2e
@@ -22,10 +23,12 @@ DLEDGER = [sys.executable, "-m", "dledger_py.cli"]
 TIMEOUT_S = 120
 
 
-def dledger(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
+def in_shell(*arguments: str) -> Ended:
+    """In a process of its own, which a detached cluster outlives."""
+    ended = subprocess.run(
         [*DLEDGER, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
+    return Ended(ended.returncode, ended.stdout, ended.stderr)
 
 
 def processes(directory: Path) -> list[ProcessId]:
@@ -33,94 +36,96 @@ def processes(directory: Path) -> list[ProcessId]:
     return [state.keeper, *(s.process for s in state.servers if s.process is not None)]
 
 
-def status(data: list[str]) -> tuple[int, dict[str, Any]]:
+def status(dledger: Dledger, data: list[str]) -> tuple[int, dict[str, Any]]:
     ended = dledger("cluster", "status", "--json", *data)
-    return ended.returncode, json.loads(ended.stdout)
+    return ended.code, json.loads(ended.out)
 
 
 def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
-    tmp_path: Path,
+    dledger: Dledger, tmp_path: Path
 ) -> None:
     data = ["--data", str(tmp_path)]
 
-    up = dledger("cluster", "up", *data, "--ports", "free", "--detach")
-    assert up.returncode == 0, up.stderr
-    assert "3 brokers and a name server serve" in up.stdout
+    up = in_shell("cluster", "up", *data, "--ports", "free", "--detach")
+    assert up.code == 0, up.err
+    assert "3 brokers and a name server serve" in up.out
     alive = processes(tmp_path)
     try:
-        code, before = status(data)
+        code, before = status(dledger, data)
         assert (code, before["running"]) == (0, True)
         assert {server["role"] for server in before["servers"]} == {"", "leader", "follower"}
 
-        console, _namesrv, n0, _n1, _n2 = re.findall(r"http://\S+", up.stdout)
+        console, _namesrv, n0, _n1, _n2 = re.findall(r"http://\S+", up.out)
         wait_page(console, "broker-a")
         wait_page(n0, "broker-a")
-        again = dledger("cluster", "up", *data, "--ports", "free")
-        assert again.returncode == 1
-        assert f"process {alive[0].pid} runs a cluster in {tmp_path}" in again.stderr
+        again = in_shell("cluster", "up", *data, "--ports", "free")
+        assert again.code == 1
+        assert f"process {alive[0].pid} runs a cluster in {tmp_path}" in again.err
 
-        killed = json.loads(dledger("cluster", "kill-leader", "--json", *data).stdout)
+        killed = json.loads(dledger("cluster", "kill-leader", "--json", *data).out)
         assert killed["killed"] == before["leader"]
         assert killed["leader"] != before["leader"]
 
-        code, hurt = status(data)
+        code, hurt = status(dledger, data)
         assert code == 0
         states = {server["name"]: server["state"] for server in hurt["servers"]}
         assert states.pop(before["leader"]) == "down"
         assert set(states.values()) == {"running"}
 
-        started = dledger("cluster", "start", before["leader"], *data)
-        assert (started.returncode, started.stderr) == (0, "")
+        started = in_shell("cluster", "start", before["leader"], *data)
+        assert (started.code, started.err) == (0, "")
 
         name_server = before["servers"][0]["address"]
-        members = json.loads(dledger("admin", "clusterList", "--json", "-n", name_server).stdout)
+        members = json.loads(dledger("admin", "clusterList", "--json", "-n", name_server).out)
         assert members[0]["brokerId"] == 0
         assert len(members) == 3
     finally:
         alive += processes(tmp_path)
         down = dledger("cluster", "down", *data)
 
-    assert (down.returncode, down.stdout) == (0, "stopped\n")
+    assert (down.code, down.out) == (0, "stopped\n")
     assert not any(process.alive for process in alive)
-    assert dledger("cluster", "status", *data).returncode == 3
+    assert dledger("cluster", "status", *data).code == 3
 
 
-def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(tmp_path: Path) -> None:
+def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(
+    dledger: Dledger, tmp_path: Path
+) -> None:
     data = ["--data", str(tmp_path)]
 
-    up = dledger("cluster", "up", *data, "--ports", "free", "--groups", "2", "--detach")
-    assert up.returncode == 0, up.stderr
+    up = in_shell("cluster", "up", *data, "--ports", "free", "--groups", "2", "--detach")
+    assert up.code == 0, up.err
     try:
-        code, before = status(data)
+        code, before = status(dledger, data)
         name_server = before["servers"][0]["address"]
-        plain = dledger("cluster", "status", *data).stdout
+        plain = dledger("cluster", "status", *data).out
         which = dledger("admin", "transferLeader", "-n", name_server, "-t", "n2")
-        killed = json.loads(dledger("cluster", "kill-leader", "--json", *data).stdout)
-        _, after = status(data)
+        killed = json.loads(dledger("cluster", "kill-leader", "--json", *data).out)
+        _, after = status(dledger, data)
         (other,) = {"n1", "n2"} - {after["leader"]}  # n0, which would be preferred, is away
         transfer = ("admin", "transferLeader", "-n", name_server, "-b", "broker-a", "-t", other)
         moved = dledger(*transfer)
-        raft = json.loads(dledger("admin", "raftStatus", "--json", "-n", name_server).stdout)
+        raft = json.loads(dledger("admin", "raftStatus", "--json", "-n", name_server).out)
         unknown = dledger("cluster", "kill-leader", "--group", "x", *data)
     finally:
         down = dledger("cluster", "down", *data)
 
-    assert "n0 leads broker-a, n1 leads broker-b." in up.stdout
+    assert "n0 leads broker-a, n1 leads broker-b." in up.out
     assert code == 0
     assert [(g["name"], g["leader"]) for g in before["groups"]] == [
         ("broker-a", "n0"),
         ("broker-b", "n1"),
     ]
     assert ["broker-a", "broker-b"] == [line.split()[-1] for line in plain.splitlines()[2:4]]
-    assert "which broker group?" in which.stderr
+    assert "which broker group?" in which.err
     assert killed["killed"] == "n0"
     assert [each["name"] for each in killed["groups"]] == ["broker-a"]
     leaders = {group["name"]: group["leader"] for group in after["groups"]}
     assert leaders == {"broker-a": killed["leader"], "broker-b": "n1"}
-    assert moved.stdout.split() == [other, "leads", "broker-a"]
+    assert moved.out.split() == [other, "leads", "broker-a"]
     assert {member["brokerName"] for member in raft} == {"broker-a", "broker-b"}
-    assert "no group 'x': there are broker-a, broker-b" in unknown.stderr
-    assert (down.returncode, down.stdout) == (0, "stopped\n")
+    assert "no group 'x': there are broker-a, broker-b" in unknown.err
+    assert (down.code, down.out) == (0, "stopped\n")
 
 
 @pytest.mark.sampled(1)
@@ -152,10 +157,10 @@ def test_a_cluster_in_the_foreground_ends_in_good_order(
 def test_a_taken_port_is_explained(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        ended = dledger(
+        ended = in_shell(
             *("cluster", "up", "--detach", "--data", str(tmp_path), "--namesrv-port", str(port))
         )
 
-    assert ended.returncode == 1
-    assert f"port {port} for the name server is taken by pid {os.getpid()}" in ended.stderr
-    assert "Traceback" not in ended.stderr
+    assert ended.code == 1
+    assert f"port {port} for the name server is taken by pid {os.getpid()}" in ended.err
+    assert "Traceback" not in ended.err
