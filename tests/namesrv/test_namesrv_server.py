@@ -15,6 +15,8 @@ import trio
 
 from dledger_py.actors import FailStop
 from dledger_py.client.connection import Connection, open_connection
+from dledger_py.cluster.errors import ServerFailed
+from dledger_py.cluster.servers import ServerProcess
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.kv_file import KvFile
@@ -132,8 +134,8 @@ def test_the_process_announces_that_it_serves_and_stops_on_a_signal(tmp_path: Pa
         (["listen=127.0.0.1:0", "data_dir={file}/below"], 70, "cannot be used"),
     ],
 )
-def test_a_start_that_fails_says_why_in_one_line(
-    tmp_path: Path, settings: list[str], code: int, words: str
+async def test_a_start_that_fails_says_why_in_one_line(
+    nursery: trio.Nursery, tmp_path: Path, settings: list[str], code: int, words: str
 ) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as taken,
@@ -144,18 +146,16 @@ def test_a_start_that_fails_says_why_in_one_line(
         file.touch()
         named = {"taken": port, "used": tmp_path / "used", "file": file}
         options = [w for s in settings for w in ("--set", s.format(**named))]
-        ended = subprocess.run(
-            [sys.executable, "-m", "namesrv", "--set", f"data_dir={tmp_path}", *options],
-            capture_output=True,
-            text=True,
-            timeout=20,
-            check=False,
-        )
+        arguments = ["--set", f"data_dir={tmp_path}", *options]
+        server = ServerProcess("namesrv", "dledger_py.namesrv", arguments, tmp_path / "log")
+        with pytest.raises(ServerFailed):
+            await server.start(nursery, timeout_s=60)
+    printed = server.log_path.read_text()
 
-    assert ended.returncode == code
-    assert words in ended.stderr
-    assert "Traceback" not in ended.stderr
-    lines = [line for line in ended.stderr.splitlines() if "process.started" not in line]
+    assert server.exit_code == code
+    assert words in printed
+    assert "Traceback" not in printed
+    lines = [line for line in printed.splitlines() if "process.started" not in line]
     assert 1 == len(lines)
 
 
