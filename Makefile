@@ -111,7 +111,7 @@ bench: $(READY)  ## throughput and latency of a local cluster, both flush polici
 	$(BIN)/python -m bench
 
 RUN ?= queues
-bench-scale: $(READY)  ## whether size costs anything: RUN=queues, connections, log or soak (needs cc)
+bench-scale: $(READY)  ## whether size costs anything: RUN=queues, connections, log, snapshot or soak (needs cc)
 	$(BIN)/python -m bench.scale $(RUN)
 
 bench-versus: $(READY)  ## this checkout beside another, in turn: WITH=../other, SIGNED=1 (needs cc, and its environment)
