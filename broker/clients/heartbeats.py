@@ -25,7 +25,7 @@ from dledger_py.broker.clients.client_table import (
 )
 from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
 from dledger_py.broker.clients.heartbeat_limits import body_size_error, heartbeat_error
-from dledger_py.broker.consume.message_filters import filter_of, is_by_tag
+from dledger_py.broker.consume.request_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.state import names

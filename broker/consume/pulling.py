@@ -27,24 +27,26 @@ from attrs import define, frozen
 
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
-from dledger_py.broker.consume.message_filters import MessageFilter, filter_of, is_by_tag, matching
+from dledger_py.broker.consume.request_checks import (
+    MessageFilter,
+    check_readable,
+    consuming_group,
+    filter_of,
+    is_by_tag,
+)
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ExpressionUnreadable,
     FilterMissing,
-    GroupNotFound,
     NotPermitted,
-    QueueNotFound,
     SubscriptionMissing,
     SubscriptionOutdated,
-    TopicNotFound,
 )
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.resets import Reset
-from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, Fetched
+from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, Fetched, matching
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.pulling import (
     CARRIES_SUBSCRIPTION,
@@ -389,21 +391,10 @@ class Pulling:
 
         **Raises** the refusal.
         """
-        group = self.broker.state.groups.get(request.consumer_group)
+        group = consuming_group(self.broker.state, request.consumer_group)
         if group is None:
-            error = names.group_name_error(request.consumer_group)
-            if error is not None:
-                raise GroupNotFound(request.consumer_group, error)
             ensure_group(self.broker, request.consumer_group)
-        elif not group.consume_enable:
-            raise NotPermitted(f"the group {request.consumer_group} is not allowed to consume")
-        topic = self.broker.state.topics.get(request.topic)
-        if topic is None:
-            raise TopicNotFound(request.topic)
-        if not topic.readable:
-            raise NotPermitted(f"the topic[{request.topic}] pulling message is forbidden")
-        if not 0 <= request.queue_id < topic.read_queues:
-            raise QueueNotFound(request.topic, request.queue_id, topic.read_queues)
+        check_readable(self.broker.state, request.topic, request.queue_id, verb="pulling")
         if request.sys_flag & CARRIES_SUBSCRIPTION:
             return filter_of(request.expression_type, request.subscription)
         return self._registered(request, group)

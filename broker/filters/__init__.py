@@ -5,5 +5,5 @@
     conditions   the meaning of each part of an expression
     values       compares values as Java does
 
-See also: filters by tag, which need no properties (`consume.message_filters`).
+See also: filters by tag, which need no properties (`store.message_reader.matching`).
 """

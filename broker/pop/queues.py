@@ -10,14 +10,15 @@ from attrs import define, field
 
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
-from dledger_py.broker.consume.message_filters import MessageFilter, filter_of
+from dledger_py.broker.consume.request_checks import (
+    MessageFilter,
+    check_readable,
+    consuming_group,
+    filter_of,
+)
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
-    GroupNotFound,
     InvalidParameter,
-    NotPermitted,
-    QueueNotFound,
-    TopicNotFound,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.selection import PopSelection, QueueQuery
@@ -71,20 +72,9 @@ class PopQueues:
             raise InvalidParameter(
                 f"{max_msg_nums} messages are asked for, at most {MESSAGES_MAX} are given"
             )
-        topic = self.broker.state.topics.get(request.topic)
-        if topic is None:
-            raise TopicNotFound(request.topic)
-        if not topic.readable:
-            raise NotPermitted(f"the topic[{request.topic}] popping message is forbidden")
-        if not ANY_QUEUE <= request.queue_id < topic.read_queues:
-            raise QueueNotFound(request.topic, request.queue_id, topic.read_queues)
-        group = self.broker.state.groups.get(request.consumer_group)
-        if group is None:
-            error = names.group_name_error(request.consumer_group)
-            if error is not None:
-                raise GroupNotFound(request.consumer_group, error)
-        elif not group.consume_enable:
-            raise NotPermitted(f"the group {request.consumer_group} is not allowed to consume")
+        queue_id = None if request.queue_id == ANY_QUEUE else request.queue_id
+        check_readable(self.broker.state, request.topic, queue_id, verb="popping")
+        group = consuming_group(self.broker.state, request.consumer_group)
         retry_topic = names.pop_retry_topic_name(request.consumer_group, request.topic)
         if not names.is_retry_topic(request.topic) and len(retry_topic) > DERIVED_TOPIC_LENGTH_MAX:
             # Only a dead-letter topic may have such a long name.

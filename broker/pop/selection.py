@@ -18,14 +18,13 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.consume.message_filters import matching
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.formats import UNIT, UNIT_PLACE
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_pop_offset
 from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, runs_of
-from dledger_py.broker.store.message_reader import Fetched
+from dledger_py.broker.store.message_reader import Fetched, matching
 from dledger_py.remoting.commands.popping import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
 

@@ -5,12 +5,13 @@ offset, which are blank in the log, are filled in. If messages were asked for, a
 returned. Records near each other are read together. No state is kept between calls, so a call that
 would block the event loop can be repeated unchanged in a worker thread.
 
-See also: choosing units (`consume.message_filters`), finding them (`consume_queues`), parsing
-records (`dledger_py.remoting.wire.message`), what makes properties match (`filters`).
+See also: finding units (`consume_queues`), parsing records (`dledger_py.remoting.wire.message`),
+what makes properties match (`filters`).
 """
 
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Final, Protocol
 
 from attrs import define, frozen
@@ -18,7 +19,7 @@ from attrs import define, frozen
 from dledger_py import native
 from dledger_py.actors import FailStop
 from dledger_py.broker.errors import MessagesGone
-from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.formats import UNIT, UNIT_PLACE, UNIT_TAGS_CODE
 from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
 from dledger_py.ledger.errors import Reopen, as_fail_stop
 from dledger_py.ledger.ledger import Ledger
@@ -137,6 +138,19 @@ class MessageReader:
     def stored_ms(self, position: int, *, nowait: bool = False) -> int:
         """When the record at this position was stored. **Blocks**, **Raises**: as `read`."""
         return store_timestamp_ms(self.log.read_bytes(position, _TIME_HEAD_BYTES, nowait=nowait))
+
+
+def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
+    """The numbers of the units (from 0) that have one of the codes; `codes` None chooses all.
+
+    A unit holds the 32-bit hash of its tag, sign-extended, or 0 without a tag. Two tags may have
+    the same hash, so consumers compare the tag again.
+    """
+    if codes is None:
+        return range(len(units) // UNIT.size)
+    return [
+        number for number, (code,) in enumerate(UNIT_TAGS_CODE.iter_unpack(units)) if code in codes
+    ]
 
 
 class Cold(Exception):

@@ -6,7 +6,6 @@ import pytest
 from attrs import define, field
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.consume.message_filters import matching
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.message_lookup import RECORD_BYTES_MAX, candidate_at, confirmed
@@ -16,6 +15,7 @@ from dledger_py.broker.store.message_reader import (
     SELECT_BYTES_MAX,
     SELECT_UNITS,
     MessageReader,
+    matching,
 )
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import (

@@ -1,17 +1,24 @@
-"""Message filters: which messages a subscription asks for, by tags or by an SQL92 expression.
+"""Checks what a pull or a pop names: its group, its queue, and its filter by tags or by SQL92.
 
 Source: docs/development/protocol/consuming.md; FilterAPI.java, FilterFactory.java.
 """
 
-from collections.abc import Sequence
-from collections.abc import Set as AbstractSet
 from functools import lru_cache
 from typing import Final
 
-from dledger_py.broker.errors import ExpressionUnreadable, SubscriptionUnreadable
+from dledger_py.broker.errors import (
+    ExpressionUnreadable,
+    GroupNotFound,
+    NotPermitted,
+    QueueNotFound,
+    SubscriptionUnreadable,
+    TopicNotFound,
+)
 from dledger_py.broker.filters.errors import FilterError
 from dledger_py.broker.filters.sql import SqlFilter, compile_sql
-from dledger_py.broker.formats import UNIT, UNIT_TAGS_CODE
+from dledger_py.broker.state import names
+from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.machine import Machine
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
     TAG_EXPRESSION,
@@ -22,6 +29,29 @@ MessageFilter = frozenset[int] | SqlFilter | None
 """The hashes of tags, or an expression; None for all messages."""
 
 _REMEMBERED_MAX: Final = 1024  # characters; an expression may have millions
+
+
+def consuming_group(state: Machine, name: str) -> GroupConfig | None:
+    """The group's settings; None if it has yet to be created. **Raises** the refusal."""
+    group = state.groups.get(name)
+    if group is None:
+        error = names.group_name_error(name)
+        if error is not None:
+            raise GroupNotFound(name, error)
+    elif not group.consume_enable:
+        raise NotPermitted(f"the group {name} is not allowed to consume")
+    return group
+
+
+def check_readable(state: Machine, name: str, queue_id: int | None, *, verb: str) -> None:
+    """**Raises** the refusal unless this queue of the topic may be read; None means any queue."""
+    topic = state.topics.get(name)
+    if topic is None:
+        raise TopicNotFound(name)
+    if not topic.readable:
+        raise NotPermitted(f"the topic[{name}] {verb} message is forbidden")
+    if queue_id is not None and not 0 <= queue_id < topic.read_queues:
+        raise QueueNotFound(name, queue_id, topic.read_queues)
 
 
 def filter_of(expression_type: str | None, expression: str | None) -> MessageFilter:
@@ -35,19 +65,6 @@ def filter_of(expression_type: str | None, expression: str | None) -> MessageFil
     if len(expression or "") > _REMEMBERED_MAX:
         return _codes_of(expression_type, expression)
     return _codes(expression_type, expression)
-
-
-def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
-    """The numbers of the units (from 0) that have one of the codes; `codes` None chooses all.
-
-    A unit holds the 32-bit hash of its tag, sign-extended, or 0 without a tag. Two tags may have
-    the same hash, so consumers compare the tag again.
-    """
-    if codes is None:
-        return range(len(units) // UNIT.size)
-    return [
-        number for number, (code,) in enumerate(UNIT_TAGS_CODE.iter_unpack(units)) if code in codes
-    ]
 
 
 def is_by_tag(expression_type: str | None) -> bool:
