@@ -189,8 +189,8 @@ async def test_a_follower_never_registers_as_the_leader(tmp_path) -> None:
         member = await group.wait_leader()
         ours = member.broker.context.registrar
         leading, _body = ours._registration()
-        view = ours.view()
-        ours.view = lambda: type(view)(role="leader", term=9, leader="n0", ready=False)
+        view = ours.broker.view()
+        ours.broker.view = lambda: type(view)(role="leader", term=9, leader="n0", ready=False)
         not_ready, body = ours._registration()
         table = parse(body)["topicConfigSerializeWrapper"]
 
