@@ -88,63 +88,6 @@ async def stored_count(mq: Client, topic: str) -> int:
 
 
 @pytest.mark.e2e
-async def test_what_was_sent_is_stored_and_drained(
-    generator: Path, shared_cluster: LocalCluster
-) -> None:
-    with trio.fail_after(DEADLINE_S):
-        async with client_of(shared_cluster) as (address, mq):
-            sending = words("send", "Single", address, connections=3, in_flight=5)
-            options = ["--count", "300", "--warm", "40", "--body-bytes", "100"]
-            sent = await measure(generator, *sending, *options)
-            messages = await stored(mq, "Single")
-            drained = await measure(generator, *words("drain", "Single", address, count=341))
-
-    first = [message for message in messages if message.body == b"first"]  # it made the topic
-    others = [message for message in messages if message.body == b"x" * 100]
-    assert (300, 30_000, 0) == (sent["count"], sent["bytes"], sent["refused"])
-    assert (1, 340) == (len(first), len(others))
-    assert 340 == len({message.message_id for message in others})
-    assert {"bench"} == {message.tag for message in others}
-    assert (341, 34_005) == (drained["count"], drained["bytes"])
-    assert 0 < sent["p50_ms"] <= sent["p99_ms"] <= sent["p999_ms"] <= sent["max_ms"]
-
-
-@pytest.mark.e2e
-async def test_batches_and_topics_are_counted_by_message(
-    generator: Path, shared_cluster: LocalCluster
-) -> None:
-    with trio.fail_after(DEADLINE_S):
-        async with client_of(shared_cluster) as (address, mq):
-            prepared = await measure(generator, *words("prepare", "Many", address, topics=3))
-            sending = words("send", "Many", address, topics=3, batch=16, in_flight=4)
-            sent = await measure(generator, *sending, "--count", "960", "--body-bytes", "50")
-            topics = [await stored(mq, f"Many-{number}") for number in range(3)]
-
-    bodies = [message.body for topic in topics for message in topic]
-    ids = {message.message_id for topic in topics for message in topic}
-    assert (3, 960, 48_000) == (prepared["count"], sent["count"], sent["bytes"])
-    assert [322, 322, 322] == [len(topic) for topic in topics]  # prepare and send begin with one
-    assert 960 == bodies.count(b"x" * 50)
-    assert len(bodies) == len(ids)
-
-
-@pytest.mark.e2e
-async def test_each_group_gets_each_message_once(
-    generator: Path, shared_cluster: LocalCluster
-) -> None:
-    with trio.fail_after(DEADLINE_S):
-        async with client_of(shared_cluster) as (address, mq):
-            publishing = words("e2e", "Ways", address, rate=200, seconds=1, groups=3)
-            figures = [await measure(generator, *publishing) for _ in range(2)]
-            count = await stored_count(mq, "Ways")
-
-    assert [(200, 600, 0)] * 2 == [
-        (each["count"], each["delivered"], each["duplicates"]) for each in figures
-    ]
-    assert 2 * (1 + 200) == count
-
-
-@pytest.mark.e2e
 async def test_a_stall_is_charged_to_all_that_was_due(generator: Path, tmp_path: Path) -> None:
     """A client that waited with its messages would see the stall in one of them only."""
     figures: dict[str, Any] = {}
@@ -329,3 +272,63 @@ async def test_sigterm_ends_the_generator(generator: Path) -> None:
                 await process.wait()
 
     assert -signal.SIGTERM == process.returncode
+
+
+# These come last: the shared cluster runs until the module ends.
+
+
+@pytest.mark.e2e
+async def test_what_was_sent_is_stored_and_drained(
+    generator: Path, shared_cluster: LocalCluster
+) -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with client_of(shared_cluster) as (address, mq):
+            sending = words("send", "Single", address, connections=3, in_flight=5)
+            options = ["--count", "300", "--warm", "40", "--body-bytes", "100"]
+            sent = await measure(generator, *sending, *options)
+            messages = await stored(mq, "Single")
+            drained = await measure(generator, *words("drain", "Single", address, count=341))
+
+    first = [message for message in messages if message.body == b"first"]  # it made the topic
+    others = [message for message in messages if message.body == b"x" * 100]
+    assert (300, 30_000, 0) == (sent["count"], sent["bytes"], sent["refused"])
+    assert (1, 340) == (len(first), len(others))
+    assert 340 == len({message.message_id for message in others})
+    assert {"bench"} == {message.tag for message in others}
+    assert (341, 34_005) == (drained["count"], drained["bytes"])
+    assert 0 < sent["p50_ms"] <= sent["p99_ms"] <= sent["p999_ms"] <= sent["max_ms"]
+
+
+@pytest.mark.e2e
+async def test_batches_and_topics_are_counted_by_message(
+    generator: Path, shared_cluster: LocalCluster
+) -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with client_of(shared_cluster) as (address, mq):
+            prepared = await measure(generator, *words("prepare", "Many", address, topics=3))
+            sending = words("send", "Many", address, topics=3, batch=16, in_flight=4)
+            sent = await measure(generator, *sending, "--count", "960", "--body-bytes", "50")
+            topics = [await stored(mq, f"Many-{number}") for number in range(3)]
+
+    bodies = [message.body for topic in topics for message in topic]
+    ids = {message.message_id for topic in topics for message in topic}
+    assert (3, 960, 48_000) == (prepared["count"], sent["count"], sent["bytes"])
+    assert [322, 322, 322] == [len(topic) for topic in topics]  # prepare and send begin with one
+    assert 960 == bodies.count(b"x" * 50)
+    assert len(bodies) == len(ids)
+
+
+@pytest.mark.e2e
+async def test_each_group_gets_each_message_once(
+    generator: Path, shared_cluster: LocalCluster
+) -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with client_of(shared_cluster) as (address, mq):
+            publishing = words("e2e", "Ways", address, rate=200, seconds=1, groups=3)
+            figures = [await measure(generator, *publishing) for _ in range(2)]
+            count = await stored_count(mq, "Ways")
+
+    assert [(200, 600, 0)] * 2 == [
+        (each["count"], each["delivered"], each["duplicates"]) for each in figures
+    ]
+    assert 2 * (1 + 200) == count
