@@ -149,7 +149,7 @@ class BrokerGroup:
     async def wait_leader(self) -> Member:
         return await self.wait_until(lambda: next((m for m in self._running() if m.leads), None))
 
-    async def wait_settled(self) -> None:
+    async def wait_initialised(self) -> None:
         """Until a new group has written the entries that it writes by itself."""
         context = (await self.wait_leader()).broker.context
         await self.wait_until(lambda: context.state.feature_level.has(HIGHEST))

@@ -21,7 +21,7 @@ async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
         await group.start()
         leader = await group.wait_leader()
         followers = [member for member in group.members.values() if member is not leader]
-        await group.wait_settled()
+        await group.wait_initialised()
         async with dial(leader) as client:
             await send(client, "orders", b"hello")
             await group.wait_applied_alike()

@@ -21,8 +21,8 @@ HELLO = f.PREFACE + frame(f.SETTINGS, 0, 0)
 
 
 def fields(path, extra=None):
-    usual = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "test"}
-    return {**usual, "content-type": "application/grpc", **(extra or {})}
+    defaults = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "test"}
+    return {**defaults, "content-type": "application/grpc", **(extra or {})}
 
 
 def block(path="/echo", extra=None):

@@ -7,8 +7,8 @@ from tests.interop.grpc_clients.deliveries import Deliveries
 
 
 def message(key, **changes):
-    usual = {"body": "b", "tag": "t", "note": "n", "group": "g", "due_s": 5, "at_s": 5}
-    return {"key": key, "message_id": key, **usual, **changes}
+    defaults = {"body": "b", "tag": "t", "note": "n", "group": "g", "due_s": 5, "at_s": 5}
+    return {"key": key, "message_id": key, **defaults, **changes}
 
 
 A, B = message("a"), message("b")

@@ -85,7 +85,7 @@ async def test_bad_requests_and_a_failed_scrape_leave_the_port_open(port, source
     assert 200 == (await get(port, "/metrics"))[0]
 
 
-async def test_idle_connections_give_way_to_a_probe(port, monkeypatch) -> None:
+async def test_idle_connections_are_closed_for_a_probe(port, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.monitoring.http.CONNECTION_S", 3600)
     async with AsyncExitStack() as stack:
         idle = [

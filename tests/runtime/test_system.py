@@ -50,7 +50,7 @@ def test_the_portable_poller_behaves_as_epoll(kind, monkeypatch):
         assert [(b, WRITABLE)] == poller.poll(0, 9)
 
 
-def test_a_hard_limit_of_files_that_the_system_refuses_gives_way_to_a_lower_one(monkeypatch):
+def test_a_hard_limit_of_files_that_the_system_refuses_falls_back_to_a_lower_one(monkeypatch):
     def set_limit(_which, limits):
         if limits[0] > 24_576:
             raise ValueError("current limit exceeds maximum limit")

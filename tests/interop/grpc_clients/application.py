@@ -62,9 +62,15 @@ class Application:
     ) -> None:
         """`client` is `producer`, `simple` or `push`; or any name, if `kind` is one of those."""
         self.driver.callbacks[f"{self.name}/{client}"] = callback or self.consume
-        usual = {"kind": client, "topic": self.name, "group": self.name, "tags": "*", **self.login}
+        defaults = {
+            "kind": client,
+            "topic": self.name,
+            "group": self.name,
+            "tags": "*",
+            **self.login,
+        }
         async with self.opening:
-            await self.call_once("open", client, **usual | changes)
+            await self.call_once("open", client, **defaults | changes)
         self.clients.append(client)
 
     async def close(self) -> None:
@@ -91,8 +97,8 @@ class Application:
             await trio.sleep(POLL_S)
 
     def message(self, key: str, **changes: Any) -> Json:
-        usual = {"body": f"body of {key} 消息", "tag": "a", "note": f"é {key}", "group": ""}
-        return {"topic": self.name, "key": key, **usual, **changes}
+        defaults = {"body": f"body of {key} 消息", "tag": "a", "note": f"é {key}", "group": ""}
+        return {"topic": self.name, "key": key, **defaults, **changes}
 
     async def send(self, key: str, *, expected: bool = True, **changes: Any) -> Json:
         message = self.message(key, **changes)

@@ -79,7 +79,7 @@ class Caller:
         **system: Any,
     ) -> Json:
         self._ids += 1
-        usual = {
+        defaults = {
             "message_id": f"{self._id_prefix}{self._ids:04}",
             "message_type": "NORMAL",
             "body_encoding": "IDENTITY",
@@ -90,7 +90,7 @@ class Caller:
             "topic": self.resource if topic is None else {"name": topic},
             "body": b64encode(body).decode(),
             "user_properties": user,
-            "system_properties": usual | system,
+            "system_properties": defaults | system,
         }
 
     async def send(self, case: str, **message: Any) -> Json:
@@ -100,7 +100,7 @@ class Caller:
 
     async def receive(self, case: str, **changes: Any) -> Json:
         """Returns the id and the receipt handle of the first message."""
-        usual = {
+        defaults = {
             "group": self.resource,
             "message_queue": self.queue,
             "filter_expression": {"type": "TAG", "expression": "*"},
@@ -108,14 +108,14 @@ class Caller:
             "invisible_duration": "120s",
             "long_polling_timeout": "6s",
         }
-        responses = await self.call("ReceiveMessage", case, **usual | changes)
+        responses = await self.call("ReceiveMessage", case, **defaults | changes)
         found = (each["message"]["system_properties"] for each in responses if "message" in each)
         first = next(found, {})
         return {name: first.get(name) for name in ("message_id", "receipt_handle")}
 
     async def in_group(self, method: str, case: str, **request: Any) -> Json:
-        usual = {"topic": self.resource, "group": self.resource}
-        return (await self.call(method, case, **usual | request))[0]
+        defaults = {"topic": self.resource, "group": self.resource}
+        return (await self.call(method, case, **defaults | request))[0]
 
     @property
     def _id_prefix(self) -> str:
