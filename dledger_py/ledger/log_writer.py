@@ -3,10 +3,12 @@
 Group commit needs no timer: the next group gathers while one is being synced. The writer has its
 own thread because handing a call to Trio's pool and back costs more than a sync on a fast disk.
 
-Inline writes: even the hand-over to this thread and back (two wake-ups and a dozen switches of the
-interpreter) costs more than a write on a fast disk. So while groups take less than `FAST_DISK_S` on
-average and none is queued, the event loop writes small groups itself. After a write that stalled,
-the thread takes over for `PAUSE_FACTOR` times as long, and until the disk is fast again.
+The event loop never syncs. But the hand-over to the thread and back costs more than a small write
+on a fast disk. So while groups take less than `FAST_DISK_S` on average and none is queued:
+
+- With `flush = "sync"` the loop waits for the thread, for at most `WAIT_MAX_S`.
+- With `flush = "async"` the loop copies the group into the page cache itself (an inline write).
+  After one that stalled, the thread takes over for `PAUSE_FACTOR` times as long.
 
 Invariants:
 
@@ -54,12 +56,19 @@ LAST_WRITE_S = 2.0
 """How long a ledger that stops waits for the write under way. The process must end even if the disk
 hangs."""
 
-INLINE_BYTES_MAX = 96 << 10
-"""Largest group that the loop writes and syncs: 64 messages of 1 KiB. While the thread syncs a
+AWAITED_BYTES_MAX = 96 << 10
+"""Largest group whose sync the loop waits for: 64 messages of 1 KiB. While the thread syncs a
 larger one, the loop can prepare the next."""
 
-INLINE_UNSYNCED_BYTES_MAX = 1 << 20
-"""The same with `flush = "async"`, where a write only copies into the page cache."""
+WAIT_MAX_S = 0.005
+"""Then the loop goes on, and the thread reports later."""
+
+INLINE_BYTES_MAX = 1 << 20
+"""Largest group that the loop copies into the page cache."""
+
+INLINE_BACKLOG_BYTES_MAX = 32 << 20
+"""With more unsynced bytes the disk is slower than the load, and the kernel may soon block the
+writer."""
 
 UNSYNCED_BYTES = 4 << 20
 """With `flush = "async"` the thread syncs after so much, beside the loop's writes. A full segment
@@ -69,7 +78,7 @@ FAST_DISK_S = 0.002
 """A disk is fast if its groups take less than this on average: the loop must not be blocked longer
 each time. Single groups may take longer where other threads want the processor."""
 
-STALL_S = 0.05
+STALL_S = 0.02
 """An inline write that took longer has kept clients waiting."""
 
 PAUSE_FACTOR = 20
@@ -136,7 +145,7 @@ class LogWriter:
         inline: bool,
     ) -> None:
         """`on_durable(number)` is called on the loop, also from within `submit`; `commit_hint()` in
-        the thread. `inline` allows inline writes: not where several logs share the loop."""
+        the thread. `inline` lets the loop write or wait: not where several logs share it."""
         self._log = log
         self._hard_state = hard_state
         self._sync = sync
@@ -167,8 +176,9 @@ class LogWriter:
     # ---- the loop's side
 
     def submit(self, writes: list[Write]) -> None:
-        """Write at once if that is quick, else queue; the core bounds how much can be waiting."""
-        if self._fits_inline(writes) and self._lock.acquire(blocking=False):
+        """Have these written; the core bounds how much can be waiting."""
+        short = self._is_short(writes)
+        if short and not self._sync and self._lock.acquire(blocking=False):
             try:
                 self._write_inline(writes)
             finally:
@@ -177,27 +187,34 @@ class LogWriter:
                 self._on_durable(writes[-1].number)
             return
         self._waiting.append((writes[-1].number, self._monotonic()))
-        self._thread.put(writes)
+        if short and self._sync:
+            self._thread.put_and_wait(writes, WAIT_MAX_S)
+        else:
+            self._thread.put(writes)
 
     def trim(self, trim: Trim) -> None:
         """Queue the removal of old files. Never blocks."""
         self._thread.put([trim])
 
-    def _fits_inline(self, writes: list[Write]) -> bool:
+    def _is_short(self, writes: list[Write]) -> bool:
         """Whether these are a few bytes for the open file, on a fast disk."""
         known = self._groups >= MEASURED_GROUPS
         if self._waiting or not known or self._mean_s >= FAST_DISK_S or not self._inline:
             return False
+        first: Batch | None = None
         last: Batch | None = None
         for write in writes:
             if write.hard is not None or write.truncation is not None:
                 return False
-            last = write.batch or last
+            first, last = first or write.batch, write.batch or last
+        if first is None or last is None:
+            return False
+        size = last.end.position - first.before.position
         return (
-            last is not None
-            and self._failure is None
+            self._failure is None
             and (not self._inline_paused_until_s or self._is_inline_pause_over())
-            and _size(writes) <= (INLINE_BYTES_MAX if self._sync else INLINE_UNSYNCED_BYTES_MAX)
+            and size <= (AWAITED_BYTES_MAX if self._sync else INLINE_BYTES_MAX)
+            and last.end.position - self._log.durable_position <= INLINE_BACKLOG_BYTES_MAX
             and self._log.fits(last)
             and self._disk_is_fast()
         )
@@ -373,7 +390,9 @@ class LogWriter:
     def _perform(self, writes: list[Write]) -> float:
         """The time it took, in s."""
         began = self._monotonic()
-        hard = next((write.hard for write in reversed(writes) if write.hard is not None), None)
+        hard = None
+        for write in writes:
+            hard = write.hard or hard
         if hard is not None:
             # The newest term and vote may become durable before the entries of earlier writes: no
             # reply was given on either yet, and a newer term does no harm.

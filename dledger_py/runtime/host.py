@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, Protocol, TypeVar, TypeVarTuple, Unpack
 
@@ -37,6 +38,11 @@ class Worker(Protocol[T]):
 
     def put(self, item: T) -> None:
         """Any thread; never blocks."""
+        ...
+
+    def put_and_wait(self, item: T, timeout_s: float) -> None:
+        """`put`, on the loop. If the work uses `call_soon` within this time, that call is made
+        here, which costs less than waking the loop."""
         ...
 
     def start(self, work: Work[T]) -> None:
@@ -103,7 +109,7 @@ class Host(Protocol):
         ...
 
     def disk_is_fast(self) -> bool:
-        """Whether the event loop may write to the disk itself, if measurements allow it too."""
+        """Whether the event loop may write, or wait for a write, if measurements allow it too."""
         ...
 
     def worker(self, name: str) -> Worker[Any]:
@@ -184,9 +190,24 @@ class RealWorker(Generic[T]):
         self._name = name
         self._queue: SimpleQueue[T] = SimpleQueue()
         self._token: trio.lowlevel.TrioToken | None = None
+        # Free while the loop waits. If the thread acquires it first, the loop gets its call.
+        self._awaited = threading.Lock()
+        self._awaited.acquire()
+        self._awaited_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
 
     def put(self, item: T) -> None:
         self._queue.put(item)
+
+    def put_and_wait(self, item: T, timeout_s: float) -> None:
+        self._awaited.release()
+        self._queue.put(item)
+        try:
+            call = self._awaited_calls.get(timeout=timeout_s)
+        except Empty:
+            if self._awaited.acquire(blocking=False):
+                return
+            call = self._awaited_calls.get()
+        call()
 
     def start(self, work: Work[T]) -> None:
         self._token = trio.lowlevel.current_trio_token()
@@ -200,7 +221,10 @@ class RealWorker(Generic[T]):
 
     def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         assert self._token is not None
-        self._token.run_sync_soon(fn, *args)
+        if self._awaited.acquire(blocking=False):
+            self._awaited_calls.put(partial(fn, *args))
+        else:
+            self._token.run_sync_soon(fn, *args)
 
     def _run(self, work: Work[T]) -> None:
         with suppress(StopIteration):

@@ -42,6 +42,7 @@ class Thread:
     queue: deque[Any] = field(factory=deque)
     wait_s: float | None = None
     ended: bool = False
+    hangs: bool = False
     _work: Any = None
 
     # --- runtime.host.Host, as far as it is used
@@ -60,6 +61,11 @@ class Thread:
 
     def put(self, item: Any) -> None:
         self.queue.append(item)
+
+    def put_and_wait(self, item: Any, timeout_s: float) -> None:
+        self.put(item)
+        if not (self.hangs or self.ended):
+            self.step()
 
     def start(self, work: Any) -> None:
         self._work = work
@@ -90,7 +96,7 @@ class Thread:
 class WriterHarness:
     """A writer with a fault-injecting disk, and the writes that it has reported."""
 
-    sync: bool = True
+    sync: bool = False
     inline: bool = True
     thread: Thread = field(factory=Thread)
     files: FaultyFiles = field(factory=lambda: FaultyFiles(seed="writer"))
@@ -150,9 +156,29 @@ def harness() -> WriterHarness:
 def test_a_disk_that_was_fast_often_enough_is_written_by_the_loop(harness) -> None:
     assert harness.submit()
     assert 1 == harness.inline_groups
-    assert harness.log.durable_index == harness.log.last_index
+    assert harness.log.readable_position == harness.log.end_position
     assert MEASURED_GROUPS + 1 == harness.writer.statistics().groups
     assert 0 == harness.writer.statistics().waiting
+
+
+def test_the_loop_waits_for_a_sync_and_does_none_itself() -> None:
+    harness = WriterHarness(sync=True)
+    harness.learn()
+    assert harness.submit()
+    synced = harness.log.last_index
+    harness.thread.hangs = True
+
+    assert not harness.submit()
+    assert (synced, 0) == (harness.log.durable_index, harness.inline_groups)
+    harness.work_off()
+    assert harness.durable[-1] == harness.numbers
+
+
+def test_a_disk_that_is_slower_than_the_load_is_left_to_the_thread(harness, monkeypatch) -> None:
+    monkeypatch.setattr(log_writer, "INLINE_BACKLOG_BYTES_MAX", 300_000)
+
+    assert harness.submit(200_000)
+    assert not harness.submit(200_000)
 
 
 def test_not_where_several_logs_share_the_loop() -> None:
@@ -167,7 +193,7 @@ def test_not_where_the_machine_says_so(harness) -> None:
 
 
 def test_a_write_that_takes_a_little_longer_does_not_count_for_much(harness) -> None:
-    harness.thread.disk_s = 10 * FAST_DISK_S
+    harness.thread.disk_s = 5 * FAST_DISK_S
     assert harness.submit()
     harness.thread.disk_s = 0.0
     assert harness.submit()
@@ -281,8 +307,8 @@ def test_the_next_segment_is_begun_by_the_thread(harness) -> None:
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
-async def test_a_failure_in_the_loop_is_final(operation) -> None:
-    harness = WriterHarness()
+async def test_a_failure_of_a_short_write_is_final(operation) -> None:
+    harness = WriterHarness(sync=operation == "fdatasync")
     harness.learn()
     harness.files.fail(operation, errno.EIO)
     assert not harness.submit()

@@ -246,6 +246,17 @@ class SimWorker:
         if not self._busy:
             self._begin()
 
+    def put_and_wait(self, item: Any, timeout_s: float) -> None:
+        """An idle thread takes no time."""
+        self._queue.append(item)
+        if self._busy:
+            return
+        self._busy = True
+        self._step()
+        if self._calls and not self._process.machine.disk.stopped:
+            fn, args = self._calls.pop(0)
+            fn(*args)
+
     def start(self, work: Work[Any]) -> None:
         self._work = work
         self._wait(next(work))
@@ -274,7 +285,7 @@ class SimWorker:
         self._agenda.at(self._agenda.now + self._process.disk_pause_s(), self._step)
 
     def _step(self) -> None:
-        """Do one piece of work, outside of any task, as a thread does."""
+        """Do one piece of work."""
         process = self._process
         if process.tasks.paused:
             process.tasks.keep_call(self._step)
@@ -285,15 +296,19 @@ class SimWorker:
         over = False
         try:
             assert self._work is not None
-            wait_s = process.context.run(self._work.send, self.take_nowait())
+            wait_s = process.context.copy().run(self._work.send, self.take_nowait())
         except StopIteration:
             over = True
         if process.machine.disk.stopped:
-            process.on_power_cut(process)
+            self._agenda.at(self._agenda.now, self._lose_power)
         elif self._calls:
             self._agenda.at(self._agenda.now + process.disk_pause_s(), self._report, wait_s, over)
         elif not over:
             self._wait(wait_s)
+
+    def _lose_power(self) -> None:
+        if self._process.alive:
+            self._process.on_power_cut(self._process)
 
     def _report(self, wait_s: float | None, over: bool) -> None:
         process = self._process
