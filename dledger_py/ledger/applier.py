@@ -1,7 +1,7 @@
 """Applies committed entries to the machine, in order, and passes on the replies.
 
 Normally an entry is applied in the event-loop iteration that commits it, from the tail in memory. A
-backlog (the whole log at a start, or a burst) is applied in slices with checkpoints between them,
+backlog (the whole log at a start, or a peak) is applied in slices with checkpoints between them,
 and entries that have left the tail are read from the disk in a worker thread.
 
 Invariants:
@@ -62,7 +62,7 @@ class Applier(SupervisedTask):
         self._on_slice = on_slice
         self._monotonic = host.monotonic_s
         self._run_in_thread = host.run_in_thread
-        self._target = target
+        self.target = target
         self._backlog = trio.Event()
         self.replayed = trio.Event()
         self._catching_up = True  # until what was committed before the start is applied
@@ -71,15 +71,10 @@ class Applier(SupervisedTask):
         self.applied_term = start.term
         self.applied_position = start.position
 
-    @property
-    def target(self) -> int:
-        """The last entry known to be committed."""
-        return self._target
-
     def advance(self, target: int) -> None:
-        """Entries up to `target` are committed: apply them at once if that is quick, else in the
+        """Entries up to `target` are committed: apply them at once if they are few, else in the
         task."""
-        self._target = target
+        self.target = target
         if not self._catching_up and not self._apply_slice():
             self._catching_up = True
             self._backlog.set()
@@ -94,9 +89,9 @@ class Applier(SupervisedTask):
 
     async def _catch_up(self) -> None:
         first, progress = self.applied_index, LoggedProgress()
-        progress.begin("applying the log", self._target - first, "entries")
-        while self.applied_index < self._target:
-            progress.update(self.applied_index - first, self._target - first)
+        progress.begin("applying the log", self.target - first, "entries")
+        while self.applied_index < self.target:
+            progress.update(self.applied_index - first, self.target - first)
             if self._tail.get(self.applied_index + 1) is None:
                 await self._apply_from_disk()
             else:
@@ -108,14 +103,14 @@ class Applier(SupervisedTask):
     def _apply_slice(self) -> bool:
         """Apply from the tail. False if time or the tail ran out first."""
         deadline = 0.0
-        while self.applied_index < self._target:
+        while self.applied_index < self.target:
             entry = self._tail.get(self.applied_index + 1)
             if entry is None:
                 return False
             start = entry.start + ENTRY_HEADER_BYTES
             payload = memoryview(entry.data)[start : entry.end]
             self._apply(entry.index, entry.term, entry.kind, entry.position, payload)
-            if self.applied_index == self._target:
+            if self.applied_index == self.target:
                 return True
             # The clock is read only when there is more than one entry to apply.
             now = self._monotonic()
@@ -129,7 +124,7 @@ class Applier(SupervisedTask):
         # What was read may end with uncommitted entries. While the thread reads, a leader may
         # replace them and have the others committed: only what was committed before the read is
         # certain.
-        target = self._target
+        target = self.target
         entries = await self._run_in_thread(
             self._log.read, self.applied_index + 1, READ_BYTES, abandon_on_cancel=True
         )

@@ -120,11 +120,12 @@ class Driver:
         self._committed = 0
         self._writes: list[Write] = []
         self._links_to_flush: dict[PeerLink, None] = {}
-        self._sent: raft.AppendEntries | None = None
+        self._sent: raft.Message | None = None
         self._sent_parts: Sequence[bytes | memoryview] = ()
         self.view = RoleView(role="follower", term=hard.term, leader=None, ready=False)
         # The term and commit index of the first append of this run.
         self._first_heard: tuple[int, int] | None = None
+        self._joining = True
         self.joined = trio.Event()
         """Set once `current` has become true."""
         # Any: each performer takes the one effect type it is listed under.
@@ -188,6 +189,11 @@ class Driver:
             return False
         term, commit = self._first_heard
         return self._applier.applied_term >= term and self._applier.applied_index >= commit
+
+    def _check_joined(self) -> None:
+        if self.current:
+            self._joining = False
+            self.joined.set()
 
     # ---- events
 
@@ -308,8 +314,8 @@ class Driver:
         finally:
             if not self._processing:
                 self._process_events()
-            if not self.joined.is_set() and self.current:
-                self.joined.set()
+            if self._joining:
+                self._check_joined()
 
     def found(self, hello: Hello) -> None:
         """A peer has connected, so it can be dialled too."""
@@ -382,11 +388,15 @@ class Driver:
                         performers[type(effect)](effect)
                 if self._core.configuration is not self._configuration:
                     self._use_configuration()
-                self._flush()
+                if self._links_to_flush or self._writes:
+                    self._flush()
                 # Last, so that a follower acknowledges a new entry before it applies older ones.
                 if not events and self._committed > self._applier.target:
                     self._applier.advance(self._committed)
-                self._pending_proposals.end_iteration()
+                    needed = min(self._core.log.tail_first, self._applier.applied_index + 1)
+                    self._tail.trim_before(needed)
+                if self._pending_proposals.changed:
+                    self._pending_proposals.end_iteration()
                 if not events:
                     break
         except Exception as error:
@@ -449,29 +459,21 @@ class Driver:
         event = self._event
         if type(event) is not raft.Received or type(event.message) is not raft.AppendEntries:
             return self._log.encode(entries)
-        size = len(self._body)
+        body = self._body
         if entries is not event.message.entries:
-            size = sum(ENTRY_HEADER_BYTES + len(entry.payload) for entry in entries)
             assert entries[-1] is event.message.entries[-1]
-        return self._log.accept_encoded(
-            self._body if size == len(self._body) else memoryview(self._body)[-size:]
-        )
+            body = body[-sum(ENTRY_HEADER_BYTES + len(entry.payload) for entry in entries) :]
+        return self._log.accept_verified(entries, body)
 
     def _send(self, effect: raft.Send) -> None:
         message = effect.message
-        if type(message) is not raft.AppendEntries:
-            self._tell(effect.to, (encode_head(message),))
-            return
         if message is not self._sent:  # one append for several followers is encoded once
-            body = self._body_of(message)
+            body = self._body_of(message) if type(message) is raft.AppendEntries else ()
             self._sent = message
             self._sent_parts = (encode_head(message, sum(map(len, body))), *body)
-        self._tell(effect.to, self._sent_parts)
-
-    def _tell(self, to: str, parts: Sequence[bytes | memoryview]) -> None:
-        link = self._links.get(to)
+        link = self._links.get(effect.to)
         if link is not None:  # else its connection broke meanwhile
-            link.send(parts)
+            link.send(self._sent_parts)
             self._links_to_flush[link] = None
 
     def _body_of(self, message: raft.AppendEntries) -> Sequence[bytes | memoryview]:
@@ -553,14 +555,14 @@ class Driver:
     def applied(self, index: int, term: int, kind: int, applied: Applied | None) -> None:
         """One entry was applied: complete its proposal. The first entry of a new leader makes it
         ready."""
-        if not self.joined.is_set() and self.current:
-            self.joined.set()
+        if self._joining:
+            self._check_joined()
         if applied is not None:
             if applied.effects:
-                self._pending_proposals.touch()
+                self._pending_proposals.changed = True
             self._pending_proposals.applied(index, term, applied.reply)
             return
-        self._pending_proposals.touch()  # no caller is answered, but the applied index has changed
+        self._pending_proposals.changed = True  # the applied index has
         self._pending_proposals.applied(index, term, None)
         view = self.view
         if kind == KIND_NOOP and view.role == "leader" and view.term == term:

@@ -4,9 +4,9 @@ It saves reading what was just written: the peer links send an entry's bytes, an
 its payload. Entries are not encoded again and hardly copied: an entry is a range of the batch that
 it was encoded in.
 
-Invariants: indices are contiguous. The oldest entries leave once the byte limit is passed and they
-are on the disk; readers that miss an entry read it from there. Memory is the limit plus what else
-was in the oldest batch still referred to.
+Invariants: indices are contiguous. The oldest entries leave once they are on the disk, and are no
+longer needed or the byte limit is passed; readers that miss an entry read it from there. Memory is
+at most the limit plus what else was in the oldest batch still referred to.
 """
 
 from __future__ import annotations
@@ -84,6 +84,13 @@ class LogTail:
             entries.popleft()
             self._size_bytes -= length
 
+    def trim_before(self, first_index: int) -> None:
+        """Drop the entries before this one, which must be readable from the disk."""
+        entries = self._entries
+        while entries and entries[0].index < first_index:
+            oldest = entries.popleft()
+            self._size_bytes -= oldest.end - oldest.start
+
     def truncate(self, first_index: int) -> None:
         """Drop `first_index` and everything after it."""
         entries = self._entries
@@ -102,13 +109,10 @@ class LogTail:
     def raw(self, first_index: int, count: int) -> list[memoryview] | None:
         """The bytes of `count` entries as they lie on disk, in as few parts as they have in
         memory."""
-        newest = self._entries[-1].index if self._entries else 0
-        if self.get(first_index) is None or first_index + count - 1 > newest:
-            return None
-        return list(self._parts(first_index - newest - 1, count))
-
-    def _parts(self, at: int, count: int) -> Iterable[memoryview]:
         entries = self._entries
+        if not entries or not entries[0].index <= first_index <= entries[-1].index - count + 1:
+            return None
+        at, parts = first_index - entries[-1].index - 1, []
         first = entries[at]
         data, start, end = first.data, first.start, first.end
         for offset in range(at + 1, at + count):
@@ -116,6 +120,7 @@ class LogTail:
             if entry.data is data and entry.start == end:
                 end = entry.end
                 continue
-            yield memoryview(data)[start:end]
+            parts.append(memoryview(data)[start:end])
             data, start, end = entry.data, entry.start, entry.end
-        yield memoryview(data)[start:end]
+        parts.append(memoryview(data)[start:end])
+        return parts

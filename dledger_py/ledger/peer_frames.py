@@ -258,11 +258,11 @@ def split_entries(
         raise FrameError(f"entries, byte {walked.bad.at}: {walked.bad.reason}")
     if len(walked.entries) != count:
         raise FrameError(f"{count} entries were announced, {len(walked.entries)} are there")
-    view = memoryview(body)
-    return tuple(
-        Entry(index=index, term=term, kind=kind, payload=view[start + ENTRY_HEADER_BYTES : stop])
-        for index, term, kind, start, stop in walked.entries
-    )
+    view, entries = memoryview(body), []
+    for index, term, kind, start, stop in walked.entries:
+        payload = view[start + ENTRY_HEADER_BYTES : stop]
+        entries.append(Entry(index=index, term=term, kind=kind, payload=payload))
+    return tuple(entries)
 
 
 class FrameReader:

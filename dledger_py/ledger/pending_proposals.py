@@ -20,7 +20,7 @@ from heapq import heappop, heappush
 from typing import Any
 
 import trio
-from attrs import define
+from msgspec import Struct
 
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
 
@@ -28,8 +28,7 @@ CompleteFn = Callable[[Any], None]
 """Takes the machine's reply, or a LedgerError. `Any`: only the machine knows its replies."""
 
 
-@define(eq=False)
-class _Proposal:
+class _Proposal(Struct):
     complete: CompleteFn
     size: int
     index: int = 0
@@ -50,9 +49,11 @@ class PendingProposals:
         self._barriers: dict[int, CompleteFn] = {}
         self._unapplied: list[tuple[int, int, CompleteFn]] = []
         self._deferred: deque[tuple[CompleteFn, Any]] = deque()
-        self._deferring = False
+        self.deferring = False
+        """True while a caller is inside `propose` or `read_barrier`: none is completed then."""
         self._scheduled = False
-        self._touched = False
+        self.changed = False
+        """Whether `on_iteration_end` runs at the end of this iteration."""
         self._iteration_callbacks: list[Callable[[], None]] = []
         self.waiting_bytes = 0
 
@@ -84,16 +85,6 @@ class PendingProposals:
     def refuse(self, complete: CompleteFn, error: LedgerError) -> None:
         """Complete with an error, after the caller's call has returned."""
         self._defer(complete, error)
-
-    @property
-    def deferring(self) -> bool:
-        return self._deferring
-
-    @deferring.setter
-    def deferring(self, value: bool) -> None:
-        """True while a caller is inside `propose` or `read_barrier`: no caller is completed
-        then."""
-        self._deferring = value
 
     # ---- what the driver learns
 
@@ -132,14 +123,10 @@ class PendingProposals:
         else:
             heappush(self._unapplied, (index, ticket, complete))
 
-    def touch(self) -> None:
-        """Have `on_iteration_end` run at the end of this iteration."""
-        self._touched = True
-
     def end_iteration(self) -> None:
         """The iteration is over: run `on_iteration_end` if callers were answered."""
-        if self._touched and not self._deferring:
-            self._touched = False
+        if self.changed and not self.deferring:
+            self.changed = False
             for callback in self._iteration_callbacks:
                 callback()
 
@@ -163,10 +150,10 @@ class PendingProposals:
     # ---- answering
 
     def _give(self, complete: CompleteFn, result: Any) -> None:
-        if self._deferring:
+        if self.deferring:
             self._defer(complete, result)
         else:
-            self._touched = True
+            self.changed = True
             complete(result)
 
     def _defer(self, complete: CompleteFn, result: Any) -> None:
@@ -183,7 +170,7 @@ class PendingProposals:
         # Callers that are refused again meanwhile wait for the next event-loop iteration.
         for _ in range(len(self._deferred)):
             complete, result = self._deferred.popleft()
-            self._touched = True
+            self.changed = True
             complete(result)
         self.end_iteration()
 

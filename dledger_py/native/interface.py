@@ -87,3 +87,18 @@ class HotPath(Protocol):
 
     def decode_integers(self, header: bytes, /) -> list[int] | None:
         """`peer_frames._decode_integers`. (peer_headers.c)"""
+
+    def walk_entries(
+        self,
+        buffer: bytes | bytearray | memoryview,
+        at: int,
+        index: int,
+        term: int,
+        position: int,
+        crc: int,
+        entries: list[Any],
+        crc32c: object,
+        /,
+    ) -> tuple[int, int, int, int, int]:
+        """`formats.walk`, up to the first entry that is not intact. Appends to `entries`, and
+        returns the five numbers as they are behind those. (entries.c)"""

@@ -13,6 +13,7 @@ static PyMethodDef functions[] = {
     {"extract_records", extract_records, METH_VARARGS, NULL},
     {"encode_integers", encode_integers, METH_VARARGS, NULL},
     {"decode_integers", decode_integers, METH_VARARGS, NULL},
+    {"walk_entries", walk_entries, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

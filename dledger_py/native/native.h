@@ -109,6 +109,7 @@ typedef struct {
 } Record;
 
 bool import_crc32(void);
+int64_t checksum(PyObject *function, Span bytes, uint32_t so_far);
 int64_t body_crc(Span body);
 PyObject *encode_record(const Record *record);
 
@@ -123,4 +124,4 @@ bool find_tags_code(Span properties, int *code);
 /* The module's functions: interface.py */
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
-    append_units, plan_reads, extract_records, encode_integers, decode_integers;
+    append_units, plan_reads, extract_records, encode_integers, decode_integers, walk_entries;

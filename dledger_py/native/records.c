@@ -15,14 +15,22 @@ bool import_crc32(void) {
     return crc32 != NULL;
 }
 
+/* Calls a library's CRC function. -1 with an exception. */
+int64_t checksum(PyObject *function, Span bytes, uint32_t so_far) {
+    PyObject *view = PyMemoryView_FromMemory((char *)bytes.at, bytes.size, PyBUF_READ);
+    PyObject *start = view ? PyLong_FromUnsignedLong(so_far) : NULL;
+    PyObject *crc = start ? PyObject_CallFunctionObjArgs(function, view, start, NULL) : NULL;
+    int64_t value = crc ? (int64_t)(uint32_t)PyLong_AsUnsignedLongMask(crc) : -1;
+    Py_XDECREF(view);
+    Py_XDECREF(start);
+    Py_XDECREF(crc);
+    return value;
+}
+
 /* -1 with an exception. */
 int64_t body_crc(Span body) {
-    PyObject *view = PyMemoryView_FromMemory((char *)body.at, body.size, PyBUF_READ);
-    PyObject *crc = view ? PyObject_CallFunctionObjArgs(crc32, view, NULL) : NULL;
-    int64_t masked = crc ? (int64_t)(PyLong_AsUnsignedLongMask(crc) & BODY_CRC_MASK) : -1;
-    Py_XDECREF(view);
-    Py_XDECREF(crc);
-    return masked;
+    int64_t crc = checksum(crc32, body, 0);
+    return crc < 0 ? crc : crc & BODY_CRC_MASK;
 }
 
 /* As `encode_plain_record`. */

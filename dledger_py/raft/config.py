@@ -66,6 +66,11 @@ class RaftConfig:
     its quorum must not fill memory (etcd has the same bound, DLedger counts 10 000 entries).
     """
 
+    replicated_bytes_max: int = 256 << 10
+    """Entries kept in memory although no follower is known to need them: a new leader's followers
+    may. So few that their memory is used again while it is still in the processor's cache.
+    """
+
     tail_bytes_max: int = 32 << 20
     """Recent entries kept in memory for slower followers; older ones are read from disk
     (`ReadEntries`). Entries that are not yet durable are always kept.

@@ -252,10 +252,13 @@ class Raft:
         elif type(role) is Candidate:
             self._count_own_vote(role)
         self._announce()
-        if self._held_messages:
-            for to, message in self._held_messages.due(self._writes.durable_write):
-                self.emit(Send(to=to, message=message))
-        self.log.shrink_tail(self._writes.durable_index, self.config.tail_bytes_max)
+        for to, message in self._held_messages.due(self._writes.durable_write):
+            self._effects.append(Send(to=to, message=message))
+        if self.log.tail_bytes > self.config.tail_bytes_max:
+            self.log.shrink_tail(self._writes.durable_index, self.config.tail_bytes_max)
+        if self.log.tail_bytes > self.config.replicated_bytes_max:
+            matches = role.match.values() if type(role) is Leader else ()
+            self.log.shrink_tail(min((self._announced, *matches)), self.config.replicated_bytes_max)
 
     def _on_read_barrier(self, event: ReadBarrier) -> None:
         role = self.role
@@ -306,7 +309,7 @@ class Raft:
         """Send a message when every write issued so far is durable, unless the term changes
         first.
         """
-        if self._writes:
+        if self._writes.durable_write < self._writes.issued:
             self._held_messages.add(self._writes.issued, to, message)
         else:
             self._effects.append(Send(to=to, message=message))
@@ -369,9 +372,7 @@ class Raft:
             changes.continue_change(self, role)
 
     def _announce(self) -> None:
-        up_to = self.commit
-        if up_to > self._announced:
-            up_to = min(up_to, self._writes.durable_index)
+        up_to = min(self.commit, self._writes.durable_index)
         if up_to > self._announced:
             self._announced = up_to
             self._effects.append(Commit(up_to=up_to))

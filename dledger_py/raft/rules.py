@@ -241,7 +241,8 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
     progress.accepted(match)
     if match > leader.match[sender]:
         leader.match[sender] = match
-        raft.commit_if_agreed(leader)
+        if match > raft.commit:
+            raft.commit_if_agreed(leader)
         if raft.role is not leader or sender not in leader.followers:
             return  # A committed change of membership has removed this member, or the sender.
         if raft.transfer is not None and raft.transfer.to == sender:

@@ -7,7 +7,7 @@ See also: the bytes on disk (`formats`), the order of writes (`appender`), what 
 (`recovery`).
 """
 
-from dledger_py.storage.batch import BadBatch, Batch, StoredEntry, split_raw
+from dledger_py.storage.batch import BadBatch, Batch, StoredEntry
 from dledger_py.storage.directory_id import DirectoryId
 from dledger_py.storage.files import DirectoryInUse, FileSystem, RealFiles
 from dledger_py.storage.formats import Corrupt, HardState, Identity, LogFailed, WrongIdentity
@@ -72,6 +72,5 @@ __all__ = [
     "open_snapshots",
     "recover",
     "refusal_note",
-    "split_raw",
     "want_installation",
 ]

@@ -84,6 +84,13 @@ class Appender:
     durable: End  # synced
     watermark: Watermark  # the newest slot
     broken: bool = field(default=False, init=False)
+    full_position: int = field(init=False)
+    """An entry that starts here or later belongs to the next segment. So the last entry of a
+    segment may overshoot its size."""
+    _file_shift: int = field(init=False)  # from a log position to the offset in the active segment
+
+    def __attrs_post_init__(self) -> None:
+        self._use_last_segment()
 
     def __enter__(self) -> None:
         """Every change to the files happens inside `with appender`. **Raises** LogFailed."""
@@ -109,7 +116,8 @@ class Appender:
             assert batch.before.crc == end.crc
             end = batch.end
             done = 0
-            while (split := self._split(batch, done)) is not None:
+            while batch.starts[-1] >= (left := self.full_position - batch.before.position):
+                split = bisect_left(batch.starts, left, done)
                 before = _end_before(batch, split)
                 parts.append(memoryview(batch.data)[batch.starts[done] : batch.starts[split]])
                 self._put(parts, before)
@@ -141,7 +149,8 @@ class Appender:
         self._file.fdatasync()
         while self._segments.last.position > end.position:
             self._remove_last_segment()
-        self._file.truncate(HEADER_BLOCK_BYTES + end.position - self._segments.last.position)
+        self._use_last_segment()
+        self._file.truncate(end.position + self._file_shift)
         self._write_slot(lowered)
         self._file.fsync()
         self.end = end
@@ -168,19 +177,10 @@ class Appender:
     def close(self) -> None:
         self._file.close()
 
-    def fits(self, batch: Batch) -> bool:
-        """Whether all of its entries start in the active segment."""
-        return self._split(batch, 0) is None
-
-    def _split(self, batch: Batch, done: int) -> int | None:
-        """The first entry (from `done` on) that starts behind a full segment's end, if any.
-
-        An entry belongs to the segment it starts in, so the last one may overshoot the size.
-        """
-        full = self._segments.last.position + self._segment_size_bytes - batch.before.position
-        if batch.starts[-1] < full:
-            return None
-        return bisect_left(batch.starts, full, done)
+    def _use_last_segment(self) -> None:
+        start = self._segments.last.position
+        self.full_position = start + self._segment_size_bytes
+        self._file_shift = HEADER_BLOCK_BYTES - start
 
     def _put(self, parts: list[bytes | memoryview], end: End) -> None:
         size = end.position - self.end.position
@@ -188,8 +188,7 @@ class Appender:
             return
         content = parts[0] if len(parts) == 1 else b"".join(parts)
         assert len(content) == size
-        at = HEADER_BLOCK_BYTES + self.end.position - self._segments.last.position
-        self._file.pwrite(content, at)
+        self._file.pwrite(content, self.end.position + self._file_shift)
         self.end = end
 
     def _roll(self) -> None:
@@ -208,6 +207,7 @@ class Appender:
         self._file.close()
         self._file = file
         self._segments.add(self.end)
+        self._use_last_segment()
 
     def _remove_last_segment(self) -> None:
         segments = self._segments

@@ -1,7 +1,7 @@
 """A batch: entries in their final bytes, with their place in the log. Pure.
 
-The same `data` goes to the disk and to the peers, so entries are encoded once. `Log.encode` and
-`Log.accept_encoded` make batches, because a batch continues the end of one log.
+The same `data` goes to the disk and to the peers, so entries are encoded once. A `Log` makes
+batches, because a batch continues the end of one log.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from dledger_py.storage.formats import (
+    ENTRY_HEADER,
     ENTRY_HEADER_BYTES,
     KIND_CONFIG,
     Bad,
@@ -19,7 +20,6 @@ from dledger_py.storage.formats import (
     EntryLike,
     WalkedEntry,
     encode_entry,
-    peek_place,
     walk,
 )
 
@@ -109,32 +109,15 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
         return memoryview(self.data)[self.starts[first] : to]
 
 
-def encode(end: End, entries: Sequence[EntryLike]) -> Batch:
-    """Give entries their bytes after `end`: one pass of CRC, one join."""
-    assert entries
-    before = end
+def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
+    """Give entries their bytes after `before`: one pass of CRC, one join."""
+    end = before
     parts: list[bytes | memoryview] = []
-    starts: list[int] = []
-    terms: list[tuple[int, int]] = []
-    configurations: list[tuple[int, bytes]] = []
     for entry in entries:
         assert entry.index == end.index + 1
-        starts.append(end.position - before.position)
-        if not terms or entry.term != end.term:
-            terms.append((entry.index, entry.term))
-        payload = entry.payload
-        if entry.kind == KIND_CONFIG:
-            configurations.append((entry.index, bytes(payload)))
-        checked, crc, end = encode_entry(end, entry.term, entry.kind, payload)
-        parts += (checked, crc, payload)
-    return Batch(
-        before=before,
-        end=end,
-        data=b"".join(parts),
-        starts=tuple(starts),
-        terms=tuple(terms),
-        configurations=tuple(configurations),
-    )
+        checked, crc, end = encode_entry(end, entry.term, entry.kind, entry.payload)
+        parts += (checked, crc, entry.payload)
+    return of_verified(before, entries, b"".join(parts))
 
 
 def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
@@ -142,46 +125,47 @@ def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
 
     Copies only what is not `bytes` already. **Raises** BadBatch.
     """
-    data = raw if type(raw) is bytes else bytes(raw)
+    data = bytes(raw)
     walked = walk(data, end)
     if walked.bad is not None:
         raise BadBatch(walked.bad)
     if not walked.entries:
         raise BadBatch(Bad(at=0, reason="no entry at all"))
-    terms: list[tuple[int, int]] = []
-    configurations: list[tuple[int, bytes]] = []
-    for index, term, kind, start, stop in walked.entries:
-        if not terms or terms[-1][1] != term:
-            terms.append((index, term))
-        if kind == KIND_CONFIG:
-            configurations.append((index, data[start + ENTRY_HEADER_BYTES : stop]))
-    starts = tuple(start for _index, _term, _kind, start, _stop in walked.entries)
+    return of_verified(end, stored_entries(memoryview(data), walked.entries, end.position), data)
+
+
+def of_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch:
+    """The batch of entries whose bytes are known to be intact and chained among themselves.
+
+    **Raises** BadBatch if they do not continue `before`.
+    """
+    index, term, position, chained, crc = ENTRY_HEADER.unpack_from(data)[4:]
+    if (index - 1, position, chained) != (
+        before.index,
+        before.position,
+        before.crc,
+    ) or term < before.term:
+        raise BadBatch(Bad(at=0, reason=f"entry {index} at {position} does not continue {before}"))
+    starts, terms, configurations, size = [], [(index, term)], [], 0
+    for entry in entries:
+        starts.append(size)
+        size += ENTRY_HEADER_BYTES + len(entry.payload)
+        if entry.term != term:
+            term = entry.term
+            terms.append((entry.index, term))
+        if entry.kind == KIND_CONFIG:
+            configurations.append((entry.index, bytes(entry.payload)))
+    assert size == len(data)
+    if starts[-1]:
+        crc = ENTRY_HEADER.unpack_from(data, starts[-1])[-1]
     return Batch(
-        before=end,
-        end=walked.end,
+        before=before,
+        end=End(entries[-1].index, term, position + size, crc),
         data=data,
-        starts=starts,
+        starts=tuple(starts),
         terms=tuple(terms),
         configurations=tuple(configurations),
     )
-
-
-def split_raw(
-    raw: bytes | memoryview, before_index: int, before_term: int
-) -> tuple[StoredEntry, ...]:
-    """Entries in raw bytes from a peer, CRC-checked and chained among themselves.
-
-    For the receiver that must show them to the Raft core before it knows whether they continue
-    its log; `Log.accept_encoded` checks that they do. **Raises** BadBatch.
-    """
-    view = memoryview(raw)
-    if len(view) < ENTRY_HEADER_BYTES:
-        raise BadBatch(Bad(at=0, reason="ends inside an entry header", needed=ENTRY_HEADER_BYTES))
-    _index, position, crc = peek_place(view)
-    walked = walk(view, End(before_index, before_term, position, crc))
-    if walked.bad is not None:
-        raise BadBatch(walked.bad)
-    return stored_entries(view, walked.entries, position)
 
 
 def stored_entries(

@@ -30,6 +30,8 @@ from attrs import evolve, field, frozen
 from crc32c import crc32c
 from msgspec import Struct
 
+from dledger_py import native
+
 SECTOR_BYTES = 512
 HEADER_BLOCK_BYTES = 4096
 
@@ -199,6 +201,10 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
     index, term, position, prev_crc = end.index, end.term, end.position, end.crc
     entries: list[WalkedEntry] = []
     bad: Bad | None = None
+    if native.compiled:
+        at, index, term, position, prev_crc = native.compiled.walk_entries(
+            view, at, index, term, position, prev_crc, entries, crc32c
+        )
     while at < size:
         if size - at < ENTRY_HEADER_BYTES:
             bad = Bad(at=at, reason="ends inside an entry header", needed=ENTRY_HEADER_BYTES)

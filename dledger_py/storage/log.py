@@ -3,8 +3,8 @@ anywhere.
 
 Threads:
 
-* *loop thread*: `encode`, `accept_encoded`, `truncate` and every attribute. No I/O (but see
-  `truncate`).
+* *loop thread*: `encode`, `accept_encoded`, `accept_verified`, `truncate` and every attribute. No
+  I/O (but see `truncate`).
 * *the writer*: `fits`, `write`, `persist_watermark`, `trim_before`, `close`. The owner lets one
   thread at a time be the writer. Only the writer changes files.
 * *any thread*: `read`, `read_run`, `read_bytes`, `scrub`.
@@ -227,9 +227,14 @@ class Log:
         """
         return self._extend(batches_of.accept_encoded(self._end, raw))
 
+    def accept_verified(self, entries: Sequence[EntryLike], raw: bytes) -> Batch:
+        """The same for entries that `formats.walk` has found in `raw`, without a second CRC."""
+        return self._extend(batches_of.of_verified(self._end, entries, raw))
+
     def _extend(self, batch: Batch) -> Batch:
         with self._lock:
-            self._sparse_index.note(batch.first_index, batch.start_position, batch.starts)
+            if batch.end.position > self._sparse_index.due_position:
+                self._sparse_index.note(batch.first_index, batch.start_position, batch.starts)
         for run in batch.terms:
             if not self._terms or self._terms[-1][1] != run[1]:
                 self._terms.append(run)
@@ -323,7 +328,7 @@ class Log:
         """Whether `write` of this batch, and of others encoded before it, will create no file. Call
         it while no thread writes.
         """
-        return self._appender.fits(batch)
+        return batch.before.position + batch.starts[-1] < self._appender.full_position
 
     def _perform(self, truncation: Truncation) -> None:
         self._appender.truncate(truncation.end)

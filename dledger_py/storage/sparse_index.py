@@ -26,15 +26,15 @@ class SparseIndex:
 
     _indexes: array[int] = field(init=False, factory=_numbers)
     _positions: array[int] = field(init=False, factory=_numbers)
-    _next: int = field(init=False, default=0)  # the position from which on the next is due
+    due_position: int = field(init=False, default=0)  # from here on the next entry is indexed
 
     def note(self, first_index: int, position: int, starts: Sequence[int]) -> None:
         """Add entries from `first_index` on, which begin at `position` + each of `starts`."""
         entry = 0
-        while (entry := bisect_left(starts, self._next - position, entry)) < len(starts):
+        while (entry := bisect_left(starts, self.due_position - position, entry)) < len(starts):
             self._indexes.append(first_index + entry)
             self._positions.append(position + starts[entry])
-            self._next = self._positions[-1] + INDEX_INTERVAL_BYTES
+            self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES
 
     def between(self, start: int, stop: int) -> tuple[tuple[int, int], ...]:
         """(index, position) of the indexed entries at positions from `start` up to, without,
@@ -52,14 +52,14 @@ class SparseIndex:
         for index, position in entries:
             self._indexes.append(index)
             self._positions.append(position)
-            self._next = position + INDEX_INTERVAL_BYTES
+            self.due_position = position + INDEX_INTERVAL_BYTES
 
     def truncate(self, position: int) -> None:
         """Forget entries from `position` on."""
         keep = bisect_left(self._positions, position)
         del self._indexes[keep:]
         del self._positions[keep:]
-        self._next = self._positions[-1] + INDEX_INTERVAL_BYTES if keep else 0
+        self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES if keep else 0
 
     def trim(self, index: int, position: int) -> None:
         """Forget entries before `index`, which begins (or will begin) at `position`, and index that
@@ -71,7 +71,7 @@ class SparseIndex:
         if not self._positions or self._positions[0] != position:
             self._indexes.insert(0, index)
             self._positions.insert(0, position)
-        self._next = self._positions[-1] + INDEX_INTERVAL_BYTES
+        self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES
 
     def floor(self, index: int) -> tuple[int, int]:
         """(index, position) of the last index entry at or before an entry of the log."""

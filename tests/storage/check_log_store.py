@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from dledger_py.storage import BadBatch, Corrupt, Log, split_raw
+from dledger_py.storage import BadBatch, Corrupt, Log
 from dledger_py.storage.files import DirectoryInUse, FileSystem
 from dledger_py.storage.formats import decode_segment_header
 from tests.storage.log_harness import CONFIGURATION, Entry, all_entries, entries_after, open_log
@@ -311,7 +311,7 @@ def _check_raw(files: FileSystem, directory: str) -> None:
     size = leader.log.end_position
     assert leader.log.read_bytes(0, size) == follower.log.read_bytes(0, size)
     assert leader.log.terms == follower.log.terms
-    assert [3, 4, 5] == [entry.index for entry in split_raw(bytes(rest), 2, 3)]
+    assert [3, 4, 5] == [entry.index for entry in follower.log.read(3, 1 << 20)]
     more = leader.log.encode(entries_after(leader.log, 4, [10, 10]))
     for bad in (more.data[:-1], more.data[50:], more.data + b"x", b"", encoded.data):
         with pytest.raises(BadBatch):
