@@ -52,6 +52,7 @@ struct options {
     uint64_t count, warm;
     size_t body_bytes;
     double rate, seconds, timeout_s;
+    bool prepared; /* `load prepare` has made the topics */
 };
 
 /* Ends the process with status 1 and this text on stderr. */

@@ -44,7 +44,7 @@ static void done_or_die(bool done, const struct connection *c) {
 static const char *declared(const struct options *o) {
     const char *address = o->addresses[0];
     struct connection *c = open_or_die(o, 0, address);
-    done_or_die(c->dialect->declare(c, o), c);
+    done_or_die(o->prepared || c->dialect->declare(c, o), c);
     if (c->dialect->leader) {
         const char *leader = c->dialect->leader(c, o, deadline_ns(o));
         address = leader ? leader : address;
