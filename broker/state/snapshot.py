@@ -83,8 +83,7 @@ class Captured:
 def capture(machine: Machine, at: Place) -> Captured:
     """A copy of the state after the entry of `at`.
 
-    Call it on the event loop between two applied entries; encode the copy in a worker thread or
-    chunk by chunk.
+    Call it on the event loop between two applied entries; encode the copy chunk by chunk.
     """
     first_level = machine.feature_level.number == FIRST
     return Captured(

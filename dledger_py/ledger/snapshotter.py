@@ -226,7 +226,7 @@ class Snapshotter:
             trim = self._trim
             due = trim is not None and self._applier.applied_index >= trim.told_at
             if due or grown_bytes >= self._every_bytes:
-                with trio.CancelScope(shield=True):  # a stop waits for it; it takes moments
+                with trio.CancelScope(shield=True):  # a stop waits for it, and ends its pauses
                     await self._take()
             if due and trim is not None and self._snapshots.newest_index >= trim.told_at:
                 self._driver.trim_before(trim.index + 1)
