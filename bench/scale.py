@@ -1,43 +1,63 @@
 """`python -m bench.scale`: the cost of many queues, many connections and a large log.
 
-    python -m bench.scale queues              # 64 in flight over 1 … 10,000 queues
-    python -m bench.scale connections         # one send in flight on each of 1 … 2,000 connections
+    python -m bench.scale queues              # 64 in flight over 100 … 10,000 queues
+    python -m bench.scale snapshot            # one queue, during the first snapshot of 10,000
+    python -m bench.scale connections         # one send in flight on 64 … 2,000 connections
     python -m bench.scale log --gib 10        # with a log of 10 GiB: a send's cost, two starts
     python -m bench.scale soak --minutes 60   # memory of each node, minute by minute
 
 A local cluster of three nodes, flush async unless `--flush sync`, 1 KiB messages, the load
 generator of `bench.peers` on the same machine. Costs are processor time of the three nodes for each
 message.
+
+The machine's speed drifts, so each load takes turns with a reference: a second cluster that gets 64
+sends in flight, on one connection, to one queue. The cluster that waits is paused, so that its
+background work counts in its own turns. A line gives the cost against the reference's turns before
+and after: the median of the rounds, their range, and their mean, which includes rare work such as
+snapshots.
 """
 
 import argparse
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
+from statistics import mean, median
 from typing import Any, Final
 
 import trio
-from attrs import frozen
+from attrs import define, field, frozen
 
-from bench.peers.measure import look, rss_mb, spent
+from bench.peers.measure import began, look, rss_mb, spent
 from bench.peers.peer import PeerMissing
 from bench.peers.workloads import built_generator
+from dledger_py.broker.config import LedgerSettings
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.ledger import snapshotter
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.topics import CreateTopics, TopicConfig, TopicConfigs
 from dledger_py.runtime import logs
 
-QUEUES: Final = (1, 10, 100, 1_000, 10_000)
+QUEUES: Final = 10_000
 QUEUES_PER_TOPIC: Final = 4
-CONNECTIONS: Final = (1, 64, 500, 2_000)
-CONNECTION_IN_FLIGHT: Final = 64
-"""Of a single connection, so that it has as much to batch as 64 connections with one each."""
+TOPICS_PER_REQUEST: Final = 500
+CONNECTIONS: Final = (64, 500, 2_000)
+ONE_QUEUE: Final = ("--in-flight", 64, "--queues", 1)
 
-SENDS: Final = 60_000
-FILL_SENDS: Final = 500_000
-"""In one go of filling."""
+SENDS: Final = 25_000
+"""In one turn: about a second of processor time, which is counted in ticks of 10 ms. Nine turns
+fill the log between two snapshots."""
 
+REFERENCE_SENDS: Final = 12_000
+SAMPLE_S: Final = 0.02
+SNAPSHOT_ROUNDS_MAX: Final = 30
+
+FILL_STEP_BYTES: Final = 1 << 30
+FILL_REQUEST_BYTES: Final = 256 << 10
 FILL_FAILURES_MAX: Final = 20
 
 START_TIMEOUT_S: Final = 600.0
@@ -61,15 +81,55 @@ class Bench:
         row: Row = json.loads(done.stdout) if done.stdout.strip() else {}
         return row
 
-    async def cost(self, topic: str, *words: object, count: int = SENDS) -> str:
-        """Send, and print the rate and the cost."""
-        before = look(self.pids)
-        row = await self.load("send", topic, "--body-bytes", 1024, "--count", count, *words)
-        used = spent(before, look(self.pids), load_s=row["client_cpu_s"])
-        return (
-            f"{row['per_s']:>8,.0f}/s  p50 {row['p50_ms']:.2f} ms  p99 {row['p99_ms']:.2f} ms  "
-            f"{used.server_cpu_s * 1e6 / count:.0f} µs a message  RSS {self.memory()}"
+    async def cost(self, topic: str, *words: object, count: int) -> Row:
+        """Send to prepared topics. Adds `cost_us`, for a message, without the generator's start."""
+        samples = []
+
+        async def sample() -> None:
+            while True:
+                samples.append(look(self.pids))
+                await trio.sleep(SAMPLE_S)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(sample)
+            words += ("--prepared", "--body-bytes", 1024, "--count", count)
+            row = await self.load("send", topic, *words)
+            nursery.cancel_scope.cancel()
+        samples.append(look(self.pids))
+        used = spent(began(samples, seconds=row["seconds"]), samples[-1], load_s=0)
+        return row | {"cost_us": used.server_cpu_s / used.seconds * 1e6 / row["per_s"]}
+
+    async def create_topics(self, prefix: str, count: int) -> None:
+        """Many in one request: each request makes the brokers register all topics again."""
+        await self.cluster.wait_leader()
+        each = QUEUES_PER_TOPIC
+        configs = tuple(
+            TopicConfig(topic_name=f"{prefix}-{n}", read_queue_nums=each, write_queue_nums=each)
+            for n in range(count)
         )
+        for at in range(0, count, TOPICS_PER_REQUEST):
+            body = encode_body(
+                TopicConfigs(topic_config_list=configs[at : at + TOPICS_PER_REQUEST])
+            )
+            await self.cluster.admin().tell_masters(CreateTopics(), None, None, body)
+
+    async def discard(self, node: str) -> None:
+        """End a node without a snapshot, and remove its files."""
+        await self.cluster.kill(node)
+        await trio.to_thread.run_sync(shutil.rmtree, self.cluster.directory / node)
+
+    def pause(self) -> None:
+        for name in self.cluster.members:
+            self.cluster.pause(name)
+
+    def resume(self) -> None:
+        for name in self.cluster.members:
+            self.cluster.resume(name)
+
+    def has_snapshots(self) -> bool:
+        """Whether each node has written one."""
+        folders = (self.cluster.directory / name for name in self.cluster.members)
+        return all(any((folder / snapshotter.FOLDER).iterdir()) for folder in folders)
 
     @property
     def pids(self) -> Sequence[int]:
@@ -80,57 +140,135 @@ class Bench:
         return " ".join(f"{rss_mb(pid):.0f}" for pid in self.pids) + " MB"
 
 
+@define
+class Comparison:
+    """Two clusters that take turns; between rounds the reference is paused."""
+
+    bench: Bench
+    reference: Bench
+    _rows: list[Row] = field(factory=list, init=False)
+    _reference_us: float = field(default=0.0, init=False)
+
+    async def run(self, topic: str, *words: object, rounds: int, count: int = SENDS) -> None:
+        for _ in range(rounds):
+            before_us = self._reference_us if self._rows else await self._run_reference()
+            row = await self.bench.cost(topic, *words, count=count)
+            self._reference_us = await self._run_reference()
+            row["ratio"] = row["cost_us"] / mean((before_us, self._reference_us))
+            self._rows.append(row)
+
+    def report(self, title: str) -> None:
+        """Print the rounds since the last report."""
+        rows, self._rows = self._rows, []
+        of = {key: [row[key] for row in rows] for key in rows[0]}
+        ratios = of["ratio"]
+        _say(
+            f"{title}: {median(ratios):.2f} of the reference ({min(ratios):.2f} to "
+            f"{max(ratios):.2f}, mean {mean(ratios):.2f}, {len(rows)} rounds)  "
+            f"{median(of['cost_us']):.0f} µs a message  {median(of['per_s']):,.0f}/s  "
+            f"p50 {median(of['p50_ms']):.2f} ms  p99 {median(of['p99_ms']):.2f} ms  "
+            f"max {max(of['max_ms']):.0f} ms  RSS {self.bench.memory()}"
+        )
+
+    async def _run_reference(self) -> float:
+        self.bench.pause()
+        self.reference.resume()
+        row = await self.reference.cost("One", *ONE_QUEUE, count=REFERENCE_SENDS)
+        self.reference.pause()
+        self.bench.resume()
+        return float(row["cost_us"])
+
+
+@asynccontextmanager
+async def _compared(bench: Bench) -> AsyncIterator[Comparison]:
+    cluster = LocalCluster(bench.cluster.directory / "reference", flush=bench.cluster.flush)
+    async with cluster.running():
+        reference = Bench(cluster=cluster, generator=bench.generator)
+        for each in (bench, reference):
+            await each.load("send", "One", *ONE_QUEUE, "--count", REFERENCE_SENDS)
+        reference.pause()
+        try:
+            yield Comparison(bench, reference)
+        finally:
+            bench.resume()
+            reference.resume()
+
+
 async def queues(bench: Bench, _options: argparse.Namespace) -> None:
-    """The same load over ever more queues; at the end over one again, beside all the others."""
-    for count in (*QUEUES, 1):
-        topics = max(1, count // QUEUES_PER_TOPIC)
-        over = min(count, QUEUES_PER_TOPIC)
-        words = ("--in-flight", 64, "--topics", topics, "--queues", over)
-        await bench.load("prepare", f"Queues{count}", "--topics", topics)
-        await bench.cost(f"Queues{count}", *words, count=SENDS // 4)
-        _say(f"{count:>6,} queues: {await bench.cost(f'Queues{count}', *words)}")
+    """The same load over ever more of 10,000 queues, whose files exist."""
+    await _begin_queues(bench)
+    await _for_all_nodes(bench, bench.cluster.stop)  # a stop creates the files without pauses
+    await _for_all_nodes(bench, bench.cluster.start)
+    await bench.load("send", "Many", *_over(QUEUES), "--prepared", "--count", QUEUES)
+    async with _compared(bench) as comparison:
+        # The first two fill the log up to a snapshot, so that the last runs beside one.
+        for count, rounds, sends in ((100, 5, 18_000), (1_000, 5, 18_000), (QUEUES, 9, SENDS)):
+            await comparison.run("Many", *_over(count), rounds=rounds, count=sends)
+            comparison.report(f"{count:,} queues")
+
+
+async def snapshot(bench: Bench, options: argparse.Namespace) -> None:
+    """One queue, for as long as the first snapshot creates the files of 10,000 others."""
+    await _begin_queues(bench)
+    async with _compared(bench) as comparison:
+        await _fill(bench, LedgerSettings().snapshot_every_bytes, options.fill_bytes)
+        for _ in range(SNAPSHOT_ROUNDS_MAX):
+            await comparison.run("One", *ONE_QUEUE, rounds=1, count=3 * SENDS)
+            if bench.has_snapshots():
+                break
+        comparison.report(f"one queue, during the first snapshot of {QUEUES:,}")
+
+
+async def _begin_queues(bench: Bench) -> None:
+    await bench.create_topics("Many", QUEUES // QUEUES_PER_TOPIC)
+    await bench.load("send", "Many", *_over(QUEUES), "--prepared", "--count", QUEUES)
+
+
+def _over(queues: int) -> tuple[object, ...]:
+    """The generator's words for so many queues; each message goes to the next topic."""
+    return "--in-flight", 64, "--topics", queues // QUEUES_PER_TOPIC, "--queues", QUEUES_PER_TOPIC
+
+
+async def _for_all_nodes(bench: Bench, action: Callable[[str], Awaitable[object]]) -> None:
+    async with trio.open_nursery() as nursery:
+        for name in bench.cluster.members:
+            nursery.start_soon(action, name)
 
 
 async def connections(bench: Bench, _options: argparse.Namespace) -> None:
-    """One connection with many sends, then many with one each."""
-    for count in CONNECTIONS:
-        in_flight = CONNECTION_IN_FLIGHT if count == 1 else 1
-        words = ("--connections", count, "--in-flight", in_flight)
-        await bench.cost("Connections", *words, count=SENDS // 4)
-        _say(f"{count:>6,} connections: {await bench.cost('Connections', *words)}")
+    """Ever more connections, with one send in flight each."""
+    async with _compared(bench) as comparison:
+        for count in CONNECTIONS:
+            words = ("--connections", count, "--in-flight", 1, "--queues", 1, "--warm", 2 * count)
+            await comparison.run("One", *words, rounds=7)
+            comparison.report(f"{count:,} connections")
 
 
 async def log(bench: Bench, options: argparse.Namespace) -> None:
-    """Fill the log, then restart all servers, once after an orderly stop and once after SIGKILL."""
+    """Fill the log, then restart all servers, once after SIGKILL and once after an orderly stop."""
     cluster = bench.cluster
-    _say(f"empty: {await bench.cost('Log', '--in-flight', 64)}")
-    await _fill(bench, int(options.gib * 2**30))
-    _say(f"full: {await bench.cost('Log', '--in-flight', 64)}")
-    for how, end in (("a clean stop", cluster.stop), ("kill -9 of all", cluster.kill)):
-        for attempt in ("at once", "again"):
-            async with trio.open_nursery() as nursery:
-                for name in cluster.members:
-                    nursery.start_soon(end, name)
-            began_s = trio.current_time()
-            async with trio.open_nursery() as nursery:
-                for name in cluster.members:
-                    nursery.start_soon(cluster.start, name)
-            serving_s = trio.current_time() - began_s
-            await bench.load("send", "Log", "--count", 1)
-            took_s = trio.current_time() - began_s
-            _say(
-                f"after {how}, {attempt}: {serving_s:.2f} s until all serve, {took_s:.2f} s until "
-                f"a send is answered, RSS {bench.memory()}"
-            )
-            if attempt == "at once":
-                _say(f"  meanwhile: {await bench.cost('Log', '--in-flight', 64)}")
+    await _fill(bench, int(options.gib * 2**30), options.fill_bytes)
+    async with _compared(bench) as comparison:
+        await comparison.run("One", *ONE_QUEUE, rounds=9)
+        comparison.report(f"{options.gib:g} GiB of log")
+    for how, end in (("kill -9 of all", cluster.kill), ("a clean stop", cluster.stop)):
+        await _for_all_nodes(bench, end)
+        began_s = trio.current_time()
+        await _for_all_nodes(bench, cluster.start)
+        serving_s = trio.current_time() - began_s
+        await bench.load("send", "Log", "--count", 1)
+        _say(
+            f"after {how}: {serving_s:.2f} s until all serve, {trio.current_time() - began_s:.2f} "
+            f"s until a send is answered, RSS {bench.memory()}"
+        )
 
 
-async def _fill(bench: Bench, wanted: int) -> None:
+async def _fill(bench: Bench, wanted: int, body_bytes: int) -> None:
     failures = 0
+    batch = max(1, min(128, FILL_REQUEST_BYTES // body_bytes))
     while (size := _bytes_of(bench.cluster)) < wanted:
-        count = max(1_000, min(FILL_SENDS, int((wanted - size) / 1_250)))
-        words = ("--body-bytes", 1024, "--batch", 32, "--in-flight", 8, "--count", count)
+        count = min(FILL_STEP_BYTES, wanted - size) // body_bytes + 1
+        words = ("--body-bytes", body_bytes, "--batch", batch, "--in-flight", 8, "--count", count)
         try:
             await bench.load("send", "Log", *words)
         except subprocess.CalledProcessError as error:
@@ -162,7 +300,13 @@ async def soak(bench: Bench, options: argparse.Namespace) -> None:
         )
 
 
-RUNS: Final = {"queues": queues, "connections": connections, "log": log, "soak": soak}
+RUNS: Final = {
+    "queues": queues,
+    "snapshot": snapshot,
+    "connections": connections,
+    "log": log,
+    "soak": soak,
+}
 
 
 def main() -> int:
@@ -173,6 +317,7 @@ def main() -> int:
     parser.add_argument("run", choices=RUNS)
     parser.add_argument("--flush", choices=("sync", "async"), default="async")
     parser.add_argument("--gib", type=float, default=10.0, help="of log on each node")
+    parser.add_argument("--fill-bytes", type=int, default=16384, help="of the bodies that fill it")
     parser.add_argument("--minutes", type=int, default=60)
     parser.add_argument("--rate", type=int, default=500, help="messages a second while soaking")
     parser.add_argument("--scratch", type=Path, help="where the nodes' folders go")
@@ -183,25 +328,30 @@ def main() -> int:
     except PeerMissing as error:
         print(f"bench-scale: {error}", file=sys.stderr)
         return 2
+    status = 0
     try:
         trio.run(_run, options, generator)
-    except subprocess.CalledProcessError as error:
-        print(f"bench-scale: {error.stderr.decode().strip()}", file=sys.stderr)
-        return 1
-    return 0
+    except* subprocess.CalledProcessError as errors:
+        for failed in errors.exceptions:
+            assert isinstance(failed, subprocess.CalledProcessError)
+            print(f"bench-scale: {failed.stderr.decode().strip()}", file=sys.stderr)
+        status = 1
+    return status
 
 
 async def _run(options: argparse.Namespace, generator: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="dledger-bench-", dir=options.scratch) as folder:
-        cluster = LocalCluster(Path(folder), flush=options.flush)
+        cluster = LocalCluster(Path(folder), flush=options.flush, grace_s=START_TIMEOUT_S)
         async with cluster.running():
-            await RUNS[options.run](Bench(cluster=cluster, generator=generator), options)
+            bench = Bench(cluster=cluster, generator=generator)
+            await RUNS[options.run](bench, options)
+            await _for_all_nodes(bench, bench.discard)
 
 
 def _bytes_of(cluster: LocalCluster) -> int:
-    """Of the largest node's folder."""
+    """Of the largest node's log."""
     return max(
-        sum(each.stat().st_size for each in (cluster.directory / node).rglob("*") if each.is_file())
+        sum(each.stat().st_size for each in (cluster.directory / node).glob("*.log"))
         for node in cluster.members
     )
 
