@@ -13,6 +13,7 @@ from dledger_py.broker.clients.heartbeats import Heartbeats
 from dledger_py.broker.context import BrokerContext
 
 TICK_S: Final = 0.025  # how late a gathered offset or a held pull may be; 40 wake-ups a second
+METERS_PER_SLICE: Final = 250  # up to 2 ms
 CLIENTS_CHECK_S: Final = 10  # RocketMQ's; clients may be silent for twelve times as long
 
 
@@ -39,14 +40,16 @@ class Ticking(SupervisedTask):
             now_s = int(trio.current_time())
             if now_s != last_s:
                 last_s = now_s
-                self._look(now_s)
+                await self._look(now_s)
             broker.flush()
 
-    def _look(self, now_s: int) -> None:
+    async def _look(self, now_s: int) -> None:
         """Called once a second."""
         broker = self.broker
         broker.rates.logged_bytes.total = broker.ledger.log.end_position
-        broker.rates.sample(now_s)
+        for steps, _ in enumerate(broker.rates.sampling(now_s), 1):
+            if steps % METERS_PER_SLICE == 0:
+                await trio.lowlevel.checkpoint()
         broker.rates.day_is(time.localtime(broker.now_ms() // 1000)[:3])
         broker.disk.look()
         if now_s % CLIENTS_CHECK_S == 0:

@@ -76,13 +76,15 @@ class Histories(Generic[KeyT]):
         history = self._by_key.get(key)
         return history.passed(now_s) if history else None
 
-    def sweep(self, now_s: int) -> None:
-        """Once an hour, forget what had nothing for a day."""
+    def sweeping(self, now_s: int) -> Iterator[None]:
+        """Once an hour, forget what had nothing for a day. Each step takes one subject."""
         hour = now_s // 3600
         if hour != self._swept:
             self._swept = hour
-            for key in [k for k, each in self._by_key.items() if not each.passed(now_s).day]:
-                del self._by_key[key]
+            for key, history in tuple(self._by_key.items()):
+                if not history.passed(now_s).day:
+                    self.forget(key)
+                yield
 
     def forget(self, key: KeyT) -> None:
         """The subject is gone."""

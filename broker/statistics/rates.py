@@ -5,8 +5,9 @@ counted in that time: their memory depends on what is busy, not on what exists. 
 last minute, hour and day come from them (`histories`).
 """
 
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from attrs import define, field
@@ -68,7 +69,9 @@ class Meter:
 class Tally(Generic[KeyT]):
     """What passed of many subjects: meters of what is busy, histories of a day, and totals."""
 
-    meters: dict[KeyT, Meter] = field(factory=dict)
+    meters: defaultdict[KeyT, Meter] = field(
+        factory=lambda: defaultdict(partial(Meter, window_s=WINDOWS_S[0]))
+    )
     totals: Totals[KeyT] = field(factory=Totals)
     """Up to date after `add_up`."""
     _histories: Histories[KeyT] = field(factory=Histories)
@@ -76,21 +79,11 @@ class Tally(Generic[KeyT]):
 
     def of(self, key: KeyT) -> Meter:
         """The meter of a subject."""
-        meter = self.meters.get(key)
-        if meter is None:
-            meter = self.meters[key] = Meter(window_s=WINDOWS_S[0])
-        return meter
+        return self.meters[key]
 
     def passed(self, key: KeyT) -> Passed | None:
         """The last minute, hour and day; None if nothing passed for a day."""
         return self._histories.passed(key, self._now_s)
-
-    def note(self, now_s: int) -> None:
-        """Put what passed into the histories; once in each of their slots."""
-        for key, meter in self.meters.items():
-            _note(self._histories, key, meter, now_s)
-        self._histories.sweep(now_s)
-        self.add_up(self.meters)
 
     def add_up(self, keys: Iterable[KeyT]) -> None:
         """Put what passed of these subjects into the totals."""
@@ -100,13 +93,21 @@ class Tally(Generic[KeyT]):
                 self.totals.add(key, meter.total - meter.totalled)
                 meter.totalled = meter.total
 
-    def sample(self, now_s: int) -> None:
-        """Note the totals; called about once a second."""
+    def sampling(self, now_s: int) -> Iterator[None]:
+        """Note the totals, and once in each slot of the histories what passed: see `Rates`."""
+        new_slot = now_s // NOTED_EVERY_S != self._now_s // NOTED_EVERY_S
         self._now_s = now_s
-        for key, meter in tuple(self.meters.items()):
+        for key in tuple(self.meters):
+            if (meter := self.meters.get(key)) is None:
+                continue  # deleted between two steps
+            if new_slot:
+                _note(self._histories, key, meter, now_s)
+                self.add_up((key,))
             meter.sample(now_s)
             if meter.idle:  # for a slot of the histories, so all of it is noted
                 del self.meters[key]
+            yield
+        yield from self._histories.sweeping(now_s)
 
     def forget(self, is_gone: Callable[[KeyT], bool]) -> None:
         """Subjects were deleted."""
@@ -168,8 +169,8 @@ class Rates:
 
     def stored(self, topic: str, messages: int, size: int) -> None:
         """Messages were stored in a topic; `size` is that of their bodies."""
-        self.put_by_topic.of(topic).total += messages
-        self.put_bytes_by_topic.of(topic).total += size
+        self.put_by_topic.meters[topic].total += messages
+        self.put_bytes_by_topic.meters[topic].total += size
         if messages and topic != HALF_TOPIC:  # a transaction counts when it is committed
             self.sizes.add(size / messages, messages)
 
@@ -180,8 +181,9 @@ class Rates:
         self.got_by_group.of((topic, group)).total += messages
         self.got_bytes_by_group.of((topic, group)).total += size
 
-    def sample(self, now_s: int) -> None:
-        """Note all totals; called about once a second."""
+    def sampling(self, now_s: int) -> Iterator[None]:
+        """Note all totals, about once a second. Each step takes one topic or group, and other tasks
+        may run between steps."""
         for meter in (
             self.put,
             self.put_bytes,
@@ -201,11 +203,9 @@ class Rates:
         if now_s // NOTED_EVERY_S != self._now_s // NOTED_EVERY_S:
             for name, meter in (("put", self.put), ("got", self.got)):
                 _note(self._passed, name, meter, now_s)
-            for tally in self._tallies():
-                tally.note(now_s)
         self._now_s = now_s
         for tally in self._tallies():
-            tally.sample(now_s)
+            yield from tally.sampling(now_s)
 
     def day_is(self, day: tuple[int, ...]) -> None:
         """Tell which day it is where the broker runs. With a new one the totals of its morning are

@@ -48,7 +48,7 @@ def test_what_had_nothing_for_a_day_is_forgotten_within_an_hour() -> None:
     table: Histories[str] = Histories()
     table.add("old", 1, START_S)
     table.add("new", 1, START_S + DAY_S)
-    table.sweep(START_S + DAY_S)
+    list(table.sweeping(START_S + DAY_S))
 
     assert ["new"] == list(table)
 
@@ -68,11 +68,24 @@ def test_a_meter_that_is_dropped_has_been_noted() -> None:
     for second in range(30):
         if second == 1:
             rates.stored("orders", 5, 500)
-        rates.sample(START_S + second)
+        list(rates.sampling(START_S + second))
 
     assert "orders" not in rates.put_by_topic.meters
     assert Passed(minute=5, hour=5, day=5) == rates.put_by_topic.passed("orders")
     assert Passed(minute=500, hour=500, day=500) == rates.put_bytes_by_topic.passed("orders")
+
+
+def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
+    rates = Rates()
+    for topic in ("a", "b", "c"):
+        rates.stored(topic, 1, 10)
+    for _ in rates.sampling(START_S):
+        rates.forget_topic("b")
+        rates.stored("d", 1, 10)
+
+    assert ["a", "c", "d"] == list(rates.put_by_topic.meters)
+    assert rates.put_by_topic.passed("b") is None
+    assert Passed(minute=1, hour=1, day=1) == rates.put_by_topic.passed("c")
 
 
 def test_a_new_day_notes_what_there_was_in_its_morning() -> None:
@@ -97,7 +110,7 @@ def harness(tmp_path) -> BrokerHarness:
     harness.rates.handed_out("orders", "shop", 3, 300)
     harness.rates.handed_out("orders", "audit", 1, 100)
     harness.rates.sent_back_by_group.of(("orders", "shop")).total += 2
-    harness.rates.sample(START_S)
+    list(harness.rates.sampling(START_S))
     return harness
 
 

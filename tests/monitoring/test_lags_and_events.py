@@ -102,7 +102,7 @@ def test_totals_outlast_idle_meters_and_are_limited() -> None:
         if second in (0, 55):
             for topic in "abcd":
                 rates.stored(topic, 3, 30)
-        rates.sample(second)
+        list(rates.sampling(second))
 
     assert {"a": 6, "b": 6, None: 12} == rates.put_by_topic.totals.counts
     rates.forget_topic("a")
