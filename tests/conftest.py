@@ -144,13 +144,13 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _forked_servers(exhaustive: bool) -> Iterator[None]:
     """See `forked_servers`."""
-    fork_servers: dict[tuple[bool, str | None], ForkServer] = {}
+    fork_servers: dict[tuple[bool, str], ForkServer] = {}
     spawn_interpreter = ServerProcess._spawn
 
     def spawn(server: ServerProcess, ready_fd: int) -> Any:
         if exhaustive or server.module not in SERVERS:
             return spawn_interpreter(server, ready_fd)
-        key = (server.name == "n1", os.environ.get("DLEDGER_PURE"))
+        key = (server.name == "n1", os.environ.get("DLEDGER_PURE", "0"))
         if key not in fork_servers:
             fork_servers[key] = ForkServer()
         return fork_servers[key].spawn(server, ready_fd)

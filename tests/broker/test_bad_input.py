@@ -212,6 +212,7 @@ async def _prepare(client: Connection) -> None:
     await send(client, "orders")
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed, size", [(1, 1), (2, 3)])
 async def test_random_fields_of_the_right_names_are_answered(
     tmp_path: Path, seed: int, size: int

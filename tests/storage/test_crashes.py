@@ -132,6 +132,7 @@ def test_a_killed_process_leaves_nothing_that_a_later_power_cut_takes(
         assert found == all_entries(life.opened.log)
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("operation", ["fdatasync", "fsync", "fsync_directory", "pwrite", "remove"])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_failed_write_or_sync_stops_the_log_and_the_next_start_trusts_nothing(
