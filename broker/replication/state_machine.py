@@ -103,8 +103,8 @@ class WrittenState:
     queues: ConsumeQueues
     _chunks: list[bytes] = field(factory=list, init=False)
 
-    def prepare(self) -> bool:
-        return self._encode_some() or self.checkpoint.write_some()
+    def prepare(self) -> bool | Callable[[], None]:
+        return self._encode_some() or self.checkpoint.creation() or self.checkpoint.write_some()
 
     def _encode_some(self) -> bool:
         """Not in a thread: it would take the interpreter at each system call of the event loop, and

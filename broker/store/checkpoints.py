@@ -1,6 +1,7 @@
 """Checkpoints of the consume queues: the files that a start after a crash continues from.
 
     work = queues.checkpoint()                 on the loop, together with the snapshot's capture
+    while create := work.creation(): create()  optional; `create` in a worker thread: new files
     while work.write_some(): ...               on the loop, in slices: tails go to the files
     work.sync()                                in a worker thread: files, then folders
     ... the caller makes its snapshot durable ...
@@ -19,6 +20,7 @@ is being deleted or created again: this is harmless, since syncing changes nothi
 
 import os
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +33,8 @@ from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, folder_n
 from dledger_py.runtime import system
 
 TAILS_PER_SLICE: Final = 2  # 0.1 to 0.4 ms each where folders are new, far less where not
+
+FILES_PER_CREATION: Final = 32  # some 5 ms
 
 SINGLE_SYNCS_MAX: Final = 500
 """More files are synced by one call for their file system. That takes a tenth of the time, but also
@@ -56,6 +60,8 @@ class Checkpoint:
     _files: QueueFiles
     _tails: list[tuple[str, int]]
     _flush_tail: Callable[[str, int], None]
+    _new: list[tuple[str, int, int]]
+    """(topic, queue id, offset) of tails that begin a file."""
     _moved: dict[str, list[Path]] = field(factory=dict, init=False)
     _unsynced: dict[Key, bool] = field(factory=dict, init=False)
     _synced: bool = field(default=False, init=False)
@@ -67,6 +73,13 @@ class Checkpoint:
     def __attrs_post_init__(self) -> None:
         self._tails.reverse()  # the oldest are written first
         self._aside_before = self._files.aside_number
+
+    def creation(self) -> Callable[[], None] | None:
+        """Work for a thread: creating some of the new files. None if all were handed out."""
+        some = self._new[:FILES_PER_CREATION]
+        del self._new[:FILES_PER_CREATION]
+        keys = [(topic, queue_id, queue_file_name(offset)) for topic, queue_id, offset in some]
+        return partial(self._files.create, keys) if keys else None
 
     def write_some(self, tails_max: int = TAILS_PER_SLICE) -> bool:
         """Write some of the tails to the files. Returns whether there are more. Loop only.

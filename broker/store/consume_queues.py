@@ -22,7 +22,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py import native
-from dledger_py.broker.formats import UNIT, UNIT_PLACE, queue_file_name
+from dledger_py.broker.formats import UNIT, UNIT_PLACE, UNITS_PER_FILE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import Checkpoint, Reached, resume
 from dledger_py.broker.store.queue_files import QueueFiles
@@ -144,7 +144,12 @@ class ConsumeQueues:
         """
         assert self._checkpoint is None, "a checkpoint is under way"
         self._covered = True
-        self._checkpoint = Checkpoint(self._files, list(self._waiting), self._flush)
+        new = [
+            (topic, queue_id, offset)
+            for (topic, queue_id), queue in self._waiting.items()
+            if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
+        ]
+        self._checkpoint = Checkpoint(self._files, list(self._waiting), self._flush, new)
         self._outgrown, self._trimmed = self._trimmed, {}
         return self._checkpoint
 

@@ -5,8 +5,9 @@
 
 Invariants: the unit of offset n lies at byte 20 n, so writing it twice is harmless. Nothing is
 synced here: `checkpoints` syncs what a start needs, and everything else is rebuilt from the log.
-The number of open files is bounded. All calls block, writes into the page cache only; all come from
-one thread. Errors are fatal: if the disk fails or is full for an index, it is so for the log too.
+The number of open files is bounded. All calls block, writes into the page cache only; all but
+`create` come from one thread. Errors are fatal: if the disk fails or is full for an index, it is so
+for the log too.
 
 See also: which units are still in memory (`consume_queues`).
 """
@@ -15,7 +16,8 @@ import os
 import re
 import shutil
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -69,6 +71,16 @@ class QueueFiles:
         self.close()
         self._unsynced.clear()
         remove(self.directory)
+
+    def create(self, keys: Iterable[Key]) -> None:
+        """Create empty files ahead of their first write, since that may wait for the disk.
+
+        Any thread. `write` creates what is missing, and reports errors. Files of a topic that was
+        deleted meanwhile stay empty; the next start removes them.
+        """
+        for key in keys:
+            with suppress(OSError):
+                os.close(self._open_or_create(*key))
 
     def write(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
         """Write units at their places. **Raises** `FailStop`."""
@@ -191,17 +203,18 @@ class QueueFiles:
             return descriptor
         while len(self._open) >= self.open_files_max:
             os.close(self._open.popitem(last=False)[1])
-        topic, queue_id, name = key
+        descriptor = self._open[key] = self._open_or_create(*key)
+        if not os.lseek(descriptor, 0, os.SEEK_END):  # made just now, or by `create`
+            self._unsynced[key] = True
+        return descriptor
+
+    def _open_or_create(self, topic: str, queue_id: int, name: str) -> int:
         folder = self.folder(topic, queue_id)
-        path = f"{folder}/{name}"
         try:
-            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            return os.open(f"{folder}/{name}", os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
             os.makedirs(folder, exist_ok=True)
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-            self._unsynced[key] = True
-        self._open[key] = descriptor
-        return descriptor
+            return os.open(f"{folder}/{name}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     def _close_files(self, topic: str) -> None:
         for key in [key for key in self._open if key[0] == topic]:

@@ -64,8 +64,9 @@ class Snapshot(Protocol):
     """The machine's state of one moment, while it is saved. The methods are called in this
     order."""
 
-    def prepare(self) -> bool:
-        """Do some of the work that needs the event loop; returns whether there is more."""
+    def prepare(self) -> bool | Callable[[], None]:
+        """Do some of the work that needs the event loop; returns whether there is more, or a step
+        that may block, which a worker thread runs before the next call."""
         ...
 
     def sync(self) -> None:

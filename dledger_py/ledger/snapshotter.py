@@ -260,7 +260,9 @@ class Snapshotter:
     async def _prepare(self, place: StatePlace, snapshot: Snapshot) -> None:
         await trio.lowlevel.checkpoint()  # capturing was a slice, too
         began_s = trio.current_time()
-        while snapshot.prepare():
+        while step := snapshot.prepare():
+            if callable(step):
+                await self._run_in_thread(step)
             if (slice_s := trio.current_time() - began_s) < SLICE_S:
                 continue
             intervals = (self._applier.applied_position - place.position) / self._every_bytes

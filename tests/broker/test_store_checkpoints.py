@@ -601,6 +601,22 @@ def test_a_failed_sync_of_the_file_system_stops_the_process(life, monkeypatch) -
         finish(life.queues, life.queues.checkpoint())
 
 
+def test_files_created_ahead_get_durable_names(tmp_path, disk, life) -> None:
+    """Also beside those of a topic that is deleted before the thread runs."""
+    life.index("orders", 0, 2)
+    life.index("bills", 0, 2)
+    saved, work = life.save(), life.queues.checkpoint()
+    create = work.creation()
+    life.drop("bills")
+    create()
+    assert (tmp_path / "life" / "q" / "orders" / "0" / queue_file_name(0)).exists()
+    assert work.creation() is None
+    finish(life.queues, work)
+
+    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
+    life.reborn(again, saved).check()
+
+
 def test_a_file_that_is_gone_stops_the_process(tmp_path: Path, life: Life) -> None:
     life.index("orders", 0, 1)
     work = life.queues.checkpoint()
@@ -660,7 +676,9 @@ _steps = st.lists(
         st.tuples(st.just("index"), _topics, st.integers(0, 1), st.integers(1, 9)),
         st.tuples(st.just("drop"), _topics),
         st.tuples(
-            st.sampled_from(["begin", "write", "sync", "end", "release", "kill", "power cut"])
+            st.sampled_from(
+                ["begin", "create", "write", "sync", "end", "release", "kill", "power cut"]
+            )
         ),
     ),
     max_size=40,
@@ -693,6 +711,8 @@ def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
                 life.drop(topic)
             case ("begin",) if work is None:
                 pending, work = life.save(), life.queues.checkpoint()
+            case ("create",) if work is not None and (create := work.creation()):
+                create()
             case ("write",) if work is not None:
                 work.write_some(1)
             case ("sync",) if work is not None:
