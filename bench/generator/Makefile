@@ -12,7 +12,10 @@ SOURCES := main.c loads.c connection.c figures.c crc32c.c signature.c \
 $(BINARY): $(SOURCES) generator.h Makefile
 	$(CC) $(FLAGS) $(CFLAGS) -o $@ $(SOURCES) -lm
 
+relay: relay.c Makefile
+	$(CC) $(FLAGS) $(CFLAGS) -o $@ relay.c
+
 clean:
-	rm -f $(BINARY)
+	rm -f $(BINARY) relay
 
 .PHONY: clean

@@ -26,6 +26,7 @@ from bench.peers.nats import Nats
 from bench.peers.ours import Ours
 from bench.peers.peer import Peer, PeerMissing
 from bench.peers.rabbitmq import RabbitMQ
+from bench.peers.relay import Relay
 from bench.peers.rocketmq import RocketMQ
 from bench.peers.rounds import Plan, Rounds, Row
 from bench.peers.workloads import BY_NAME, WORKLOADS, built_generator
@@ -102,16 +103,18 @@ async def _until_terminated(rounds: Rounds) -> None:
 
 
 def _peers(cache: Path) -> Sequence[Peer]:
-    """In the order of a round."""
+    """In the order of a round: the machine's speed drifts, so those compared are neighbours."""
     return (
-        Ours(flush="sync"),
-        Ours(flush="async"),
-        RocketMQ(cache=cache),
-        RabbitMQ(),
-        Nats(sync="default", cache=cache),
-        Nats(sync="always", cache=cache),
-        Kafka(sync="default", cache=cache),
         Kafka(sync="always", cache=cache),
+        RabbitMQ(),
+        Ours(flush="sync"),
+        Relay(flush="sync"),
+        Nats(sync="always", cache=cache),
+        Relay(flush="async"),
+        Nats(sync="default", cache=cache),
+        Ours(flush="async"),
+        Kafka(sync="default", cache=cache),
+        RocketMQ(cache=cache),
     )
 
 

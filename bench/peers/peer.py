@@ -49,6 +49,8 @@ class Running:
     cold_sends: int = 0
     """Sends, one at a time, with which the warm-up begins, whatever the scale: a JVM compiles a
     method after a number of calls, not after some time."""
+    one_producer_only: bool = False
+    """Whether it serves no other workloads than sends over one connection."""
     gap_extra_s: float = 0.0
     """How much longer the load goes on after the leader is killed, for a system that takes so long
     to notice that its gap would not end within the workload's time."""

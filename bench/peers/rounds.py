@@ -129,6 +129,10 @@ class Rounds:
             cluster = _Cluster(plan=self.plan, peer=peer, running=running, counts=self._counts)
             await cluster.warm_up()
             for workload in self.plan.workloads:
+                if running.one_producer_only and (
+                    workload.kind != "send" or workload.connections > 1
+                ):
+                    continue
                 began_s = trio.current_time()
                 about |= {"workload": workload.name, "title": workload.title}
                 row = about | await _tried(cluster, workload)

@@ -1,0 +1,73 @@
+"""No broker: a C program that only copies bytes to three files (`generator/relay.c`). It shows what
+sockets, page cache and disk of the machine allow."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Literal
+
+import trio
+from attrs import frozen
+
+from bench.peers.children import open_children, run_tool
+from bench.peers.peer import NODES, Running, wait_until
+from bench.peers.workloads import GENERATOR
+from dledger_py.cluster.ports import PortReservations
+
+
+@frozen(kw_only=True)
+class Relay:
+    """With or without a sync before each answer."""
+
+    flush: Literal["sync", "async"]
+    dialect: str = "remoting"
+    batches: bool = True
+    topics_max: int = 1_000
+    at_defaults: bool = False
+
+    @property
+    def name(self) -> str:
+        return f"relay-{self.flush}"
+
+    @property
+    def like(self) -> str:
+        return f"ours-{self.flush}"
+
+    @property
+    def promise(self) -> str:
+        where = "fdatasync'ed" if self.flush == "sync" else "in the page cache"
+        return f"{where} at two of three, as raw bytes; this is no broker"
+
+    async def prepare(self) -> None:
+        await run_tool(["make", "-C", str(GENERATOR), "relay"], timeout_s=60)
+
+    @asynccontextmanager
+    async def running(self, scratch: Path) -> AsyncIterator[Running]:
+        """See `Peer.running`."""
+        with closing(PortReservations()) as reservations:
+            ports = [str(reservations.take_any()) for _ in range(NODES)]
+            names = {f"127.0.0.1:{port}": port for port in ports}
+            *followers, leader = ports
+            async with open_children() as children:
+                for port in ports:
+                    command = [str(GENERATOR / "relay"), self.flush, port]
+                    command += followers if port == leader else []
+                    children.start(port, command, folder=scratch / port)
+                    log = trio.Path(scratch / port / "log")
+                    await wait_until(log.exists, what="the relay listens", explain=children.tails)
+
+                async def find_leader(_topic: str = "") -> str:
+                    return f"127.0.0.1:{leader}"
+
+                async def kill(address: str) -> None:
+                    await children.kill(names[address])
+
+                yield Running(
+                    version="none",
+                    names=names,
+                    pids={address: children.pid(name) for address, name in names.items()},
+                    find_entry=find_leader,
+                    find_leader=find_leader,
+                    kill=kill,
+                    one_producer_only=True,
+                )
