@@ -179,7 +179,7 @@ class BrokerContext:
         return self.settings.config
 
     def view(self) -> RoleView:
-        """This member's role. A leader is ready once it would recognise a message that is sent
+        """This member's role. A leader is ready once it would detect a message that is sent
         again, so not before the deduplication cache is loaded."""
         view = self.ledger.view
         loader = self.deduplication_loader
@@ -207,17 +207,20 @@ class BrokerContext:
 
     def propose_gathered(self) -> None:
         """Propose what was gathered in this event-loop iteration."""
-        self.put_batch.propose_if_due()
-        self.pop_batch.propose_if_due()
-        self.offset_commits.propose_if_due()
+        if self.put_batch.messages:
+            self.put_batch.propose_if_due()
+        if self.pop_batch.is_due:
+            self.pop_batch.propose_if_due()
+        if self.offset_commits.gathered:
+            self.offset_commits.propose_if_due()
 
     def flush(self) -> None:
         """Propose what was gathered and send what was answered, outside of the server's own
         iterations."""
         self.propose_gathered()
-        if self.deduplication_cache is not None:
-            self.deduplication_cache.read_entry()  # frees the entry's memory
         self.server.flush()
+        if self.deduplication_cache is not None:
+            self.deduplication_cache.read_entry()  # now that no answer waits for it
 
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None:
         """Handle a request that waited until this member led."""

@@ -29,7 +29,7 @@ class OffsetCommits:
     _now_ms: Callable[[], int]
     _monotonic_ms: Callable[[], int]
     _pipeline: Pipeline = field(init=False)
-    _gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
+    gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """By group, topic and queue id."""
     _waiting: list[Answered] = field(factory=list, init=False)
     _since_ms: int = field(default=0, init=False)
@@ -45,12 +45,12 @@ class OffsetCommits:
         With `answered` it is proposed at the end of this event-loop iteration, and `answered` is
         called once that is durable at a quorum and applied.
         """
-        if not self._gathered:
+        if not self.gathered:
             self._since_ms = self._monotonic_ms()
-        self._gathered[group, topic, queue_id] = offset
+        self.gathered[group, topic, queue_id] = offset
         if answered is not None:
             self._waiting.append(answered)
-        if len(self._gathered) >= GATHERED_MAX:
+        if len(self.gathered) >= GATHERED_MAX:
             self.propose()
 
     def end_reset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
@@ -59,7 +59,7 @@ class OffsetCommits:
         Offsets committed before are void (`state.resets`), so they go into the log first. If the
         command is refused, the next pull ends the reset.
         """
-        if self._gathered:
+        if self.gathered:
             self.propose()
         command = EndResets(
             stamped_ms=self._now_ms(), group=group, topic=topic, queues=((queue_id, offset),)
@@ -69,12 +69,12 @@ class OffsetCommits:
     @property
     def pending(self) -> bool:
         """Whether there are commits that the replicated state does not have yet."""
-        return bool(self._gathered) or self._pipeline.in_flight > 0
+        return bool(self.gathered) or self._pipeline.in_flight > 0
 
     def propose_if_due(self) -> None:
         """Called at the end of an event-loop iteration: proposes offsets that a client waits for,
         or that have waited long enough."""
-        if self._waiting or (self._gathered and self._monotonic_ms() - self._since_ms >= GATHER_MS):
+        if self._waiting or (self.gathered and self._monotonic_ms() - self._since_ms >= GATHER_MS):
             self.propose()
 
     def propose(self, answered: Answered | None = None) -> None:
@@ -82,9 +82,9 @@ class OffsetCommits:
         commit so far is applied, or certainly never will be."""
         if answered is not None:
             self._waiting.append(answered)
-        commits = tuple((*key, offset) for key, offset in self._gathered.items())
+        commits = tuple((*key, offset) for key, offset in self.gathered.items())
         waiting = self._waiting
-        self._gathered, self._waiting = {}, []
+        self.gathered, self._waiting = {}, []
 
         def answer_all(error: Exception | None) -> None:
             for answer in waiting:

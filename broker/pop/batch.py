@@ -43,6 +43,8 @@ class PopBatch:
 
     _ledger: Proposer
     _now_ms: Callable[[], int]
+    is_due: bool = field(default=False, init=False)
+    """Whether something was added since `propose_if_due` proposed."""
     _pipeline: Pipeline = field(init=False)
     _pops: list[tuple[Pop, Taken, Failed]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
@@ -57,6 +59,7 @@ class PopBatch:
     def pop(self, pop: Pop, taken: Taken, failed: Failed) -> None:
         """Take messages. `failed` is called if none were taken, or if that is unknown."""
         self._pops.append((pop, taken, failed))
+        self.is_due = True
         self._claims += len(pop.claims)
         if len(self._pops) >= POPS_MAX or self._claims >= CLAIMS_MAX:
             self._propose_pops()
@@ -66,17 +69,20 @@ class PopBatch:
         flight."""
         self._acks += acks
         self._acked.append((done, failed))
+        self.is_due = True
         self._propose_acks_if_many()
 
     def change(self, change: HandleChange, changed: Changed, failed: Failed) -> None:
         """Give a message a new invisible time."""
         self._changes.append((change, changed, failed))
+        self.is_due = True
         self._propose_acks_if_many()
 
     def propose_if_due(self) -> None:
         """Called at the end of an event-loop iteration, and when an entry was applied."""
         if self._pipeline.is_full:
             return
+        self.is_due = False
         if self._acked or self._changes:
             self._propose_acks()
         if self._pops:

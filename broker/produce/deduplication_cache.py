@@ -23,6 +23,7 @@ from typing import Final
 from attrs import define, field
 from msgspec import Struct
 
+from dledger_py import native
 from dledger_py.broker.formats import UNIT_PLACE
 from dledger_py.broker.produce.message_identity import IdentityReader, scattered_identities
 from dledger_py.broker.state import put_messages
@@ -58,11 +59,12 @@ Place = tuple[int, int]
 """Log position and size of a command's payload; all messages of the command share it."""
 
 
-class _UnreadEntry(Struct, frozen=True):
+class _UnreadEntry(Struct):
     """An applied entry whose messages are not in the tables yet."""
 
     committed: Committed
     outcome: Applied
+    identities: list[int] | None = None
 
 
 @define(eq=False)
@@ -147,7 +149,8 @@ class DeduplicationCache:
         """Remember an applied entry. Its messages are read when they are needed, unless its
         proposer names their identities (`completed`) before."""
         if self.kept and committed.payload[0] == put_messages.TAG:
-            self.read_entry()
+            if self._unread is not None:
+                self.read_entry()
             self._unread = _UnreadEntry(committed, outcome)
 
     def completed(
@@ -162,11 +165,7 @@ class DeduplicationCache:
         if unread is None or unread.outcome.reply is not replies:
             return
         if len(replies) == len(identities) + len(others):
-            self._unread = None
-            place = pack_place(unread.committed.position, len(unread.committed.payload))
-            self._put(dict.fromkeys(identities, place))
-            if others:
-                self._add(dict.fromkeys(others, place))
+            unread.identities = [*identities, *others]
 
     def read_entry(self) -> None:
         """Add the messages of the entry that was applied last, if that was not done."""
@@ -174,13 +173,16 @@ class DeduplicationCache:
         if unread is None:
             return
         committed = unread.committed
+        place = pack_place(committed.position, len(committed.payload))
+        if unread.identities is not None:
+            self._put_entry(unread.identities, place)
+            return
         payload, position = bytes(committed.payload), committed.position
-        place = pack_place(position, len(payload))
         for effect in unread.outcome.effects:
             if type(effect) is IndexMessages:
                 records = list(UNIT_PLACE.iter_unpack(effect.units))
                 identities = self._reader.stored(effect.topic, records, payload, position)
-                self._put(dict.fromkeys(identities, place))
+                self._put_entry(identities, place)
 
     def identities_of(self, topic: str, records: Sequence[bytes]) -> list[int]:
         """Identities of records that are about to be stored in the topic they are meant for."""
@@ -233,7 +235,8 @@ class DeduplicationCache:
             last_index = begin - 1
             step = max(1, min(step * _STEP_BYTES // max(1, step_size), 2 * step, _STEP_ENTRIES_MAX))
         for found in reversed(newer):
-            self._put(found)
+            self._rotate_if_full()
+            self._add(found)
 
     def _read_step(self, payloads: Iterable[Payload]) -> tuple[dict[int, int], list[int], int]:
         """The places by identity, the stamps of the puts, and the bytes read. Reading stops beyond
@@ -265,15 +268,21 @@ class DeduplicationCache:
 
     # --- tables --------------------------------------------------------------------------------
 
-    def _put(self, found: Mapping[int, int]) -> None:
-        """Add places by identity; a full newest table is replaced by an empty one first."""
+    def _put_entry(self, identities: list[int], place: int) -> None:
+        self._rotate_if_full()
+        if compiled := native.compiled:
+            compiled.add_identities(self._newest, self._slots, self._generation, identities, place)
+        else:
+            self._add(dict.fromkeys(identities, place))
+
+    def _rotate_if_full(self) -> None:
+        """Replace a full newest table by an empty one, and drop the oldest."""
         if len(self._newest) * (_TABLES - 1) >= self.count:
             self._oldest, self._third, self._second = self._third, self._second, self._newest
             self._newest = {}
             self._generation += 1
             if self._generation > _GENERATIONS:
                 self._restart_generations()
-        self._add(found)
 
     def _add(self, found: Mapping[int, int]) -> None:
         """Add places to the newest table, even if it is full."""

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from itertools import groupby
 from operator import itemgetter
+from typing import cast
 
 from dledger_py import native
 from dledger_py.broker.produce.message_encoding import REGION
@@ -25,6 +26,7 @@ class FastAnswers:
 
     def __init__(self, rates: Rates, store_host: bytes) -> None:
         self._rates = rates
+        self._between_ids = f",{store_host.hex().upper()}"
         fields = plain_answer_fields(REGION, True, store_host)
         self._answer = head_renderer(fields)
         self._template = head_parts(fields)
@@ -36,40 +38,43 @@ class FastAnswers:
         by_connection, by_topic = rendered or self._render(sends, replies)
         for connection, requests, request_bytes, answers in by_connection:
             connection.respond_all(requests, request_bytes, answers)
-        rates, refused = self._rates, len(sends)
+        rates = self._rates
         for topic, messages, body_bytes in by_topic:
-            refused -= messages
             rates.put.total += messages
             rates.put_bytes.total += body_bytes
             rates.stored(topic.name, messages, body_bytes)
-        rates.put_refused.total += refused
 
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
         """Refuse all these sends."""
-        self._rates.put_refused.total += len(sends)
         answer = refusal(error)
-        for _at, connection, opaque, size, *_rest in sends:
+        for _at, count, connection, opaque, size, *_rest in sends:
+            self._rates.put_refused.total += count
             connection.respond_all(1, size, render_head(answer, opaque, JSON))
 
     def _render(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> Rendered:
         render = self._answer
         by_connection = []
         by_topic: list[tuple[TopicConfig, int, int]] = []
-        for connection, run in groupby(sends, itemgetter(1)):
+        for connection, run in groupby(sends, itemgetter(2)):
             heads = []
             request_bytes = 0
-            for at, _connection, opaque, size, topic, queue_id, unique_id, body_bytes in run:
+            for at, count, _connection, opaque, size, topic, queue_id, unique_id, body_bytes in run:
                 request_bytes += size
                 reply = replies[at]
                 if isinstance(reply, Reason):
                     error = error_of_refused_put(reply, topic, queue_id)
                     heads.append(render_head(refusal(error), opaque, JSON))
+                    self._rates.put_refused.total += count
                     continue
                 offset, position = reply
-                heads.append(render(position, queue_id, offset, unique_id, opaque))
+                ids = f"{position:016X}"
+                if count > 1:  # one queue stores all messages of a batch, or none
+                    places = cast("Sequence[tuple[int, int]]", replies[at : at + count])
+                    ids = self._between_ids.join([f"{each:016X}" for _offset, each in places])
+                heads.append(render(ids, queue_id, offset, unique_id, opaque))
                 if by_topic and (last := by_topic[-1])[0] is topic:
-                    by_topic[-1] = (topic, last[1] + 1, last[2] + body_bytes)
+                    by_topic[-1] = (topic, last[1] + count, last[2] + body_bytes)
                 else:
-                    by_topic.append((topic, 1, body_bytes))
+                    by_topic.append((topic, count, body_bytes))
             by_connection.append((connection, len(heads), request_bytes, b"".join(heads)))
         return by_connection, by_topic

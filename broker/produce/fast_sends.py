@@ -8,14 +8,14 @@ Invariants:
 - The fast path stores and answers the same bytes as `Sending.send` would.
 - A send that it leaves to `Sending` has changed nothing: deciding comes first, storing last.
 - It leaves all possible duplicates to `Sending`, as those have to be compared with the log.
-- `try_handle_bulk` is compiled. It takes most of what `try_handle` takes, and the same sends with
-  long field names (code 10, Go's client).
+- `try_handle_bulk` is compiled. It takes most of what `try_handle` takes, the same sends with
+  long field names (code 10, Go's client), and batches of such messages.
 - It runs before the guard. While that checks requests, it takes only sends with a valid signature
   of a user who may publish, and keeps no decision of the guard from one call to the next.
 """
 
 from collections.abc import Callable, Container
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from attrs import define, field
 from zlib_ng.zlib_ng import crc32
@@ -92,6 +92,10 @@ class _Rules(NamedTuple):
 class FastSends:
     """Tries code 310 before `Sending` does."""
 
+    bulk_codes: ClassVar = frozenset(
+        {RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE}
+    )
+
     broker: BrokerContext
     duplicates: DuplicateLookup | None
     _topics: dict[str, _FastTopic] = field(factory=dict, init=False)
@@ -158,7 +162,7 @@ class FastSends:
             cache_filter,
             guard.publisher_secret if guard.checks else None,
         )
-        batch.count_bytes(record_bytes)
+        batch.record_bytes += record_bytes
         return requests, used
 
     @fast_path(RequestCode.SEND_MESSAGE_V2)
@@ -249,7 +253,7 @@ class FastSends:
 
     def _find_topic(self, name: str) -> _FastTopic | None:
         """None if all sends to this topic are left to `Sending`."""
-        topic, config = self._topics.get(name), self._topic_configs.get(name)
+        topic, config = self._topics.get(name), self._topic_configs.by_name.get(name)
         return topic if topic is not None and topic.config is config else self._add_topic(config)
 
     def _add_topic(self, config: TopicConfig | None) -> _FastTopic | None:

@@ -27,7 +27,7 @@ Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]
 
 FastSend = tuple[Any, ...]
-"""A message of the fast path: its place among the entry's replies, then what its answer needs."""
+"""A send of the fast path: place and number of its messages, then what its answer needs."""
 
 
 class Answerer(Protocol):
@@ -55,8 +55,8 @@ class PutBatch:
     _fast_answers: Answerer = field(init=False)
 
     # What is gathered for the next entry.
-    _messages: list[Message] = field(factory=list, init=False)
-    _bytes: int = field(default=0, init=False)
+    messages: list[Message] = field(factory=list, init=False)
+    record_bytes: int = field(default=0, init=False)
     _sends: list[tuple[int, int, Completed, Failed]] = field(factory=list, init=False)
     """Place of the first message, number of messages, and what to call."""
     _fast_sends: list[FastSend] = field(factory=list, init=False)
@@ -91,43 +91,48 @@ class PutBatch:
         must not be pending; `others` are those of the messages behind it, as far as known.
         """
         size = sum([len(message[3]) for message in messages])
-        gathered = self._messages
+        gathered = self.messages
         if gathered and (
-            len(gathered) + len(messages) > MESSAGES_MAX or self._bytes + size > BYTES_MAX
+            len(gathered) + len(messages) > MESSAGES_MAX or self.record_bytes + size > BYTES_MAX
         ):
             self.propose()
-        gathered = self._messages
+        gathered = self.messages
         if identity:
             self.pending[identity] = list(messages)
             self._identities[identity] = len(gathered)
             self._other_identities += others
         self._sends.append((len(gathered), len(messages), completed, failed))
         gathered.extend(messages)
-        self._bytes += size
+        self.record_bytes += size
 
     def add_fast(self, message: Message, identity: int, *answer: object) -> None:
         """Store a message of the fast path. `Answerer` gets `answer` behind the message's place;
         `identity` is as in `add`."""
         size = len(message[3])
-        gathered = self._messages
-        if gathered and (len(gathered) == MESSAGES_MAX or self._bytes + size > BYTES_MAX):
+        gathered = self.messages
+        if gathered and (len(gathered) == MESSAGES_MAX or self.record_bytes + size > BYTES_MAX):
             self.propose()
-            gathered = self._messages
+            gathered = self.messages
         if identity:
             self.pending[identity] = message
             self._identities[identity] = len(gathered)
-        self._fast_sends.append((len(gathered), *answer))
+        self._fast_sends.append((len(gathered), 1, *answer))
         gathered.append(message)
-        self._bytes += size
+        self.record_bytes += size
 
     def gathered(self) -> tuple[Any, ...]:
         """For compiled code that does what `add_fast` does: where it adds, and how many messages
-        and further bytes the entry may have. It reports the bytes to `count_bytes`."""
-        left = BYTES_MAX - self._bytes
-        return self._messages, self._fast_sends, self._identities, self.pending, MESSAGES_MAX, left
-
-    def count_bytes(self, record_bytes: int) -> None:
-        self._bytes += record_bytes
+        and further bytes the entry may have. Its caller adds to `record_bytes`."""
+        left = BYTES_MAX - self.record_bytes
+        return (
+            self.messages,
+            self._fast_sends,
+            self._identities,
+            self._other_identities,
+            self.pending,
+            MESSAGES_MAX,
+            left,
+        )
 
     def join(self, identity: int, completed: Completed, failed: Failed) -> None:
         """Wait for the reply to the pending messages of this identity."""
@@ -140,12 +145,12 @@ class PutBatch:
 
     def propose(self) -> None:
         """Propose what is gathered, if there is anything."""
-        if not self._messages:
+        if not self.messages:
             return
-        payload = encode_put_messages(self._now_ms(), self._messages)
+        payload = encode_put_messages(self._now_ms(), self.messages)
         sends, fast_sends, identities = self._sends, self._fast_sends, self._identities
-        others, durations, count = self._other_identities, self._durations, len(self._messages)
-        self._messages, self._bytes, self._sends, self._fast_sends = [], 0, [], []
+        others, durations, count = self._other_identities, self._durations, len(self.messages)
+        self.messages, self.record_bytes, self._sends, self._fast_sends = [], 0, [], []
         self._identities, self._other_identities = {}, []
         began_ms = durations.monotonic_ms() if durations is not None else 0
 
@@ -181,8 +186,11 @@ class PutBatch:
             for identity, at in identities.items():
                 for completed, failed in duplicates.pop(identity, ()):
                     waited.append((at, len(as_messages(pending[identity])), completed, failed))
-        for identity in identities:
-            del pending[identity]
+        if len(identities) == len(pending):
+            pending.clear()
+        else:
+            for identity in identities:
+                del pending[identity]
         return waited
 
 

@@ -44,7 +44,7 @@ class DiskWatch:
     files: FileSystem
     ledger: Ledger
     _seen_bytes: int = 0
-    _refusing: bool = False
+    refusing: bool = False
     _electable: bool = True
 
     @property
@@ -52,21 +52,16 @@ class DiskWatch:
         """Free bytes below which sends are refused."""
         return self.settings.config.disk_floor_bytes
 
-    @property
-    def refusing(self) -> bool:
-        """Whether the member refuses messages."""
-        return self._refusing
-
     def admit(self) -> None:
         """Raises: DiskLow while no message may be stored."""
-        if self._refusing:
+        if self.refusing:
             raise DiskLow(self._seen_bytes, self.floor_bytes)
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(
             free_bytes=self._seen_bytes,
             floor_bytes=self.floor_bytes,
-            refusing=self._refusing,
+            refusing=self.refusing,
             electable=self._electable,
         )
 
@@ -74,10 +69,10 @@ class DiskWatch:
         """Check the free space; called about once a second. Raises: OSError."""
         free = self._seen_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
-        percent = RELIEF_PERCENT if self._refusing else 100
+        percent = RELIEF_PERCENT if self.refusing else 100
         refusing = free * 100 < floor_bytes * percent
-        if refusing != self._refusing:
-            self._refusing = refusing
+        if refusing != self.refusing:
+            self.refusing = refusing
             if refusing:
                 log.warning("disk.ran_low", free_bytes=free, floor_bytes=floor_bytes)
             else:

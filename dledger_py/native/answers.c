@@ -1,4 +1,4 @@
-/* The answers to the single sends of one entry, joined for each run of one connection, and the
+/* The answers to the fast sends of one entry, joined for each run of one connection, and the
  * counts for each run of one topic. Declines an entry in which a message was refused. */
 
 #include "native.h"
@@ -6,26 +6,36 @@
 enum {
     TEMPLATE_PARTS = 6, /* around position, queue id, queue offset, unique id and opaque */
     NUMBERS_BYTES_MAX = 8 + 16 + 3 * 20, /* the frame's two lengths, and the four numbers */
+    HOST_DIGITS = 16,                    /* a message id: these, then 16 of the position */
 };
 
 /* A `FastSend` and its reply. */
 typedef struct {
-    PyObject *connection, *topic;
+    PyObject *connection, *topic, *replies;
     long long opaque, queue_id, offset, position;
-    Py_ssize_t request_bytes, body_bytes;
+    Py_ssize_t place, messages, request_bytes, body_bytes;
     Span unique_id;
 } Send;
 
-static Outcome unpack_send(PyObject *tuple, PyObject *replies, Send *send) {
-    Py_ssize_t place;
-    if (!PyArg_ParseTuple(tuple, "nOLnOLs#n", &place, &send->connection, &send->opaque,
-                          &send->request_bytes, &send->topic, &send->queue_id, &send->unique_id.at,
-                          &send->unique_id.size, &send->body_bytes))
-        return FAILED;
-    PyObject *reply = PyList_GetItem(replies, place);
+/* Of the send's message of this number. */
+static Outcome unpack_reply(const Send *send, Py_ssize_t number, long long *offset,
+                            long long *position) {
+    PyObject *reply = PyList_GetItem(send->replies, send->place + number);
     if (reply && !PyTuple_CheckExact(reply))
         return DECLINED;
-    return reply && PyArg_ParseTuple(reply, "LL", &send->offset, &send->position) ? DONE : FAILED;
+    return reply && PyArg_ParseTuple(reply, "LL", offset, position) ? DONE : FAILED;
+}
+
+static Outcome unpack_send(PyObject *tuple, PyObject *replies, Send *send) {
+    if (!PyArg_ParseTuple(tuple, "nnOLnOLs#n", &send->place, &send->messages, &send->connection,
+                          &send->opaque, &send->request_bytes, &send->topic, &send->queue_id,
+                          &send->unique_id.at, &send->unique_id.size, &send->body_bytes))
+        return FAILED;
+    send->replies = replies;
+    Outcome outcome = send->messages > 0 ? DONE : DECLINED;
+    for (Py_ssize_t i = send->messages - 1; outcome == DONE && i >= 0; i--) /* the first stays */
+        outcome = unpack_reply(send, i, &send->offset, &send->position);
+    return outcome;
 }
 
 static char *put_decimal(char *to, long long value) {
@@ -48,6 +58,12 @@ static char *put_hexadecimal(char *to, uint64_t value) {
 static char *put_answer(char *frame, const Send *send, const Span *template) {
     char *header = frame + 8, *to = header;
     to = put_hexadecimal(put_span(to, template[0]), send->position);
+    Span host = {template[0].at + template[0].size - HOST_DIGITS, HOST_DIGITS};
+    for (Py_ssize_t i = 1; i < send->messages; i++) {
+        long long offset, position = 0;
+        unpack_reply(send, i, &offset, &position); /* `unpack_send` has checked it */
+        to = put_hexadecimal(put_span(put_span(to, LITERAL(",")), host), position);
+    }
     to = put_decimal(put_span(to, template[1]), send->queue_id);
     to = put_decimal(put_span(to, template[2]), send->offset);
     to = put_span(put_span(to, template[3]), send->unique_id);
@@ -63,7 +79,7 @@ static PyObject *by_connection(const Send *sends, Py_ssize_t count, const Span *
     for (int part = 0; part < TEMPLATE_PARTS; part++)
         size += count * template[part].size;
     for (Py_ssize_t i = 0; i < count; i++)
-        size += sends[i].unique_id.size;
+        size += sends[i].unique_id.size + (sends[i].messages - 1) * (1 + HOST_DIGITS + 16);
     char *buffer = PyMem_Malloc(size);
     PyObject *runs = buffer ? PyList_New(0) : PyErr_NoMemory();
     for (Py_ssize_t first = 0, i = 0; runs && first < count; first = i) {
@@ -85,10 +101,12 @@ static PyObject *by_connection(const Send *sends, Py_ssize_t count, const Span *
 static PyObject *by_topic(const Send *sends, Py_ssize_t count) {
     PyObject *runs = PyList_New(0);
     for (Py_ssize_t first = 0, i = 0; runs && first < count; first = i) {
-        Py_ssize_t body_bytes = 0;
-        for (; i < count && sends[i].topic == sends[first].topic; i++)
+        Py_ssize_t messages = 0, body_bytes = 0;
+        for (; i < count && sends[i].topic == sends[first].topic; i++) {
+            messages += sends[i].messages;
             body_bytes += sends[i].body_bytes;
-        if (!append_new(runs, Py_BuildValue("Onn", sends[first].topic, i - first, body_bytes)))
+        }
+        if (!append_new(runs, Py_BuildValue("Onn", sends[first].topic, messages, body_bytes)))
             Py_CLEAR(runs);
     }
     return runs;
@@ -105,7 +123,7 @@ PyObject *render_answers(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Send *sends = PyMem_New(Send, count);
     if (!sends)
         return PyErr_NoMemory();
-    Outcome outcome = PyList_Check(replies) ? DONE : DECLINED;
+    Outcome outcome = PyList_Check(replies) && t[0].size >= HOST_DIGITS ? DONE : DECLINED;
     for (Py_ssize_t i = 0; outcome == DONE && i < count; i++)
         outcome = unpack_send(PyList_GetItem(tuples, i), replies, &sends[i]);
     if (outcome == DONE)

@@ -27,6 +27,12 @@ static bool is_ascii(Span text) {
     return all < 0x80;
 }
 
+bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code) {
+    return take_item(rest, record) && record->properties.size <= PROPERTIES_BYTES_MAX &&
+           is_ascii(record->properties) && !contains_any(record->properties, slow_words) &&
+           find_tags_code(record->properties, tags_code);
+}
+
 PyObject *encode_batch(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Span rest;
     Record r;
@@ -43,9 +49,7 @@ PyObject *encode_batch(PyObject *Py_UNUSED(module), PyObject *arguments) {
         return NULL;
     do {
         int code;
-        if (!take_item(&rest, &r) || r.properties.size > PROPERTIES_BYTES_MAX ||
-            !is_ascii(r.properties) || contains_any(r.properties, slow_words) ||
-            !find_tags_code(r.properties, &code))
+        if (!take_plain_item(&rest, slow_words, &r, &code))
             return result_of(DECLINED, messages);
         bytes_left -= RECORD_OVERHEAD + r.body.size + r.topic.size + r.properties.size;
         if (--messages_left < 0 || bytes_left < 0)

@@ -14,6 +14,7 @@ static PyMethodDef functions[] = {
     {"encode_integers", encode_integers, METH_VARARGS, NULL},
     {"decode_integers", decode_integers, METH_VARARGS, NULL},
     {"walk_entries", walk_entries, METH_VARARGS, NULL},
+    {"add_identities", add_identities, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

@@ -80,6 +80,7 @@ typedef struct {
     Py_ssize_t size; /* of the JSON */
     Fields fields;
     int64_t code, opaque, queue_id, sys_flag, flag, reconsume_times, born_ms;
+    bool is_batch;
     Span topic;
     Span properties; /* with JSON's escapes */
 } SendHeader;
@@ -116,6 +117,9 @@ PyObject *encode_record(const Record *record);
 /* puts.c */
 bool intern_queue_attributes(void);
 
+/* batches.c */
+bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code);
+
 /* properties.c */
 bool contains_any(Span properties, PyObject *words);
 bool find_property(Span properties, Span key, Span *value);
@@ -124,4 +128,5 @@ bool find_tags_code(Span properties, int *code);
 /* The module's functions: interface.py */
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
-    append_units, plan_reads, extract_records, encode_integers, decode_integers, walk_entries;
+    append_units, plan_reads, extract_records, encode_integers, decode_integers, walk_entries,
+    add_identities;

@@ -1,4 +1,4 @@
-/* Reads the JSON header of a single send (codes 10 and 310), as clients write it: ASCII, no white
+/* Reads the JSON header of a send (codes 10, 310 and 320), as clients write it: ASCII, no white
  * space, only known members, the code before the fields. It declines all other JSON.
  *
  * These bytes come from the network. Each `take` function looks at `rest` only within its size, and
@@ -6,7 +6,7 @@
 
 #include "native.h"
 
-enum { SEND_MESSAGE = 10, SEND_MESSAGE_V2 = 310 };
+enum { SEND_MESSAGE = 10, SEND_MESSAGE_V2 = 310, SEND_BATCH_MESSAGE = 320 };
 enum { SMALL_MAX = 255, DIGITS_MAX = 18 /* so many fit 63 bits */ };
 
 #define FIELD(letter) fields[(letter) - 'a']
@@ -95,7 +95,7 @@ static char letter_of(Span name, int64_t code) {
                                              "batch",
                                              "bname",
                                              NULL};
-    if (code == SEND_MESSAGE_V2)
+    if (code != SEND_MESSAGE)
         return name.size == 1 && *name.at >= 'a' && *name.at <= 'z' ? *name.at : 0;
     for (int i = 0; LONG_NAMES[i]; i++)
         if (equals(name, (Span){LONG_NAMES[i], strlen(LONG_NAMES[i])}))
@@ -133,7 +133,7 @@ static bool take_member(Span *rest, int64_t *code, int64_t *opaque, Fields field
         return false;
     if (equals(name, LITERAL("code")))
         return !*code && take_int32(rest, code) &&
-               (*code == SEND_MESSAGE || *code == SEND_MESSAGE_V2);
+               (*code == SEND_MESSAGE || *code == SEND_MESSAGE_V2 || *code == SEND_BATCH_MESSAGE);
     if (equals(name, LITERAL("extFields")))
         return *code && take_fields(rest, *code, fields);
     if (equals(name, LITERAL("flag")))
@@ -167,6 +167,9 @@ bool read_send_header(Span json, SendHeader *header) {
         return false;
     header->topic = FIELD('b');
     header->properties = FIELD('i');
+    header->is_batch = equals(FIELD('m'), LITERAL("true"));
+    bool is_single = header->code != SEND_BATCH_MESSAGE &&
+                     (!FIELD('m').at || equals(FIELD('m'), LITERAL("false")));
     return FIELD('a').at && FIELD('b').at && FIELD('e').at && FIELD('i').at &&
            !memchr(header->topic.at, '\\', header->topic.size) &&
            read_number(FIELD('d'), SMALL_MAX, &unused) &&
@@ -175,8 +178,7 @@ bool read_send_header(Span json, SendHeader *header) {
            read_number(FIELD('g'), INT64_MAX, &header->born_ms) &&
            read_number(FIELD('h'), SMALL_MAX, &header->flag) &&
            read_number(FIELD('j'), SMALL_MAX, &header->reconsume_times) &&
-           read_number(FIELD('l'), SMALL_MAX, &unused) &&
-           (!FIELD('m').at || equals(FIELD('m'), LITERAL("false")));
+           read_number(FIELD('l'), SMALL_MAX, &unused) && (is_single || header->is_batch);
 }
 
 /* Writes the text of a string that was read above: at most `text.size` bytes. Returns how many. */
@@ -195,8 +197,8 @@ Py_ssize_t unescape(Span text, char *to) {
 /* Writes the values that a signature covers, sorted by the names of their fields: at most
  * `header->size` bytes. Returns how many. */
 Py_ssize_t write_signed_values(const SendHeader *header, char *to) {
-    const char *letters = header->code == SEND_MESSAGE_V2 ? "abcdefghijklmnopqrstuvwxyz"
-                                                          : "mngcdhlaiejfbk"; /* `LONG_NAMES` */
+    const char *letters = header->code != SEND_MESSAGE ? "abcdefghijklmnopqrstuvwxyz"
+                                                       : "mngcdhlaiejfbk"; /* `LONG_NAMES` */
     const Span *fields = header->fields;
     Py_ssize_t size = unescape(fields[ACCESS_KEY], to);
     for (; *letters; letters++)

@@ -14,7 +14,7 @@ typedef struct {
     Py_ssize_t body_bytes_max;
     PyObject *slow_words, *find_topic, *is_cached;
     /* `PutBatch.gathered` */
-    PyObject *messages, *sends, *identities, *pending;
+    PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
     /* `DeduplicationCache.filter` */
     PyObject *slots;
@@ -41,46 +41,112 @@ static Outcome look_up_topic(Reader *reader, Span name) {
     return known->at ? DONE : FAILED;
 }
 
-/* The answer repeats the unique id without escaping it. */
-static bool is_alphanumeric(Span text) {
-    for (Py_ssize_t i = 0; i < text.size; i++) {
-        int byte = text.at[i], lower = byte | 0x20;
+/* Only one of letters and digits: the answer repeats it without escaping it. */
+static bool find_unique_id(Span properties, Span *id) {
+    if (!find_property(properties, LITERAL("UNIQ_KEY\1"), id))
+        return false;
+    for (Py_ssize_t i = 0; i < id->size; i++) {
+        int byte = id->at[i], lower = byte | 0x20;
         if ((byte < '0' || byte > '9') && (lower < 'a' || lower > 'z'))
             return false;
     }
-    return text.size > 0;
+    return id->size > 0;
 }
 
-/* As `message_identity.identity_of`; NULL where the topic has none. Declines a possible duplicate.
- */
-static Outcome identify(Reader *reader, PyObject *unique_id, PyObject **identity) {
-    if (reader->topic_hash == Py_None)
-        return DONE;
+/* Of the current record, as `message_identity.identity_of`. */
+static PyObject *new_identity(Reader *reader, PyObject *unique_id) {
     long long value =
         PyObject_Hash(unique_id) ^ reader->record.body_crc ^ PyLong_AsLongLong(reader->topic_hash);
-    if (PyErr_Occurred() || !(*identity = PyLong_FromLongLong(value)))
-        return FAILED;
-    if (!value || PyDict_GetItem(reader->pending, *identity))
+    return PyErr_Occurred() ? NULL : PyLong_FromLongLong(value);
+}
+
+/* Declines a possible duplicate. */
+static Outcome check_is_new(Reader *reader, PyObject *identity) {
+    long long value = PyLong_AsLongLong(identity);
+    if (!value || PyDict_GetItem(reader->pending, identity))
         return DECLINED;
     Span slots = {PyByteArray_AsString(reader->slots), PyByteArray_Size(reader->slots)};
     if (slots.size && (uint8_t)slots.at[value & (slots.size - 1)] <= reader->generation)
         return DONE;
-    PyObject *cached = PyObject_CallFunctionObjArgs(reader->is_cached, *identity, NULL);
+    PyObject *cached = PyObject_CallFunctionObjArgs(reader->is_cached, identity, NULL);
     Outcome outcome = !cached ? FAILED : cached == Py_False ? DONE : DECLINED;
     Py_XDECREF(cached);
     return outcome;
 }
 
-/* `send` is a `FastSend`; its first element is the place of the message. */
-static Outcome gather(Reader *reader, int tags_code, PyObject *send, PyObject *identity) {
-    PyObject *message = Py_BuildValue("OLiN", reader->topic_name, reader->record.queue_id,
-                                      tags_code, encode_record(&reader->record));
-    bool added = message && PyList_Append(reader->messages, message) == 0 &&
-                 PyList_Append(reader->sends, send) == 0;
+/* What one send adds to the put batch. It owns the objects, which may be NULL. */
+typedef struct {
+    PyObject *messages; /* one message, or the list of a batch */
+    PyObject *identity, *other_identities;
+    Py_ssize_t count, bytes;
+} Encoded;
+
+/* Makes a message of the current record, unless the entry would be too large with it. */
+static Outcome encode_message(Reader *reader, int tags_code, Encoded *encoded, PyObject **message) {
+    Record *r = &reader->record;
+    encoded->count++;
+    encoded->bytes += RECORD_OVERHEAD + r->body.size + r->topic.size + r->properties.size;
+    if (PyList_Size(reader->messages) + encoded->count > reader->messages_max ||
+        encoded->bytes > reader->bytes_left)
+        return DECLINED;
+    if ((r->body_crc = body_crc(r->body)) < 0)
+        return FAILED;
+    *message = Py_BuildValue("OLiN", reader->topic_name, r->queue_id, tags_code, encode_record(r));
+    return *message ? DONE : FAILED;
+}
+
+static Outcome encode_single(Reader *reader, int tags_code, PyObject *unique_id, Encoded *encoded) {
+    Outcome outcome = encode_message(reader, tags_code, encoded, &encoded->messages);
+    if (outcome != DONE || reader->topic_hash == Py_None)
+        return outcome;
+    return (encoded->identity = new_identity(reader, unique_id)) ? DONE : FAILED;
+}
+
+static Outcome encode_items(Reader *reader, Span rest, Encoded *encoded) {
+    if (!(encoded->messages = PyList_New(0)) || !(encoded->other_identities = PyList_New(0)))
+        return FAILED;
+    while (rest.size) {
+        PyObject *message;
+        Span id;
+        int tags_code;
+        if (!take_plain_item(&rest, reader->slow_words, &reader->record, &tags_code) ||
+            !find_unique_id(reader->record.properties, &id))
+            return DECLINED;
+        Outcome outcome = encode_message(reader, tags_code, encoded, &message);
+        if (outcome != DONE)
+            return outcome;
+        if (!append_new(encoded->messages, message))
+            return FAILED;
+        if (reader->topic_hash == Py_None)
+            continue;
+        PyObject *unique_id = PyUnicode_FromStringAndSize(id.at, id.size);
+        PyObject *identity = unique_id ? new_identity(reader, unique_id) : NULL;
+        Py_XDECREF(unique_id);
+        if (identity && !encoded->identity)
+            encoded->identity = identity;
+        else if (!append_new(encoded->other_identities, identity))
+            return FAILED;
+    }
+    return DONE;
+}
+
+static bool extend(PyObject *list, PyObject *more) {
+    return PyList_SetSlice(list, PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, more) == 0;
+}
+
+/* Takes over `send`, a `FastSend`; its first element is the place of its first message. */
+static Outcome gather(Reader *reader, const Encoded *encoded, PyObject *send) {
+    if (!append_new(reader->sends, send))
+        return FAILED;
+    reader->bytes_left -= encoded->bytes;
+    bool added = PyList_Check(encoded->messages)
+                     ? extend(reader->messages, encoded->messages) &&
+                           extend(reader->other_identities, encoded->other_identities)
+                     : PyList_Append(reader->messages, encoded->messages) == 0;
+    PyObject *identity = encoded->identity;
     if (added && identity)
-        added = PyDict_SetItem(reader->pending, identity, message) == 0 &&
+        added = PyDict_SetItem(reader->pending, identity, encoded->messages) == 0 &&
                 PyDict_SetItem(reader->identities, identity, PyTuple_GetItem(send, 0)) == 0;
-    Py_XDECREF(message);
     return added ? DONE : FAILED;
 }
 
@@ -89,8 +155,8 @@ static bool read_properties(Reader *reader, Span escaped, char *buffer, Span *id
     if (escaped.size + 1 + reader->added_properties.size > PROPERTIES_BYTES)
         return false;
     Span sent = {buffer, unescape(escaped, buffer)};
-    if (contains_any(sent, reader->slow_words) || !find_property(sent, LITERAL("UNIQ_KEY\1"), id) ||
-        !is_alphanumeric(*id) || !find_tags_code(sent, tags_code))
+    if (contains_any(sent, reader->slow_words) || !find_unique_id(sent, id) ||
+        !find_tags_code(sent, tags_code))
         return false;
     char *end = buffer + sent.size;
     if (end[-1] != '\2')
@@ -112,10 +178,7 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
         return outcome;
 
     Record *record = &reader->record;
-    Py_ssize_t place = PyList_Size(reader->messages);
-    Py_ssize_t size = RECORD_OVERHEAD + body.size + record->topic.size + record->properties.size;
-    if (header.queue_id >= reader->queues || place >= reader->messages_max ||
-        size > reader->bytes_left)
+    if (header.queue_id >= reader->queues)
         return DECLINED;
     if (reader->verifier.publisher_secret != Py_None &&
         (outcome = verify_send(&reader->verifier, reader->connection, &header, body)) != DONE)
@@ -126,20 +189,27 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     record->born_ms = header.born_ms;
     record->reconsume_times = header.reconsume_times;
     record->body = body;
-    if ((record->body_crc = body_crc(body)) < 0)
-        return FAILED;
 
-    PyObject *identity = NULL, *unique_id = PyUnicode_FromStringAndSize(id.at, id.size);
-    PyObject *send = Py_BuildValue("nOinOLNn", place, reader->connection, (int)header.opaque,
-                                   PREFIX_BYTES + json.size + body.size, reader->topic_config,
-                                   record->queue_id, unique_id, body.size);
-    outcome = send ? identify(reader, unique_id, &identity) : FAILED;
+    PyObject *unique_id = PyUnicode_FromStringAndSize(id.at, id.size);
+    if (!unique_id)
+        return FAILED;
+    Encoded encoded = {0};
+    outcome = header.is_batch ? encode_items(reader, body, &encoded)
+                              : encode_single(reader, tags_code, unique_id, &encoded);
+    if (outcome == DONE && encoded.identity)
+        outcome = check_is_new(reader, encoded.identity);
     if (outcome == DONE) {
-        outcome = gather(reader, tags_code, send, identity);
-        reader->bytes_left -= size;
+        PyObject *send =
+            Py_BuildValue("nnOinOLOn", PyList_Size(reader->messages), encoded.count,
+                          reader->connection, (int)header.opaque,
+                          PREFIX_BYTES + json.size + body.size, reader->topic_config,
+                          record->queue_id, unique_id, body.size);
+        outcome = gather(reader, &encoded, send);
     }
-    Py_XDECREF(identity);
-    Py_XDECREF(send);
+    Py_DECREF(unique_id);
+    Py_XDECREF(encoded.messages);
+    Py_XDECREF(encoded.identity);
+    Py_XDECREF(encoded.other_identities);
     return outcome;
 }
 
@@ -159,7 +229,7 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Reader r = {0};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
-    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!OOO)(O!O!O!O!nn)(Yi)O", &received,
+    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!OOO)(O!O!O!O!O!nn)(Yi)O", &received,
                           &r.connection, &r.record.born_host.at, &r.record.born_host.size,
                           &r.record.stored_ms, &requests_max,
                           /* rules */
@@ -169,7 +239,8 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
                           &r.verifier.hmac_states,
                           /* gathered */
                           &PyList_Type, &r.messages, &PyList_Type, &r.sends, &PyDict_Type,
-                          &r.identities, &PyDict_Type, &r.pending, &r.messages_max, &r.bytes_left,
+                          &r.identities, &PyList_Type, &r.other_identities, &PyDict_Type,
+                          &r.pending, &r.messages_max, &r.bytes_left,
                           /* cache_filter */
                           &r.slots, &r.generation, &r.verifier.publisher_secret))
         return NULL;

@@ -136,6 +136,7 @@ class InboundConnection:
         "unanswered",
         "unanswered_bytes",
         "unauthenticated",
+        "uses_bulk",
     )
 
     def __init__(self, number: int, sock: Socket, peer: Any, server: ServerView) -> None:
@@ -150,6 +151,7 @@ class InboundConnection:
         self.closed = False
         self.attributes: dict[str, Any] = {}
         self.framer = Framer()
+        self.uses_bulk = False  # see `BulkHandler.bulk_codes`
         self.serialization = JSON  # what this peer writes, hence can read
         self.last_active_tick = 0
         # Frames received and not served yet, and whether reading is paused.

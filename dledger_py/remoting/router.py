@@ -250,6 +250,9 @@ TryHandle = Callable[[ResponseWriter, Frame], bool]
 class BulkHandler(Protocol):
     """A handler that takes requests straight from the received bytes, many in one call."""
 
+    bulk_codes: frozenset[int]
+    """It gets the bytes of a connection once that has brought a request of one of these codes."""
+
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:

@@ -99,6 +99,7 @@ class Server(ConnectionTable):
         self._overloaded = False
         self.allowed.update(self.limits, self._share_bytes)
         self._routes = routes
+        self._bulk_codes = routes.bulk.bulk_codes if routes.bulk else frozenset()
         self._on_iteration_end = on_iteration_end or _nothing
         self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # pages come with their use
         self._dirty: list[InboundConnection] = []
@@ -141,7 +142,7 @@ class Server(ConnectionTable):
     def flush(self) -> None:
         """Send the answers that wait. Never blocks: the rest of large answers is sent soon
         after."""
-        if self._flushing:
+        if self._flushing or not (self._dirty or self._bulky or self._queue.waiting):
             return
         self._flushing = True
         try:
@@ -359,20 +360,29 @@ class Server(ConnectionTable):
             return
         connection.last_active_tick = self._tick
         self._received_bytes += size
-        received = self._buffer[:size]
-        # The framer gets single frames while the bulk handler takes those in between: the one that
-        # an earlier read began, and those that the handler leaves. After that it gets all.
+        if connection.uses_bulk:
+            self._serve_in_parts(connection, self._buffer[:size], is_over)
+        else:
+            self._frame_and_dispatch(connection, self._buffer[:size], is_over)
+
+    def _serve_in_parts(
+        self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
+    ) -> None:
+        """The routes get single frames while the bulk handler takes those in between. Once that
+        takes nothing, they get all the rest."""
+        framer = connection.framer
+        if framer.pending_bytes:
+            first = received[: framer.first_frame_bytes(received)]
+            received = received[len(first) :]
+            whole = framer.take_completed(first)
+            if whole is None or not self._serve_bulk(connection, whole):
+                self._frame_and_dispatch(connection, whole or first, is_over)
         while received and not connection.closed:
-            framed = len(received)
-            if connection.framer.pending_bytes:
-                framed = connection.framer.first_frame_bytes(received)
-            elif used := self._serve_bulk(connection, received):
-                if used == len(received):
-                    return
-                received = received[used:]
-                framed = connection.framer.first_frame_bytes(received)
-            if is_over():
-                framed = len(received)
+            used = 0 if framer.pending_bytes else self._serve_bulk(connection, received)
+            if used == len(received):
+                return
+            received = received[used:]
+            framed = framer.first_frame_bytes(received) if used and not is_over() else len(received)
             self._frame_and_dispatch(connection, received[:framed], is_over)
             received = received[framed:]
 
@@ -421,6 +431,10 @@ class Server(ConnectionTable):
                 connection.put_back(frames[number:])
                 return
             self._serve_one(connection, frame)
+            if connection.out_bytes > BULKY_BYTES and not self._queue.waiting:
+                self._send(connection)  # the client reads it while the next answer is made
+                if connection.closed:
+                    return
 
     def _serve_backlog(self, connection: InboundConnection, is_over: Callable[[], bool]) -> None:
         while connection.backlog and not connection.is_full():
@@ -451,6 +465,8 @@ class Server(ConnectionTable):
 
     def _serve_one(self, connection: InboundConnection, frame: Frame) -> None:
         connection.serialization = frame.serialization
+        if frame.code in self._bulk_codes:
+            connection.uses_bulk = True
         try:
             if frame.flag & 1:
                 connection.take_reply(frame)

@@ -192,7 +192,10 @@ class RealFile:
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
         if nowait:
-            return self._pread_into_nowait(buffer, offset)
+            if system.read_cached(self._fd, buffer, offset) < len(buffer):
+                # Partly cached, or the end of the file: the blocking call will tell which.
+                raise BlockingIOError(errno.EAGAIN, "only partly cached")
+            return len(buffer)
         done = 0
         while done < len(buffer):
             count = os.preadv(self._fd, [buffer[done:]], offset + done)
@@ -200,13 +203,6 @@ class RealFile:
                 break
             done += count
         return done
-
-    def _pread_into_nowait(self, buffer: memoryview, offset: int) -> int:
-        count = system.read_cached(self._fd, buffer, offset)
-        if count < len(buffer):
-            # Partly cached, or the end of the file: the blocking call will tell which.
-            raise BlockingIOError(errno.EAGAIN, "only partly cached")
-        return count
 
     def pwrite(self, content: bytes | memoryview, offset: int) -> None:
         count = os.pwrite(self._fd, content, offset)

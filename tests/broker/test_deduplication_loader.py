@@ -56,7 +56,7 @@ class Threads:
         await self.may_end.wait()
         if self.error is not None:
             raise self.error
-        older._put({last: pack_place(last, 1)})
+        older._add({last: pack_place(last, 1)})
 
 
 @define(eq=False)

@@ -8,12 +8,9 @@ from random import seed as seed_globally
 
 import pytest
 
-from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.state.queues import Queue
-from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.store.consume_queues import ConsumeQueue
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.frame import FrameError, Framer, encode_request
+from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from tests.broker.harness import BrokerHarness, Connection
 from tests.broker.test_fast_sends import COMMON, SPECIAL, V2, common_send, totals
 from tests.native.mutations import mutated, seeds
@@ -44,7 +41,7 @@ def receive(harness: BrokerHarness, connection: Connection, data: bytes) -> None
         except FrameError:
             return
         for frame in frames:
-            if frame.code in (10, V2) and not frame.is_response:
+            if frame.code in (10, V2, 320) and not frame.is_response:
                 harness.routes.answer(connection, frame)
         received = received[end:]
 
@@ -93,6 +90,18 @@ def pair(tmp_path, both) -> Pair:
 def send(number: int, body: bytes = b"body", **changed: str) -> bytes:
     properties = f'KEYS\x01"a\\b/"\x02UNIQ_KEY\x01U{abs(number)}\x02TAGS\x01a long tag {number}'
     return encode_request(V2, number, common_send(properties=properties) | changed, body)
+
+
+def items(*numbers: int) -> bytes:
+    return encode_batch_body(
+        BatchItem(flag=-n, body=b"body", properties=b"UNIQ_KEY\x01U%d\x02TAGS\x01t%d\x02" % (n, n))
+        for n in numbers
+    )
+
+
+def batch(body: bytes, code: int = 320, **changed: str) -> bytes:
+    fields = common_send(properties="UNIQ_KEY\x01B\x02") | {"m": "true"} | changed
+    return encode_request(code, 5, fields, body)
 
 
 def framed(header: bytes, body: bytes) -> bytes:
@@ -158,6 +167,38 @@ def test_a_topic_that_is_deleted_while_its_sends_are_gathered(pair) -> None:
     assert 1 == pair.brokers[1].rates.put_refused.total
 
 
+def test_batches_beside_single_sends(pair) -> None:
+    assert 3 == pair.receive(send(9) + batch(items(1, 2, 3)), batch(items(4), V2, f="1", j="2"))
+    assert 0 == pair.receive(batch(items(5), m="false"))
+
+
+def test_a_batch_or_a_part_of_it_that_comes_again_is_left_to_python(pair) -> None:
+    assert 1 == pair.receive(batch(items(1, 2, 3)) * 2)
+    assert 0 == pair.receive(batch(items(1, 2, 3)), batch(items(2, 3)))
+    assert 3 == pair.brokers[1].rates.put.total
+
+
+def test_a_batch_that_the_entry_has_no_room_for(pair) -> None:
+    assert 1 == pair.receive(batch(items(*range(500))) + batch(items(*range(500, 513))))
+
+
+def test_a_refused_batch_beside_a_stored_one(pair) -> None:
+    for harness in pair.brokers:
+        harness.put(DeleteTopic(topic="other"))
+
+    assert 2 == pair.receive(batch(items(1, 2)) + batch(items(3, 4, 5), b="other"))
+    assert 3 == pair.brokers[1].rates.put_refused.total
+
+
+@pytest.mark.sampled(1)
+@seeds
+def test_mutated_batches_each_sent_twice(pair, seed) -> None:
+    random = Random(seed)
+    frames = [batch(mutated(items(n, n + 1), random)) for n in range(1000, 1600, 2)]
+
+    assert 30 < sum(map(pair.receive, frames + frames)) < 200
+
+
 def test_properties_around_the_size_of_their_buffer(pair) -> None:
     sends = [send(n, i=f"UNIQ_KEY\x01U{n}\x02k\x01" + "v" * n) for n in range(3950, 4100)]
 
@@ -190,25 +231,19 @@ def test_mutated_frames(pair, seed) -> None:
 
 def test_sends_leave_no_objects_behind(pair) -> None:
     harness = pair.brokers[1]
-    data = memoryview(b"".join(map(send, range(300, 400))) + send(300))
+    data = memoryview(b"".join(map(send, range(300, 398))) + batch(items(1, 2)) * 2)
 
     def blocks_after(rounds: int) -> int:
         for _ in range(rounds):
             messages, sends = [], []
             compiled, rules = pair.both, harness.fast_sends._rules
-            gathered = (messages, sends, {}, {}, 512, 1 << 20)
+            gathered = (messages, sends, {}, [], {}, 512, 1 << 20)
             cached = (bytearray(1), -1)
             compiled.read_sends(data, None, bytes(8), 1, 512, rules, gathered, cached, None)
-            assert 100 == len(sends)
-            payload = compiled.encode_put_messages(1, messages)
-            topic, queue_id, *_ = messages[0]
-            tables = ({topic: TopicConfig(name=topic)}, {topic: {queue_id: Queue(0, 1000)}})
-            replies, effects, _ = compiled.apply_put_messages(
-                payload, 9, *tables, "", IndexMessages
-            )
-            tails = {topic: {queue_id: ConsumeQueue(0, 1000, bytearray(20))}}
-            assert (effects, 2000) == compiled.append_units(2 * effects, tails, 1 << 20)
-            assert compiled.render_answers(sends, replies, (b"",) * 6)
+            assert 100 == len(messages)
+            table = memoryview(compiled.encode_put_messages(1, messages))[27 : 27 + 1400]
+            replies = compiled.assign_offsets(table, [1000], 1000)[0]
+            assert compiled.render_answers(sends, replies, (bytes(16),) * 6)
         gc.collect()
         return sys.getallocatedblocks()
 

@@ -224,7 +224,7 @@ def test_signatures_leave_no_objects_behind(pair) -> None:
 
     def blocks_after(rounds: int) -> int:
         for _ in range(rounds):
-            assert 3 == pair.both.read_sends(*first, ([], [], {}, {}, 512, 1 << 20), *last)[0]
+            assert 3 == pair.both.read_sends(*first, ([], [], {}, [], {}, 512, 1 << 20), *last)[0]
         gc.collect()
         return sys.getallocatedblocks()
 

@@ -15,6 +15,8 @@ LOOPBACK = (("127.0.0.1", 0),)
 class Collector:
     """Answers nothing. In bulk it leaves every seventh request to the routes."""
 
+    bulk_codes = frozenset({MAX_OFFSET})
+
     def __init__(self) -> None:
         self.seen: list[int] = []
         self.in_bulk = 0
@@ -60,7 +62,9 @@ async def test_a_connection_is_paused_at_its_limit(limit) -> None:
     collector = Collector()
     async with serving(ServerLimits(**limit), LOOPBACK, collector) as served:
         client = await served.connect()
-        await client.say(requests(30))
+        await client.say(requests(1))
+        await until(lambda: collector.seen)
+        await client.say(requests(30)[len(requests(1)) :])
         await until(lambda: served.server.statistics().paused)
 
     assert list(range(1, 11)) == collector.seen
@@ -68,6 +72,8 @@ async def test_a_connection_is_paused_at_its_limit(limit) -> None:
 
 async def test_a_failing_handler_ends_one_connection() -> None:
     class Failing:
+        bulk_codes = frozenset(range(1000))
+
         def try_handle_bulk(self, connection, received, requests_max) -> tuple[int, int]:
             if len(received) > 900:
                 raise MemoryError
@@ -75,6 +81,7 @@ async def test_a_failing_handler_ends_one_connection() -> None:
 
     async with serving(None, LOOPBACK, Failing()) as served:
         one, other = await served.connect(), await served.connect()
+        await one.works()
         await one.say(requests(1))
         await one.hear_end()
         await other.works()

@@ -114,9 +114,9 @@ def render_send_reply(
 
 
 def plain_answer_fields(region: str, trace_on: bool, store_host: bytes) -> bytes:
-    """The fields of the answer to one stored message, as a %-template of position, queue id, queue
-    offset and unique id. The unique id is letters and digits, it is not escaped."""
+    """The fields of the answer to a send, as a %-template of the ids without the first one's host,
+    queue id, queue offset and unique id. The unique id is not escaped."""
     template = send_reply_template(region, trace_on)
-    msg_id, rest = f"{store_host.hex().upper()}%016X".encode(), b"%b"
+    msg_id, rest = f"{store_host.hex().upper()}%s".encode(), b"%b"
     at, end = template.index(rest), template.rindex(rest)
     return template[:at] + msg_id + template[at + 2 : end] + b'"%s"' + template[end + 2 :]

@@ -80,6 +80,14 @@ class Framer:
         length = (held[:4] + data[:4])[:4]
         return max(1, 4 + int.from_bytes(length) - len(held))
 
+    def take_completed(self, data: memoryview) -> memoryview | None:
+        """The bytes of the incomplete frame, if `data` is exactly what it lacks."""
+        if len(self._rest) < 8 or len(self._rest) + len(data) != self._needed:
+            return None
+        whole, self._rest, self._needed = self._rest, bytearray(), 8
+        whole += data
+        return memoryview(whole)
+
     def feed(self, data: bytes | bytearray | memoryview) -> list[Frame]:
         """All frames that are complete with `data`.
 
