@@ -432,6 +432,7 @@ class Server(ConnectionTable):
                 return
             self._serve_one(connection, frame)
             if connection.out_bytes > BULKY_BYTES and not self._queue.waiting:
+                self._count(connection)
                 self._send(connection)  # the client reads it while the next answer is made
                 if connection.closed:
                     return

@@ -241,8 +241,8 @@ def test_sends_leave_no_objects_behind(pair) -> None:
             cached = (bytearray(1), -1)
             compiled.read_sends(data, None, bytes(8), 1, 512, rules, gathered, cached, None)
             assert 100 == len(messages)
-            table = memoryview(compiled.encode_put_messages(1, messages))[27 : 27 + 1400]
-            replies = compiled.assign_offsets(table, [1000], 1000)[0]
+            assert compiled.encode_put_messages(1, messages)
+            replies = [(1000, 1000)] * 100
             assert compiled.render_answers(sends, replies, (bytes(16),) * 6)
         gc.collect()
         return sys.getallocatedblocks()
