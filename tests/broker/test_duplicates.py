@@ -181,6 +181,7 @@ def test_a_retry_does_not_hide_the_original_from_duplicates(harness) -> None:
 
 def test_a_duplicate_is_detected_until_the_original_is_too_old(harness) -> None:
     first = asked(harness, send())
+    harness.deduplication_cache.read_entry()
     place = harness.deduplication_cache.find(next(iter(harness.deduplication_cache._newest)))
     assert place is not None
     harness.deduplication_cache.oldest_position = place[0]
@@ -360,6 +361,7 @@ def test_a_recreated_topic_has_no_duplicates_of_the_deleted_one(harness) -> None
 
 def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> None:
     asked(harness, send("stock"))
+    harness.deduplication_cache.read_entry()
     place = harness.deduplication_cache.find(*harness.deduplication_cache._newest)
     monkeypatch.setattr(DeduplicationCache, "find", lambda self, identity: place)
     harness.fast_sends._is_cached = lambda identity: True
@@ -502,7 +504,7 @@ def test_adjacent_messages_of_different_queues_are_no_batch(harness) -> None:
 
 def test_messages_of_a_stored_batch_are_detected_one_by_one(harness) -> None:
     first = asked(harness, *batch(*THREE))
-    assert harness.deduplication_cache._unread is None, "what is in it was known before"
+    assert harness.deduplication_cache._unread.identities, "what is in it was known before"
     again = send()
     again.properties = properties_text({"UNIQ_KEY": "0A02"})
     reply = asked(harness, again, b"two")

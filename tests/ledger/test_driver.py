@@ -110,4 +110,4 @@ async def test_entries_that_do_not_continue_this_log_stop_the_member(open_group)
         with trio.fail_after(20):
             await follower.ended.wait()
 
-        assert "belongs" in str(fail_stop_in(follower.error))
+        assert "does not continue" in str(fail_stop_in(follower.error))
