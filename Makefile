@@ -1,5 +1,8 @@
 # Every target sets up what it needs in .venv; `make PYTHON=python3.13 …` chooses the interpreter.
-PYTHON ?= python3
+# The default is the distribution's, if it can build the project: pyenv's, for one, is a fifth slower.
+CAN_BUILD = import ensurepip, os, sys, sysconfig; assert sys.version_info >= (3, 11); \
+	os.stat(sysconfig.get_path("include") + "/Python.h")
+PYTHON ?= $(shell /usr/bin/python3 -c '$(CAN_BUILD)' 2>/dev/null && echo /usr/bin/python3 || echo python3)
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 DLEDGER := $(BIN)/dledger# the servers and the command line: some 95 MB
