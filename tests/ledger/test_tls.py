@@ -259,8 +259,9 @@ async def test_a_link_tells_the_alert_that_comes_after_its_handshake(certified):
         async with running(link=link):
             while link.statistics().dials < 4:
                 await wait_next_poll()
-        (told,) = said(logs, "peer.dial_refused")
-        (refused,) = said(logs, "peer.refused")
+            # Before the link stops: a handshake that it abandons is refused for another reason.
+            (told,) = said(logs, "peer.dial_refused")
+            (refused,) = said(logs, "peer.refused")
 
     assert "refuses us: unknown ca" == told["reason"]
     assert refused["reason"].startswith("its certificate does not pass: ")

@@ -8,6 +8,10 @@ from random import seed as seed_globally
 
 import pytest
 
+from dledger_py.broker.state.effects import IndexMessages
+from dledger_py.broker.state.queues import Queue
+from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.broker.store.consume_queues import ConsumeQueue
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.frame import FrameError, Framer, encode_request
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
@@ -241,8 +245,14 @@ def test_sends_leave_no_objects_behind(pair) -> None:
             cached = (bytearray(1), -1)
             compiled.read_sends(data, None, bytes(8), 1, 512, rules, gathered, cached, None)
             assert 100 == len(messages)
-            assert compiled.encode_put_messages(1, messages)
-            replies = [(1000, 1000)] * 100
+            payload = compiled.encode_put_messages(1, messages)
+            topic, queue_id, *_ = messages[0]
+            tables = ({topic: TopicConfig(name=topic)}, {topic: {queue_id: Queue(0, 1000)}})
+            replies, effects, _ = compiled.apply_put_messages(
+                payload, 9, *tables, "", IndexMessages
+            )
+            tails = {topic: {queue_id: ConsumeQueue(0, 1000, bytearray(20))}}
+            assert (effects, 2000) == compiled.append_units(2 * effects, tails, 1 << 20)
             assert compiled.render_answers(sends, replies, (bytes(16),) * 6)
         gc.collect()
         return sys.getallocatedblocks()
