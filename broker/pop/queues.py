@@ -58,7 +58,7 @@ class PopQueues:
 
     def admit(self, request: PopMessage) -> MessageFilter:
         """Check the request in RocketMQ's order. Returns its filter. **Raises** the refusal."""
-        check_invisible_time(request.invisible_time, least_ms=1)
+        check_invisible_time(request.invisible_time)
         if len(request.attempt_id or "") > ATTEMPT_ID_MAX:
             raise InvalidParameter(f"an attemptId of more than {ATTEMPT_ID_MAX} characters")
         self.check(request, request.max_msg_nums)

@@ -65,7 +65,7 @@ class TopicChecks:
         topic = broker.state.topics.get(name) or self._creating.get(name)
         if topic is not None:
             return Target(topic, self._writable_queue(topic, request.queue_id))
-        topic = self._derive_or_refuse(request)
+        topic = self._from_template_or_refuse(request)
         creation = EnsureTopics(stamped_ms=broker.now_ms(), topics=(topic,))
         return Target(topic, self._writable_queue(topic, request.queue_id), (creation,))
 
@@ -85,7 +85,7 @@ class TopicChecks:
 
         self.broker.ledger.propose(encode_command(creation), completed)
 
-    def _derive_or_refuse(self, request: SendMessage) -> TopicConfig:
+    def _from_template_or_refuse(self, request: SendMessage) -> TopicConfig:
         """The topic to create from the template that the request names. **Raises** `TopicNotFound`
         if it may not be created."""
         name, config = request.topic, self.broker.config

@@ -15,7 +15,7 @@ Invariants:
   for one election timeout.
 - No loop runs over a set; members are visited in the order of the configuration.
 
-See also: what each role does with each message (rules.py), replication.py, read barriers
+See also: how followers and others handle messages (rules.py), replication.py, read barriers
 (reads.py), durability (writes.py), leadership transfer (transfer.py), changes of membership
 (changes.py), followers that need trimmed entries (far_behind.py).
 """
@@ -315,7 +315,7 @@ class Raft:
             self._effects.append(Send(to=to, message=message))
 
     def truncate_log(self, first: Index) -> None:
-        """Remove entry `first` and all after it. The next write does the same on the disk."""
+        """Remove entry `first` and all after it; `rules.truncate_conflicting_entries` says when."""
         self.log.truncate(first)
         self._writes.truncate(first)
 

@@ -8,7 +8,7 @@ Invariants:
 - One message from a follower causes at most one window of appends, and a repeated answer causes
   none, so messages cannot multiply.
 
-See also: what answers mean for the commit index (rules.py, raft.py).
+See also: the follower's side, with the truncation of its log, and what answers commit (rules.py).
 """
 
 from typing import TYPE_CHECKING

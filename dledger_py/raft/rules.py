@@ -160,7 +160,7 @@ def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     leader's entries (`Persist`; `Log.truncate` in storage/log.py).
 
     Retention trims the other end (broker/replication/retention.py), and a member that is too far
-    behind replaces its whole log (far_behind.py).
+    behind replaces its whole log (ledger/installing.py).
     """
     if conflicting.index <= raft.commit:
         raise Impossible(f"{conflicting} contradicts what is committed up to {raft.commit}")
