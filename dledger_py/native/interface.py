@@ -69,13 +69,13 @@ class HotPath(Protocol):
         /,
     ) -> tuple[list[Any], list[Any], int] | None:
         """`decode_put_messages` and `Queues.put`, for queues that had messages before. Returns the
-        replies, the effects, and the bytes stored; the caller adds to the totals. (puts.c)"""
+        replies, the effects, and the bytes stored; the caller adds to the totals. (offsets.c)"""
 
     def append_units(
         self, effects: Sequence[Any], queues: dict[str, dict[int, Any]], full_bytes: int, /
     ) -> tuple[list[Any], int]:
         """`ConsumeQueues._append`, for tails that neither begin nor get full. Returns the effects
-        that it declined, and the bytes that it appended. (puts.c)"""
+        that it declined, and the bytes that it appended. (tails.c)"""
 
     def plan_reads(
         self,

@@ -114,8 +114,23 @@ int64_t checksum(PyObject *function, Span bytes, uint32_t so_far);
 int64_t body_crc(Span body);
 PyObject *encode_record(const Record *record);
 
-/* puts.c */
+/* puts.c, offsets.c: broker/state/put_messages.py */
+enum { PUT_TAG = 1, PUT_VERSION = 1, PUT_HEAD_BYTES = 16, PUT_QUEUE_BYTES = 5, PUT_ROW_BYTES = 14 };
+
+/* queues.c */
+
+/* Attributes of `TopicConfig`, `Queue`, `ConsumeQueue` and `IndexMessages`. Python caches the
+ * look-up of interned names only. */
+typedef struct {
+    PyObject *read_queues, *write_queues, *next_offset, *last_stored_ms, *tail;
+    PyObject *topic, *queue_id, *first_offset, *units;
+} Attributes;
+
+extern Attributes attributes;
 bool intern_queue_attributes(void);
+long long get_int_attr(PyObject *object, PyObject *name);
+bool set_int_attr(PyObject *object, PyObject *name, long long value);
+PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id);
 
 /* batches.c */
 bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code);
