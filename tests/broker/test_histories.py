@@ -79,9 +79,11 @@ def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
     rates = Rates()
     for topic in ("a", "b", "c"):
         rates.stored(topic, 1, 10)
-    for _ in rates.sampling(START_S):
-        rates.forget_topic("b")
-        rates.stored("d", 1, 10)
+    steps = rates.sampling(START_S)
+    next(steps)
+    rates.forget_topic("b")
+    rates.stored("d", 1, 10)
+    list(steps)
 
     assert ["a", "c", "d"] == list(rates.put_by_topic.meters)
     assert rates.put_by_topic.passed("b") is None
