@@ -36,10 +36,6 @@ TAILS_PER_SLICE: Final = 2  # 0.1 to 0.4 ms each where folders are new, far less
 
 FILES_PER_CREATION: Final = 32  # some 5 ms
 
-SINGLE_SYNCS_MAX: Final = 500
-"""More files are synced by one call for their file system. That takes a tenth of the time, but also
-writes what other programs have left unsynced there."""
-
 
 class CannotResume(Exception):
     """Refused: the files do not match the snapshot. They are unchanged."""
@@ -99,12 +95,11 @@ class Checkpoint:
         """Make the files and their names durable. Any thread, after `write_some` returned False.
 
         **Blocks**: for one fdatasync per file written since the last checkpoint, one fsync per
-        folder with a new one; for many files, one sync of the file system. **Durability**: what was
-        indexed when the checkpoint began. **Raises** `FailStop`.
+        folder with a new one. **Durability**: what was indexed when the checkpoint began.
+        **Raises** `FailStop`.
         """
         assert self._written, "tails are not written yet"
-        if len(self._unsynced) <= SINGLE_SYNCS_MAX or not self._sync_file_system():
-            self._sync_each()
+        self._sync_each()
         # Also if no file is new: topics may have been removed. The folder for topics set aside
         # exists by now, so the directory need not be synced again for those set aside later.
         root = self._files.directory
@@ -148,17 +143,6 @@ class Checkpoint:
                 or os.path.exists(f"{self._files.folder(topic, queue_id)}/{name}")
             }
         )
-
-    def _sync_file_system(self) -> bool:
-        """False where the system cannot."""
-        descriptor = self._files.directory_descriptor
-        if descriptor is None or not system.can_sync_file_system(descriptor):
-            return False
-        try:
-            system.sync_file_system(descriptor)
-        except OSError as error:
-            raise FailStop(f"syncing consume queues {self._files.directory}: {error}") from error
-        return True
 
     def _sync_each(self) -> None:
         new_folders: dict[tuple[str, str], None] = {}

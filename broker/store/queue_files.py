@@ -44,8 +44,6 @@ class QueueFiles:
 
     directory: Path
     open_files_max: int = OPEN_FILES_MAX
-    directory_descriptor: int | None = field(default=None, init=False)
-    """Open since before the first write, so that a sync by it reports each write that failed."""
     _open: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
     _unsynced: dict[Key, bool] = field(factory=dict, init=False)
     """Files written since the last sync, and whether they are new."""
@@ -89,8 +87,6 @@ class QueueFiles:
             try:
                 key = (topic, queue_id, name)
                 descriptor = self._descriptor(key)
-                if self.directory_descriptor is None:
-                    self.directory_descriptor = os.open(self.directory, os.O_RDONLY)
                 self._unsynced.setdefault(key, False)
                 _write_all(descriptor, part, place_in_file(offset))
             except OSError as error:
@@ -192,9 +188,6 @@ class QueueFiles:
         """Close all files."""
         while self._open:
             os.close(self._open.popitem()[1])
-        if self.directory_descriptor is not None:
-            os.close(self.directory_descriptor)
-            self.directory_descriptor = None
 
     def _descriptor(self, key: Key) -> int:
         descriptor = self._open.get(key)

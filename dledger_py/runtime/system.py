@@ -10,7 +10,6 @@ See also: what differs for users (`docs/dev.md`).
 
 import errno
 import os
-import re
 import resource
 import select
 import socket
@@ -43,32 +42,6 @@ def open_poller() -> Poller:
 def sync_data(fd: int) -> None:
     """Write a file's content and size to its disk. On macOS they may stay in the disk's cache."""
     getattr(os, "fdatasync", os.fsync)(fd)
-
-
-def can_sync_file_system(fd: int) -> bool:
-    """Whether `sync_file_system` is as safe here as a sync of each file. Before Linux 5.8 it
-    reports no failed write, and on FUSE, for one, it does not reach the disk."""
-    if [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]] < [5, 8]:
-        return False
-    try:
-        device = os.fstat(fd).st_dev
-        with open("/proc/self/mountinfo", "rb") as file:
-            mounts = file.read()
-    except OSError:
-        return False
-    mount = rb"(?m)^\d+ \d+ %d:%d .* - (ext4|xfs) " % (os.major(device), os.minor(device))
-    return re.search(mount, mounts) is not None
-
-
-def sync_file_system(fd: int) -> None:
-    """Write all files and folders of a file system to its disk: syncfs(2).
-
-    **Raises** OSError, also if any write to that disk has failed since `fd` was opened.
-    """
-    import ctypes  # few servers need it
-
-    if ctypes.CDLL(None, use_errno=True).syncfs(fd) != 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def read_cached(fd: int, buffer: memoryview, offset: int) -> int:

@@ -19,11 +19,9 @@ from hypothesis import strategies as st
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
 from dledger_py.broker.formats import UNIT, queue_file_name
-from dledger_py.broker.store import checkpoints
 from dledger_py.broker.store.checkpoints import CannotResume, Checkpoint, Reached
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import ASIDE, QueueFiles
-from dledger_py.runtime import system
 
 Key = tuple[str, int]
 
@@ -57,13 +55,6 @@ class Disk:
             listing[name] = status.st_ino
             if stat.S_ISDIR(status.st_mode):
                 self.folders.add(status.st_ino)
-
-    def syncfs(self, descriptor: int) -> None:
-        for _path, _folders, names, folder in os.fwalk(dir_fd=descriptor):
-            self.fsync(folder)
-            for name in names:
-                self.held.append(file := os.open(name, os.O_RDONLY, dir_fd=folder))
-                self.contents[os.fstat(file).st_ino] = os.read(file, 1 << 20)
 
     def power_cut(self, folder: Path, to: Path) -> None:
         """Restore the synced part of a folder as another folder."""
@@ -570,35 +561,6 @@ def test_a_failed_sync_stops_the_process(life: Life, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(os, "fsync", failing)
     with pytest.raises(FailStop, match=r"syncing .*/q/orders/0: .*Input/output error"):
         work.sync()
-
-
-@pytest.mark.parametrize("possible, single_syncs", [(True, 0), (False, 3)])
-def test_many_files_are_synced_with_their_file_system_where_possible(
-    tmp_path, disk, life, monkeypatch, possible, single_syncs
-) -> None:
-    monkeypatch.setattr(checkpoints, "SINGLE_SYNCS_MAX", 2)
-    monkeypatch.setattr(system, "can_sync_file_system", lambda _: possible)
-    monkeypatch.setattr(system, "sync_file_system", disk.syncfs)
-    for topic in ("orders", "bills", "refunds"):
-        life.index(topic, 0, 2)
-    saved, work = life.save(), life.queues.checkpoint()
-    life.drop("bills")
-    finish(life.queues, work)
-
-    again = ConsumeQueues.open(after_a_power_cut(tmp_path, disk), saved.reached, below=saved.below)
-    life.reborn(again, saved).check()
-    assert single_syncs == disk.syncs
-
-
-def test_a_failed_sync_of_the_file_system_stops_the_process(life, monkeypatch) -> None:
-    sync = system.sync_file_system
-    monkeypatch.setattr(checkpoints, "SINGLE_SYNCS_MAX", 0)
-    monkeypatch.setattr(system, "can_sync_file_system", lambda _: True)
-    monkeypatch.setattr(system, "sync_file_system", lambda _: sync(-1))
-    life.index("orders", 0, 1)
-
-    with pytest.raises(FailStop, match="Bad file descriptor"):
-        finish(life.queues, life.queues.checkpoint())
 
 
 def test_files_created_ahead_get_durable_names(tmp_path, disk, life) -> None:

@@ -136,7 +136,7 @@ def test_few_files_are_open_however_many_queues_there_are(tmp_path: Path) -> Non
 
     before = len(os.listdir("/proc/self/fd"))
     queues.close()
-    assert before - 4 == len(os.listdir("/proc/self/fd")), "three files and the directory"
+    assert before - 3 == len(os.listdir("/proc/self/fd"))
 
 
 def test_the_files_used_last_stay_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

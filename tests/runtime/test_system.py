@@ -1,7 +1,5 @@
 """The portable stand-ins for Linux's calls. tests/dev/test_dev.py runs whole servers on them."""
 
-import io
-import os
 import re
 import resource
 import select
@@ -9,7 +7,6 @@ import selectors
 import socket
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -50,7 +47,7 @@ def test_the_portable_poller_behaves_as_epoll(kind, monkeypatch):
         assert [(b, WRITABLE)] == poller.poll(0, 9)
 
 
-def test_a_hard_limit_of_files_that_the_system_refuses_falls_back_to_a_lower_one(monkeypatch):
+def test_a_hard_limit_of_files_that_the_system_refuses_gives_way_to_a_lower_one(monkeypatch):
     def set_limit(_which, limits):
         if limits[0] > 24_576:
             raise ValueError("current limit exceeds maximum limit")
@@ -74,23 +71,3 @@ def test_only_one_module_and_the_cluster_of_processes_name_calls_of_linux():
     texts = {path: path.read_text() for path in paths if path.parent.name != "cluster"}
 
     assert ["system.py"] == [p.name for p in texts if any(call.search(texts[p]) for call in calls)]
-
-
-@pytest.mark.parametrize(
-    "release, kind, can",
-    [
-        ("5.10.0-9", "ext4", True),
-        ("6.1", "xfs", True),
-        ("5.4", "xfs", False),
-        ("6.1", "fuse", False),
-    ],
-)
-def test_a_file_system_is_synced_whole_only_where_that_is_safe(monkeypatch, release, kind, can):
-    device = os.stat(__file__).st_dev
-    mounts = "20 1 999:9 / /other rw - ext4 /dev/b rw\n"
-    mounts += f"21 1 {os.major(device)}:{os.minor(device)} / / rw shared:1 - {kind} /dev/a rw\n"
-    monkeypatch.setattr(os, "uname", lambda: SimpleNamespace(release=release))
-    monkeypatch.setattr(system, "open", lambda *_: io.BytesIO(mounts.encode()), raising=False)
-
-    with open(__file__) as file:
-        assert can == system.can_sync_file_system(file.fileno())
