@@ -30,7 +30,7 @@ from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import Progress
 from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
-from dledger_py.raft.rules import RULES, STALE, Impossible
+from dledger_py.raft.rules import RULES, STALE
 from dledger_py.raft.statistics import RaftStatistics
 from dledger_py.raft.timer import ElectionTimer
 from dledger_py.raft.vocabulary import (
@@ -46,6 +46,7 @@ from dledger_py.raft.vocabulary import (
     Entry,
     Event,
     HardState,
+    Impossible,
     Index,
     Kind,
     Lost,
@@ -315,7 +316,7 @@ class Raft:
             self._effects.append(Send(to=to, message=message))
 
     def truncate_log(self, first: Index) -> None:
-        """Remove entry `first` and all after it; `rules.truncate_conflicting_entries` says when."""
+        """Remove entry `first` and all after it; follower_log.py decides when."""
         self.log.truncate(first)
         self._writes.truncate(first)
 

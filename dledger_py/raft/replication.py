@@ -8,7 +8,7 @@ Invariants:
 - One message from a follower causes at most one window of appends, and a repeated answer causes
   none, so messages cannot multiply.
 
-See also: the follower's side, with the truncation of its log, and what answers commit (rules.py).
+See also: the follower's side (follower_log.py), what answers commit (rules.py).
 """
 
 from typing import TYPE_CHECKING

@@ -48,6 +48,12 @@ the number of the message that it answers.
 """
 
 
+class Impossible(AssertionError):
+    """An invariant is broken. Kind: fatal. The process must stop, because going on could only
+    spread the damage.
+    """
+
+
 class Kind(IntEnum):
     """What an entry is for. The numbers are on disk and on the wire; they are never reused."""
 

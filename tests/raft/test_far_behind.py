@@ -12,13 +12,13 @@ from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import ProgressState
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.rules import Impossible
 from dledger_py.raft.vocabulary import (
     AppendAccepted,
     Commit,
     EntriesRead,
     FellBehind,
     HardState,
+    Impossible,
     NodeId,
     PeerUnreachable,
     ReadEntries,

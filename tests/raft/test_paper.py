@@ -9,7 +9,6 @@ from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import PreCandidate
-from dledger_py.raft.rules import Impossible
 from dledger_py.raft.vocabulary import (
     MESSAGES,
     REQUESTS,
@@ -23,6 +22,7 @@ from dledger_py.raft.vocabulary import (
     EntriesRead,
     Entry,
     HardState,
+    Impossible,
     Lost,
     Message,
     NodeId,

@@ -3,7 +3,7 @@
 from typing import Any
 
 from chaos.sim.mutants.mutant import Mutant
-from dledger_py.raft import quorum, reads, replication, rules
+from dledger_py.raft import follower_log, quorum, reads, replication, rules
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate
@@ -61,13 +61,13 @@ def commit_any_term(self: Raft, leader: Leader) -> None:
 
 
 def accept_and_commit_to_last(raft: Raft, sender: NodeId, message: AppendEntries) -> None:
-    rules.handle_append_entries(raft, sender, message)
+    follower_log.handle_append_entries(raft, sender, message)
     if raft.log.matches(message.prev_index, message.prev_term):
         raft.commit_up_to(min(message.commit, raft.log.last_index))
 
 
 def accept_and_claim_last(raft: Raft, sender: NodeId, message: AppendEntries) -> None:
-    rules.handle_append_entries(raft, sender, message)
+    follower_log.handle_append_entries(raft, sender, message)
     raft.send_once_durable(
         sender,
         AppendAccepted(term=raft.term, match=raft.log.last_index, round=message.round),
@@ -198,7 +198,7 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="truncation without a conflict",
         profile="swarm",
         seeds=10,
-        patches=((rules, "skip_known_entries", know_nothing),),
+        patches=((follower_log, "skip_known_entries", know_nothing),),
     ),
     Mutant(
         name="vote for a worse log",
@@ -232,7 +232,7 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="append of an older term accepted",
         profile="hell",
         seeds=40,
-        patches=((STALE, AppendEntries, rules.handle_append_entries),),
+        patches=((STALE, AppendEntries, follower_log.handle_append_entries),),
     ),
     Mutant(
         name="half is a majority in elections",

@@ -9,7 +9,7 @@ from chaos.sim.disk import Copy, SimDisk, State
 from chaos.sim.mutants.mutant import Mutant
 from chaos.sim.node import Node
 from chaos.sim.retention import Retention
-from dledger_py.raft import far_behind, replication, rules
+from dledger_py.raft import far_behind, follower_log, replication, rules
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.progress import Progress
 from dledger_py.raft.raft import Raft
@@ -197,7 +197,7 @@ RETENTION: tuple[Mutant, ...] = (
         profile="retain",
         seeds=40,
         first_seed=40,
-        patches=((STALE, TooFarBehind, rules.handle_too_far_behind),),
+        patches=((STALE, TooFarBehind, follower_log.handle_too_far_behind),),
     ),
     Mutant(
         name="append from before the log start refused",
