@@ -17,7 +17,7 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame, encode_request
 from tests.broker.test_fast_sends import V2, common_send
 from tests.native.mutations import mutated, seeds
-from tests.native.test_sends import Pair, Recording, framed, send
+from tests.native.test_sends import Pair, Recording, framed, items, send
 from tests.remoting.test_captured_frames import FOLDER, read
 
 ALICE, BOB = Credentials("alice", "secret of alice"), Credentials("bob", "secret of bob")
@@ -99,6 +99,18 @@ def test_captured_sends_and_their_mutations(pair, seed) -> None:
 
         assert 1 == pair.receive(data)
         assert 0 < sum(pair.receive(framed(each, b"hello")) for each in headers) < 100
+
+
+def test_a_batch_needs_its_signature_and_the_permission(pair) -> None:
+    fields = common_send() | {"m": "true"}
+    allowed = ALICE.signed(fields, items(1, 2))
+    forbidden = ALICE.signed(fields | {"b": "other"}, items(1, 2))
+
+    assert 0 == pair.receive(encode_request(320, 1, fields, items(1, 2)))
+    assert 0 == pair.receive(encode_request(320, 1, allowed, items(1, 3)))
+    assert 0 == pair.receive(encode_request(320, 1, forbidden, items(1, 2)))
+    assert 1 == pair.receive(encode_request(320, 1, allowed, items(1, 2)))
+    assert 2 == pair.stored
 
 
 @pytest.mark.parametrize("code", [10, V2])
