@@ -5,7 +5,7 @@ failed write, a damaged log, a command that this release does not understand) en
 
     broker
     ├─ ledger               the replicated log; applies it to the replicated state before it is used
-    ├─ deduplication cache  loads the newest messages, to recognise what is sent again, if it leads
+    ├─ deduplication cache  loads the newest messages, to detect duplicates, if it leads
     ├─ cold reads           reads that wait for the disk
     ├─ leadership           forwards writes to the leader
     ├─ deliveries           moves delayed messages to their topics, if this member leads

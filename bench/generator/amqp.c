@@ -168,7 +168,7 @@ static bool call(struct connection *c, uint32_t method, struct buffer *arguments
 
 /* -- setup ------------------------------------------------------------------------------------ */
 
-static bool amqp_greet(struct connection *c, const struct options *o, int64_t until_ns) {
+static bool amqp_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
     static const char SECRET[] = "\0guest\0guest";
     struct buffer arguments = {0};
     struct frame f;
@@ -298,7 +298,7 @@ static void amqp_consume(struct connection *c) {
     buffer_u8(&arguments, NO_WAIT);
     buffer_u32(&arguments, 0);
     method_put(&c->out, BASIC_CONSUME, &arguments);
-    channel->fetched_ns = turn_ns;
+    channel->fetched_ns = woken_ns;
 }
 
 /* -- publishing ------------------------------------------------------------------------------- */
@@ -389,8 +389,8 @@ static void acknowledge(struct connection *c) {
     buffer_u8(&arguments, MULTIPLE);
     method_put(&c->out, BASIC_ACK, &arguments);
     channel->acked_tag = channel->tag;
-    c->listener->fetched(c, turn_ns - channel->fetched_ns);
-    channel->fetched_ns = turn_ns;
+    c->listener->fetched(c, woken_ns - channel->fetched_ns);
+    channel->fetched_ns = woken_ns;
 }
 
 static void delivered(struct connection *c, const uint8_t *body, size_t size) {
@@ -469,7 +469,7 @@ static void amqp_forget(struct connection *c) {
 const struct dialect amqp = {
     .name = "amqp",
     .leader_only = false,
-    .greet = amqp_greet,
+    .handshake = amqp_handshake,
     .declare = amqp_declare,
     .attach_publisher = amqp_attach_publisher,
     .attach_consumer = amqp_attach_consumer,

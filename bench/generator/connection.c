@@ -22,7 +22,7 @@ enum {
     READY_MAX = 256,
 };
 
-int64_t turn_ns;
+int64_t woken_ns;
 
 static int epoll_fd = -1;
 static struct connection *in_loop[CONNECTIONS_MAX];
@@ -204,7 +204,7 @@ uint64_t window_open(struct window *w, int64_t began_ns) {
     return w->next++;
 }
 
-bool window_settle(struct window *w, uint64_t id, int64_t *began_ns) {
+bool window_complete(struct window *w, uint64_t id, int64_t *began_ns) {
     if (id < w->oldest || id >= w->next || w->began_ns[id & w->mask] == 0)
         return false;
     *began_ns = w->began_ns[id & w->mask];
@@ -220,7 +220,7 @@ unsigned window_forget(struct window *w, int64_t before_ns) {
     int64_t began;
     for (uint64_t id = w->oldest; id < w->next; id++)
         if (w->began_ns[id & w->mask] != 0 && w->began_ns[id & w->mask] < before_ns)
-            forgotten += window_settle(w, id, &began);
+            forgotten += window_complete(w, id, &began);
     return forgotten;
 }
 
@@ -305,7 +305,7 @@ struct connection *connection_open(const struct options *o, unsigned number, con
     c->address = address;
     c->dialect = o->dialect;
     window_init(&c->window, o->in_flight);
-    if (!c->dialect->greet(c, o, until_ns)) {
+    if (!c->dialect->handshake(c, o, until_ns)) {
         snprintf(trouble, TROUBLE_MAX, "%s", c->trouble);
         connection_close(c);
         return NULL;
@@ -339,7 +339,7 @@ static void flush(struct connection *c) {
 static bool receive(struct connection *c) {
     uint8_t *room = buffer_room(&c->in, RECEIVE_BYTES);
     ssize_t got = recv(c->fd, room, c->in.capacity - c->in.end, 0);
-    turn_ns = clock_ns();
+    woken_ns = clock_ns();
     if (got > 0)
         c->in.end += (size_t)got;
     else if (got == 0)
@@ -422,7 +422,7 @@ static int wait_any(struct epoll_event *ready, int64_t until_ns) {
     return epoll_wait(epoll_fd, ready, READY_MAX, 0);
 }
 
-void loop_turn(int64_t until_ns) {
+void loop_iterate(int64_t until_ns) {
     for (unsigned place = 0; place < in_loop_count; place++) {
         struct connection *c = in_loop[place];
         if (c->dialect->before_send)
@@ -436,7 +436,7 @@ void loop_turn(int64_t until_ns) {
     }
     struct epoll_event ready[READY_MAX];
     int count = wait_any(ready, until_ns);
-    turn_ns = clock_ns();
+    woken_ns = clock_ns();
     for (int place = 0; place < count; place++) {
         struct connection *c = ready[place].data.ptr;
         if (!c->lost && ready[place].events & (EPOLLIN | EPOLLHUP | EPOLLERR) && receive(c))

@@ -106,7 +106,7 @@ void window_init(struct window *w, unsigned in_flight);
 bool window_has_room(const struct window *w, unsigned in_flight);
 uint64_t window_open(struct window *w, int64_t began_ns);
 /* False if `id` is not outstanding, as after a request that was given up. */
-bool window_settle(struct window *w, uint64_t id, int64_t *began_ns);
+bool window_complete(struct window *w, uint64_t id, int64_t *began_ns);
 /* Gives up what began before; returns how many. */
 unsigned window_forget(struct window *w, int64_t before_ns);
 
@@ -134,12 +134,12 @@ struct connection {
     char trouble[TROUBLE_MAX]; /* why it is lost, or why setup failed */
 };
 
-extern int64_t turn_ns; /* when the loop last looked: after each wait and each receive */
+extern int64_t woken_ns; /* when the loop last looked: after each wait and each receive */
 
 int64_t clock_ns(void);
 int64_t deadline_ns(const struct options *o); /* of what begins now */
 
-/* Connected and greeted, or NULL with the reason in `trouble`. Blocks. */
+/* After its handshake, or NULL with the reason in `trouble`. Blocks. */
 struct connection *connection_open(const struct options *o, unsigned number, const char *address,
                                    double timeout_s, char *trouble);
 void connection_close(struct connection *c);
@@ -155,7 +155,7 @@ void loop_add(struct connection *c);
 void loop_remove(struct connection *c);
 /* One send for each connection that has something to send, one wait until `until_ns` at the
  * latest, one receive for each connection that has something to read. */
-void loop_turn(int64_t until_ns);
+void loop_iterate(int64_t until_ns);
 
 /* -- protocols -------------------------------------------------------------------------------- */
 
@@ -176,7 +176,7 @@ struct dialect {
     bool leader_only;
     /* The handshake. This and the next three block, return false with `trouble` set, and may be
      * called again after. */
-    bool (*greet)(struct connection *c, const struct options *o, int64_t until_ns);
+    bool (*handshake)(struct connection *c, const struct options *o, int64_t until_ns);
     /* Makes what the load needs: topics, queues, streams. Nothing happens if they are there. As
      * there may be thousands, each has all of the timeout. */
     bool (*declare)(struct connection *c, const struct options *o);

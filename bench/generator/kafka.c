@@ -342,7 +342,7 @@ static void kafka_consume(struct connection *c) {
     buffer_u64(&c->out, (uint64_t)session->offset);
     buffer_u32(&c->out, FETCH_BYTES);
     length_end(&c->out, request);
-    session->fetch_began_ns = turn_ns;
+    session->fetch_began_ns = woken_ns;
 }
 
 static void each_record(struct connection *c, struct reader batch, int64_t base_offset) {
@@ -380,7 +380,7 @@ static void fetched(struct connection *c, struct reader *answer) {
     take_nullable(answer, (int64_t)take_i32(answer) * 16); /* aborted transactions */
     struct reader batches = take_nullable(answer, take_i32(answer));
     if (batches.left > 0)
-        c->listener->fetched(c, turn_ns - session->fetch_began_ns);
+        c->listener->fetched(c, woken_ns - session->fetch_began_ns);
     while (batches.left >= BATCH_LENGTH_AT + 4) {
         int64_t base_offset = take_i64(&batches);
         size_t size = (uint32_t)take_i32(&batches);
@@ -412,8 +412,8 @@ static bool call(struct connection *c, size_t request, struct reader *answer, in
     return true;
 }
 
-static bool kafka_greet(struct connection *c, const struct options *o, int64_t until_ns) {
-    (void)until_ns; /* a client that knows its versions needs no greeting */
+static bool kafka_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
+    (void)until_ns; /* a client that knows its versions needs no handshake */
     struct session *session = c->own = calloc(1, sizeof *session);
     if (!session)
         die("out of memory");
@@ -564,7 +564,7 @@ static void kafka_forget(struct connection *c) {
 const struct dialect kafka = {
     .name = "kafka",
     .leader_only = true,
-    .greet = kafka_greet,
+    .handshake = kafka_handshake,
     .declare = kafka_declare,
     .attach_publisher = kafka_attach_publisher,
     .attach_consumer = kafka_attach_consumer,

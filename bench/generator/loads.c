@@ -56,7 +56,7 @@ static const char *declared(const struct options *o) {
 static void stop_if_stuck(const struct connection *c) {
     if (c->lost)
         die("%s: %s", c->address, c->trouble);
-    if (turn_ns - run.progress_ns > timeout_ns())
+    if (woken_ns - run.progress_ns > timeout_ns())
         die("%s: nothing for %g s; accepted %" PRIu64 " requests, arrived %" PRIu64 " messages",
             c->address, run.o->timeout_s, run.accepted, run.arrived);
 }
@@ -79,30 +79,30 @@ static void nothing_fetched(struct connection *c, int64_t took_ns) { (void)c, (v
 
 static void send_more(struct connection *c) {
     while (run.issued < run.target && window_has_room(&c->window, run.o->in_flight)) {
-        c->dialect->publish(c, window_open(&c->window, turn_ns), NULL);
+        c->dialect->publish(c, window_open(&c->window, woken_ns), NULL);
         run.issued++;
     }
 }
 
 static void send_accepted(struct connection *c, uint64_t id) {
     int64_t began_ns;
-    if (!window_settle(&c->window, id, &began_ns))
+    if (!window_complete(&c->window, id, &began_ns))
         die("%s: accepts request %" PRIu64 ", which is not under way", c->address, id);
-    run.progress_ns = turn_ns;
+    run.progress_ns = woken_ns;
     if (++run.accepted > run.warm) {
-        histogram_add(&run.figures.latencies, turn_ns - began_ns);
+        histogram_add(&run.figures.latencies, woken_ns - began_ns);
         run.figures.count += run.o->batch;
         run.figures.bytes += run.o->batch * run.o->body_bytes;
         if (run.accepted == run.target)
-            figures_end(&run.figures, turn_ns);
+            figures_end(&run.figures, woken_ns);
     } else if (run.accepted == run.warm) {
-        figures_begin(&run.figures, turn_ns);
+        figures_begin(&run.figures, woken_ns);
     }
 }
 
 static void send_refused(struct connection *c, uint64_t id, const char *why) {
     int64_t began_ns;
-    if (window_settle(&c->window, id, &began_ns))
+    if (window_complete(&c->window, id, &began_ns))
         run.issued--; /* another one takes its place */
     count_refusal(c, why);
 }
@@ -123,12 +123,12 @@ void load_send(const struct options *o) {
         c->listener = &SENDING;
         loop_add(c);
     }
-    turn_ns = run.progress_ns = clock_ns();
-    figures_begin(&run.figures, turn_ns);
+    woken_ns = run.progress_ns = clock_ns();
+    figures_begin(&run.figures, woken_ns);
     while (run.accepted < run.target) {
         for (unsigned number = 0; number < o->connections; number++)
             send_more(connections[number]);
-        loop_turn(turn_ns + timeout_ns() + MS);
+        loop_iterate(woken_ns + timeout_ns() + MS);
         for (unsigned number = 0; number < o->connections; number++)
             stop_if_stuck(connections[number]);
     }
@@ -141,13 +141,13 @@ void load_send(const struct options *o) {
 
 static void drain_arrived(struct connection *c, const uint8_t *body, size_t size) {
     (void)c, (void)body;
-    run.progress_ns = turn_ns;
+    run.progress_ns = woken_ns;
     if (run.arrived++ >= run.target) /* of the last answer more may come than was asked for */
         return;
     run.figures.count++;
     run.figures.bytes += size;
     if (run.arrived == run.target)
-        figures_end(&run.figures, turn_ns);
+        figures_end(&run.figures, woken_ns);
 }
 
 static void drain_fetched(struct connection *c, int64_t took_ns) {
@@ -178,12 +178,12 @@ void load_drain(const struct options *o) {
     }
     done_or_die(c->dialect->attach_consumer(c, o, -1, deadline_ns(o)), c);
     c->listener = &DRAINING;
-    turn_ns = run.progress_ns = clock_ns();
-    figures_begin(&run.figures, turn_ns);
+    woken_ns = run.progress_ns = clock_ns();
+    figures_begin(&run.figures, woken_ns);
     c->dialect->consume(c);
     loop_add(c);
     while (run.arrived < run.target) {
-        loop_turn(turn_ns + timeout_ns() + MS);
+        loop_iterate(woken_ns + timeout_ns() + MS);
         stop_if_stuck(c);
     }
     done_or_die(c->dialect->finish_consumer(c, deadline_ns(o)), c);
@@ -206,15 +206,15 @@ static int64_t due_ns(uint64_t sequence) {
 
 static void e2e_accepted(struct connection *c, uint64_t id) {
     int64_t began_ns;
-    if (!window_settle(&c->window, id, &began_ns))
+    if (!window_complete(&c->window, id, &began_ns))
         die("%s: accepts request %" PRIu64 ", which is not under way", c->address, id);
-    run.progress_ns = turn_ns;
+    run.progress_ns = woken_ns;
     run.accepted++;
 }
 
 static void e2e_refused(struct connection *c, uint64_t id, const char *why) {
     int64_t began_ns;
-    if (window_settle(&c->window, id, &began_ns))
+    if (window_complete(&c->window, id, &began_ns))
         e2e.wanted -= run.o->groups; /* this one will not come */
     count_refusal(c, why);
 }
@@ -230,13 +230,13 @@ static void e2e_arrived(struct connection *c, const uint8_t *body, size_t size) 
     }
     e2e.seen[bit / 8] |= (uint8_t)(1 << bit % 8);
     run.arrived++;
-    run.progress_ns = turn_ns; /* what has come before is none, or it might go on for ever */
+    run.progress_ns = woken_ns; /* what has come before is none, or it might go on for ever */
     if (stamp.sequence < e2e.warm)
         return;
     e2e.delivered++;
     run.figures.bytes += size;
-    histogram_add(&run.figures.latencies, turn_ns - stamp.due_ns);
-    run.figures.ended_ns = turn_ns;
+    histogram_add(&run.figures.latencies, woken_ns - stamp.due_ns);
+    run.figures.ended_ns = woken_ns;
 }
 
 static const struct listener PUBLISHING = {e2e_accepted, e2e_refused, nothing_arrives,
@@ -246,10 +246,10 @@ static const struct listener CONSUMING = {nothing_accepted, consume_refused, e2e
 
 static void publish_due(struct connection *publisher) {
     /* A stalled server is charged from when a message was due, sent or not. */
-    while (run.issued < e2e.total && due_ns(run.issued) <= turn_ns &&
+    while (run.issued < e2e.total && due_ns(run.issued) <= woken_ns &&
            window_has_room(&publisher->window, run.o->in_flight)) {
         struct stamp stamp = {e2e.run, run.issued, due_ns(run.issued)};
-        publisher->dialect->publish(publisher, window_open(&publisher->window, turn_ns), &stamp);
+        publisher->dialect->publish(publisher, window_open(&publisher->window, woken_ns), &stamp);
         if (run.issued++ == e2e.warm)
             figures_begin(&run.figures, stamp.due_ns);
     }
@@ -283,7 +283,7 @@ void load_e2e(const struct options *given) {
     for (unsigned number = 0; number <= o->groups; number++) {
         struct connection *c = connections[number] = open_or_die(o, number, address);
         c->listener = number == 0 ? &PUBLISHING : &CONSUMING;
-        turn_ns = clock_ns();
+        woken_ns = clock_ns();
         if (number == 0) {
             done_or_die(c->dialect->attach_publisher(c, o, deadline_ns(o)), c);
         } else {
@@ -292,15 +292,15 @@ void load_e2e(const struct options *given) {
         }
         loop_add(c);
     }
-    turn_ns = run.progress_ns = clock_ns();
-    e2e.first_due_ns = turn_ns + 50 * MS; /* the consumers' first requests are there by then */
+    woken_ns = run.progress_ns = clock_ns();
+    e2e.first_due_ns = woken_ns + 50 * MS; /* the consumers' first requests are there by then */
     figures_begin(&run.figures, e2e.first_due_ns);
     while (run.arrived < e2e.wanted || run.accepted + run.refused < e2e.total) {
         publish_due(connections[0]);
-        int64_t until_ns = turn_ns + timeout_ns() + MS;
+        int64_t until_ns = woken_ns + timeout_ns() + MS;
         if (run.issued < e2e.total && window_has_room(&connections[0]->window, o->in_flight))
             until_ns = due_ns(run.issued);
-        loop_turn(until_ns);
+        loop_iterate(until_ns);
         for (unsigned number = 0; number <= o->groups; number++)
             stop_if_stuck(connections[number]);
     }
@@ -342,30 +342,30 @@ static struct {
 
 static void gap_accepted(struct connection *c, uint64_t id) {
     int64_t began_ns;
-    run.progress_ns = turn_ns;
+    run.progress_ns = woken_ns;
     gap.failures = 0;
     if (gap.steady) {
         run.figures.count++;
         run.figures.bytes += run.o->body_bytes;
-        if (turn_ns - gap.accepted_ns > gap.longest_ns)
-            gap.longest_ns = turn_ns - gap.accepted_ns;
+        if (woken_ns - gap.accepted_ns > gap.longest_ns)
+            gap.longest_ns = woken_ns - gap.accepted_ns;
     }
-    gap.accepted_ns = turn_ns;
+    gap.accepted_ns = woken_ns;
     /* One that was given up may be accepted late: it counts, but its time says nothing. */
-    if (window_settle(&c->window, id, &began_ns) && gap.steady)
-        histogram_add(&run.figures.latencies, turn_ns - began_ns);
+    if (window_complete(&c->window, id, &began_ns) && gap.steady)
+        histogram_add(&run.figures.latencies, woken_ns - began_ns);
 }
 
 static void gap_refused(struct connection *c, uint64_t id, const char *why) {
     int64_t began_ns;
-    window_settle(&c->window, id, &began_ns);
+    window_complete(&c->window, id, &began_ns);
     connection_fail(c, "%s", why);
     run.figures.refused++;
-    gap.steady_from_ns = turn_ns;
-    if (c->dialect->leader_only || turn_ns - gap.accepted_ns > REFUSING_NS)
+    gap.steady_from_ns = woken_ns;
+    if (c->dialect->leader_only || woken_ns - gap.accepted_ns > REFUSING_NS)
         gap.moves_on = true;
     else
-        gap.pause_until_ns = turn_ns + PAUSE_NS;
+        gap.pause_until_ns = woken_ns + PAUSE_NS;
 }
 
 static const struct listener SURVIVING = {gap_accepted, gap_refused, nothing_arrives,
@@ -414,20 +414,20 @@ static void gap_open(char *trouble) {
     gap.c = c;
     gap.opened++;
     c->listener = &SURVIVING;
-    gap.opened_ns = turn_ns = clock_ns();
+    gap.opened_ns = woken_ns = clock_ns();
     loop_add(c);
 }
 
 static void gap_send(struct connection *c) {
     while (window_has_room(&c->window, run.o->in_flight))
-        c->dialect->publish(c, window_open(&c->window, turn_ns), NULL);
+        c->dialect->publish(c, window_open(&c->window, woken_ns), NULL);
     /* A node that lost its leader may have lost what was in flight, and never says so. Without
      * probes the end of the gap would be seen when the first request is given up. */
-    if (turn_ns - gap.accepted_ns > PROBE_NS && turn_ns - gap.probe_ns > PROBE_NS &&
+    if (woken_ns - gap.accepted_ns > PROBE_NS && woken_ns - gap.probe_ns > PROBE_NS &&
         window_has_room(&c->window, UINT32_MAX)) {
-        window_forget(&c->window, turn_ns - GIVE_UP_NS);
-        c->dialect->publish(c, window_open(&c->window, turn_ns), NULL);
-        gap.probe_ns = turn_ns;
+        window_forget(&c->window, woken_ns - GIVE_UP_NS);
+        c->dialect->publish(c, window_open(&c->window, woken_ns), NULL);
+        gap.probe_ns = woken_ns;
     }
 }
 
@@ -436,24 +436,24 @@ static void gap_turn(char *trouble) {
         int64_t left_ns = gap.pause_until_ns - clock_ns();
         if (left_ns > 0)
             nanosleep(&(struct timespec){.tv_nsec = left_ns}, NULL);
-        turn_ns = clock_ns();
+        woken_ns = clock_ns();
         gap_open(trouble);
         return;
     }
     struct connection *c = gap.c;
-    if (turn_ns >= gap.pause_until_ns)
+    if (woken_ns >= gap.pause_until_ns)
         gap_send(c);
-    int64_t until_ns = turn_ns + PROBE_NS;
-    if (turn_ns < gap.pause_until_ns)
+    int64_t until_ns = woken_ns + PROBE_NS;
+    if (woken_ns < gap.pause_until_ns)
         until_ns = gap.pause_until_ns;
-    loop_turn(until_ns);
+    loop_iterate(until_ns);
     int64_t heard_ns = gap.accepted_ns > gap.opened_ns ? gap.accepted_ns : gap.opened_ns;
     int64_t silent_ns = c->dialect->leader_only ? LEADER_SILENT_NS : SERVER_SILENT_NS;
-    if (c->lost || gap.moves_on || turn_ns - heard_ns > silent_ns) {
+    if (c->lost || gap.moves_on || woken_ns - heard_ns > silent_ns) {
         bool silent = !c->lost && !gap.moves_on;
         snprintf(trouble, TROUBLE_MAX, "%s", silent ? "no answer" : c->trouble);
         gap.lost_connections += c->lost || silent;
-        gap.steady_from_ns = turn_ns;
+        gap.steady_from_ns = woken_ns;
         gap_leave();
     }
 }
@@ -462,31 +462,31 @@ void load_gap(const struct options *o) {
     char trouble[TROUBLE_MAX] = "", more[200];
     run.o = o;
     o->dialect->compose(o);
-    turn_ns = clock_ns();
-    int64_t ready_by_ns = turn_ns + timeout_ns(), end_ns = INT64_MAX;
-    while (turn_ns < end_ns) {
+    woken_ns = clock_ns();
+    int64_t ready_by_ns = woken_ns + timeout_ns(), end_ns = INT64_MAX;
+    while (woken_ns < end_ns) {
         gap_turn(trouble);
         if (gap.steady)
             continue;
-        if (gap.accepted_ns == 0 || turn_ns - gap.accepted_ns > PROBE_NS * 5)
-            gap.steady_from_ns = turn_ns;
-        if (turn_ns - gap.steady_from_ns > STEADY_NS) {
+        if (gap.accepted_ns == 0 || woken_ns - gap.accepted_ns > PROBE_NS * 5)
+            gap.steady_from_ns = woken_ns;
+        if (woken_ns - gap.steady_from_ns > STEADY_NS) {
             fprintf(stderr, "ready\n");
             gap.steady = true;
             gap.lost_connections = 0;
             gap.longest_ns = 0;
-            gap.accepted_ns = turn_ns;
-            figures_begin(&run.figures, turn_ns);
-            end_ns = turn_ns + (int64_t)(o->seconds * 1e9);
-        } else if (turn_ns > ready_by_ns) {
+            gap.accepted_ns = woken_ns;
+            figures_begin(&run.figures, woken_ns);
+            end_ns = woken_ns + (int64_t)(o->seconds * 1e9);
+        } else if (woken_ns > ready_by_ns) {
             die("not steady within %g s; the last trouble with %s: %s", o->timeout_s,
                 o->addresses[gap.place], trouble[0] ? trouble : "no answer");
         }
     }
-    figures_end(&run.figures, turn_ns);
+    figures_end(&run.figures, woken_ns);
     /* A gap that has not ended is as long as it has lasted. */
-    if (turn_ns - gap.accepted_ns > gap.longest_ns)
-        gap.longest_ns = turn_ns - gap.accepted_ns;
+    if (woken_ns - gap.accepted_ns > gap.longest_ns)
+        gap.longest_ns = woken_ns - gap.accepted_ns;
     snprintf(more, sizeof more, ",\"gap_ms\":%.3f,\"lost_connections\":%u",
              (double)gap.longest_ns / 1e6, gap.lost_connections);
     figures_print(&run.figures, o, more);

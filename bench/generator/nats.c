@@ -222,7 +222,7 @@ static bool call(struct connection *c, const char *subject, const char *request,
     return true;
 }
 
-static bool nats_greet(struct connection *c, const struct options *o, int64_t until_ns) {
+static bool nats_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
     struct session *session = c->own = calloc(1, sizeof *session);
     (void)o;
     if (!session)
@@ -369,7 +369,7 @@ static void pull_more(struct connection *c) {
 }
 
 static void nats_consume(struct connection *c) {
-    ((struct session *)c->own)->fetched_ns = turn_ns;
+    ((struct session *)c->own)->fetched_ns = woken_ns;
     pull_more(c);
 }
 
@@ -377,8 +377,8 @@ static void acknowledge(struct connection *c) {
     struct session *session = c->own;
     buffer_text(&c->out, "PUB %s 4\r\n+ACK\r\n", session->last_reply);
     session->unacknowledged = 0;
-    c->listener->fetched(c, turn_ns - session->fetched_ns);
-    session->fetched_ns = turn_ns;
+    c->listener->fetched(c, woken_ns - session->fetched_ns);
+    session->fetched_ns = woken_ns;
 }
 
 /* A pull has ended: 408 after its time, 404 without messages, 409 and 503 by some trouble. */
@@ -449,7 +449,7 @@ static void nats_forget(struct connection *c) { free(c->own); }
 const struct dialect nats = {
     .name = "nats",
     .leader_only = false,
-    .greet = nats_greet,
+    .handshake = nats_handshake,
     .declare = nats_declare,
     .attach_publisher = nats_attach_publisher,
     .attach_consumer = nats_attach_consumer,

@@ -307,7 +307,7 @@ static void pull(struct connection *c, unsigned queue) {
     buffer_text(&header, HEADER_END, (unsigned long long)ID_FIRST + queue, VERSION);
     frame_head(&c->out, &header, 0);
     buffer_free(&header);
-    consumer->began_ns[queue] = turn_ns;
+    consumer->began_ns[queue] = woken_ns;
 }
 
 static void pulled(struct connection *c, const struct answer *a) {
@@ -318,7 +318,7 @@ static void pulled(struct connection *c, const struct answer *a) {
         return;
     switch (a->code) {
     case SUCCESS:
-        c->listener->fetched(c, turn_ns - consumer->began_ns[queue]);
+        c->listener->fetched(c, woken_ns - consumer->began_ns[queue]);
         each_message(c, a);
         break;
     case PULL_NOT_FOUND:
@@ -352,8 +352,8 @@ static void remoting_receive(struct connection *c) {
 
 /* -- setup ------------------------------------------------------------------------------------ */
 
-static bool remoting_greet(struct connection *c, const struct options *o, int64_t until_ns) {
-    (void)c, (void)o, (void)until_ns; /* there is no greeting */
+static bool remoting_handshake(struct connection *c, const struct options *o, int64_t until_ns) {
+    (void)c, (void)o, (void)until_ns; /* there is no handshake */
     return true;
 }
 
@@ -438,7 +438,7 @@ static void remoting_forget(struct connection *c) { free(c->own); }
 const struct dialect remoting = {
     .name = "remoting",
     .leader_only = true,
-    .greet = remoting_greet,
+    .handshake = remoting_handshake,
     .declare = remoting_declare,
     .attach_publisher = remoting_attach_publisher,
     .attach_consumer = remoting_attach_consumer,

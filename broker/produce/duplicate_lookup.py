@@ -1,4 +1,4 @@
-"""Recognises a message that a producer sends again, and answers it as the first time.
+"""Detects a message that a producer sends again, and answers it as the first time.
 
 A client that gets no answer sends the same message again, though the first one may have been stored
 or be in flight. A leader that is ready has applied everything that earlier leaders can have put

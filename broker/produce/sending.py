@@ -1,7 +1,7 @@
 """Sending: stores single messages and batches, and answers where in the log they are.
 
 A send passes these steps: the topic is checked (`topic_checks`), the messages are encoded
-(`message_encoding`), a duplicate is recognised (`duplicate_lookup`), and the messages join the put
+(`message_encoding`), a duplicate is detected (`duplicate_lookup`), and the messages join the put
 batch of this event-loop iteration (`put_batch`). The answer waits until their entry is durable at a
 quorum and applied, because only applying assigns the offsets.
 

@@ -102,7 +102,7 @@ class PropertyFormat:
 
     def translate(self, data: bytes, path: Path) -> Translated | None:
         """None if this is no property file. **Raises** ValueError."""
-        text, fault = _decode(data)
+        text, not_text = _decode(data)
         if _ONLY_TOML.search(text):
             return None
         try:
@@ -113,8 +113,8 @@ class PropertyFormat:
             return None
         if not any(self._is_known(each.key) for each in entries):
             return None
-        if fault and not all(each.key.isascii() and each.value.isascii() for each in entries):
-            raise fault
+        if not_text and not all(each.key.isascii() and each.value.isascii() for each in entries):
+            raise not_text
         properties = Properties(entries={each.key: each for each in entries})
         properties.notes += _repeated(entries)
         self._translate(properties)
@@ -214,7 +214,7 @@ def _decode(data: bytes) -> tuple[str, NotText | None]:
     page; keys and values only in that one."""
     try:
         return decode_text(data), None
-    except NotText as fault:
+    except NotText as not_text:
         if b"\0" in data:
             raise
         text = data.decode("iso-8859-1").replace("\r\n", "\n").replace("\r", "\n")
@@ -224,7 +224,7 @@ def _decode(data: bytes) -> tuple[str, NotText | None]:
             and likely_code_pages(data) == ("cp1252",)
             and not re.search("[\x80-\x9f]", text)
         )
-        return text, None if is_western else fault
+        return text, None if is_western else not_text
 
 
 def _repeated(entries: Iterable[Property]) -> list[str]:

@@ -41,7 +41,7 @@ import cattrs
 from attrs import define, field, frozen
 
 from dledger_py.runtime.text_files import decode_text, read_file
-from dledger_py.runtime.toml_faults import toml_fault
+from dledger_py.runtime.toml_errors import toml_error
 
 T = TypeVar("T")
 Key = tuple[str, ...]
@@ -391,7 +391,7 @@ def _parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        raise ValueError(toml_fault(text, error)) from error
+        raise ValueError(toml_error(text, error)) from error
 
 
 def _value_of_text(text: str, kind: Any, source: str) -> Any:

@@ -160,11 +160,11 @@ async def test_each_user_sees_and_changes_what_the_cluster_allows(tmp_path, monk
     ClusterKeys.create(tmp_path / "key")
     monkeypatch.setenv("DLEDGER_ACCESS_KEY", "root")  # not to be lent to visitors
     monkeypatch.setenv("DLEDGER_SECRET_KEY", "a secret")
-    async with open_orders(tmp_path / "key") as (guest, admin):
+    async with open_orders(tmp_path / "key") as (visitor, admin):
         await admin.create_user("ada", "a secret")
         await admin.allow("ada", ["Topic:Orders"], ["Get"])
         await admin.create_user("root", "a secret", super_user=True)
-        root, ada = await signed_in(guest.port, "root"), await signed_in(guest.port, "ada")
+        root, ada = await signed_in(visitor.port, "root"), await signed_in(visitor.port, "ada")
         await root.submit("/topic/send", topic="Orders", body="for ada")
 
         for path, private in [
@@ -176,15 +176,15 @@ async def test_each_user_sees_and_changes_what_the_cluster_allows(tmp_path, monk
         ]:
             assert private in (await root.get(path)).text
             assert private not in (await ada.get(path, **{"X-Refresh": "1"})).text
-            assert (await guest.get(path)).headers["Location"].startswith("/sign-in")
+            assert (await visitor.get(path)).headers["Location"].startswith("/sign-in")
         await ada.wait_for(f"/message?{QUEUE}&offset=0", "for ada")
         assert 403 == (await ada.submit("/topic/send", topic="Orders", body="x")).status
         assert ("console.change_refused", "ada") == (changes[-1]["event"], changes[-1]["user"])
-        assert 403 == (await guest.submit("/sign-in", user="root", secret="a typo")).status
+        assert 403 == (await visitor.submit("/sign-in", user="root", secret="a typo")).status
 
         await admin.update_user("ada", enabled=False)
         assert 303 == (await ada.get("/topic?name=Orders")).status
-        same_cookie = Visitor(guest.port, root.cookie)
+        same_cookie = Visitor(visitor.port, root.cookie)
         await root.post("/sign-out", (await root.get("/")).fields)
         assert 303 == (await same_cookie.get("/")).status
 

@@ -30,7 +30,7 @@ FENCES: Final = ("```", "~~~")
 _PLACE: Final = re.compile(r"\(at line (\d+), column \d+\)")
 
 
-def toml_fault(text: str, error: Exception) -> str:
+def toml_error(text: str, error: Exception) -> str:
     """One sentence on the error that `tomllib` found."""
     found = _PLACE.search(str(error))
     lines = text.split("\n")
