@@ -292,6 +292,11 @@ def segment_start(name: str) -> int | None:
     return int(digits)
 
 
+def segment_starts(names: Sequence[str]) -> list[int]:
+    """The start positions of the segments among these file names, in order."""
+    return sorted(start for name in names if (start := segment_start(name)) is not None)
+
+
 def encode_segment_header(header: SegmentHeader) -> bytes:
     """The first sector's 236 bytes."""
     before, identity = header.before, header.identity

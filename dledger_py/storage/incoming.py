@@ -32,7 +32,7 @@ from dledger_py.storage.formats import (
     Identity,
     Watermark,
     entry_crc,
-    segment_start,
+    segment_starts,
     walk,
 )
 from dledger_py.storage.hard_state import create_hard_state
@@ -196,7 +196,7 @@ class Incoming:
 
     def _starts(self) -> tuple[int, ...]:
         names = self._files.list(self._directory)
-        return tuple(start for name in names if (start := segment_start(name)) is not None)
+        return tuple(segment_starts(names))
 
     def _body(self, size: int) -> Iterator[bytes]:
         if not size:

@@ -55,7 +55,7 @@ from dledger_py.storage.formats import (
     encode_successor,
     encode_watermark,
     segment_name,
-    segment_start,
+    segment_starts,
     watermark_offset,
 )
 from dledger_py.storage.hard_state import (
@@ -212,7 +212,7 @@ class _Opening:
 
     def _find_segments(self) -> list[SegmentFound]:
         names = self._files.list(self._directory)
-        starts = sorted(start for name in names if (start := segment_start(name)) is not None)
+        starts = segment_starts(names)
         found: list[SegmentFound] = []
         for start in reversed(starts):
             if found and found[-1].start_marks:

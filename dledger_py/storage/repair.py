@@ -56,7 +56,7 @@ from dledger_py.storage.formats import (
     WrongIdentity,
     encode_watermark,
     segment_name,
-    segment_start,
+    segment_starts,
     walk,
     watermark_offset,
 )
@@ -335,7 +335,7 @@ class _Examination:
 
     def _segments(self) -> list[SegmentFound]:
         names = self._files.list(self._directory)
-        starts = sorted(start for name in names if (start := segment_start(name)) is not None)
+        starts = segment_starts(names)
         found: list[SegmentFound] = []
         for start in reversed(starts):
             segment = self._header(start, is_last=start == starts[-1])

@@ -29,7 +29,7 @@ from dledger_py.storage.formats import (
     decode_successor,
     decode_watermarks,
     segment_name,
-    segment_start,
+    segment_starts,
     walk,
     watermark_offset,
 )
@@ -81,7 +81,7 @@ def find_segments(
 ) -> list[SegmentFound | Corrupt]:
     """The segments of a log, in order, without those before a start mark."""
     found: list[SegmentFound | Corrupt] = []
-    starts = sorted(start for name in names if (start := segment_start(name)) is not None)
+    starts = segment_starts(names)
     for start in reversed(starts):
         file = files.open(f"{directory}/{segment_name(start)}")
         try:
