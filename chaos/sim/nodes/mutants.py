@@ -143,7 +143,8 @@ MUTANTS = (
         name="a snapshot does not wait for the consume queues",
         patches=((checkpoints, "_sync_file", sync_names_only),),
         faults=POWER_CUTS,
-        first_seed=12,
+        seeds=60,  # about one in fifteen finds it
+        first_seed=9,
     ),
     Mutant(
         name="messages from before a member was replaced still count",
