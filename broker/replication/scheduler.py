@@ -73,6 +73,8 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
 
     broker: BrokerContext
     due: DueList[KeyT] = field(factory=DueList, init=False)
+    finished: int = field(default=0, init=False)
+    """How often work was finished."""
     _in_flight: set[KeyT] = field(factory=set, init=False)
     _woken: trio.Event = field(factory=trio.Event, init=False)
 
@@ -115,6 +117,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
 
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
         """The key's work is over: schedule its next."""
+        self.finished += 1
         self._in_flight.discard(key)
         self.schedule(key, not_before_ms)
         self._woken.set()

@@ -35,6 +35,7 @@ PATIENCE_S: Final = 2.0
 CERTAIN_S: Final = 10.0  # covers a client's search for a new topic or leader
 ROUND_MAX_S: Final = 0.05  # a longer round of waiting was a stall, which clients had too
 SHORTEST_PAUSE_MS: Final = 1_000  # delay level 1
+EXTRA_WAITS_MAX: Final = 3  # before a step; a stream of delayed messages must not stop the clock
 SPAN_MAX: Final = timedelta(days=3660)  # a waiting message takes two steps a day
 MILLISECOND: Final = timedelta(milliseconds=1)
 
@@ -51,6 +52,7 @@ class Clock:
         self._offset = offset
         self._marks: dict[End, int] = {}
         """Ends of the log, with their times: retention need not wait for a file to fill."""
+        self._awaited_work = 0  # `_finished_work` at the last look for reactions
         self._lock = trio.Lock()
 
     def now(self) -> datetime:
@@ -80,6 +82,14 @@ class Clock:
             await self._wait_reactions(patience_s)
             while left_ms:
                 broker = await self._run_due()
+                # Real time passes too, so work also becomes due between two steps.
+                for _ in range(EXTRA_WAITS_MAX):
+                    if (
+                        _finished_work(broker) != self._awaited_work
+                        and left_ms >= SHORTEST_PAUSE_MS
+                    ):
+                        await self._wait_reactions(patience_s)
+                        broker = await self._run_due()
                 step_ms = _next_due_in_ms(broker, left_ms)
                 left_ms -= step_ms
                 if await self._step(broker, step_ms) and left_ms >= SHORTEST_PAUSE_MS:
@@ -159,6 +169,7 @@ class Clock:
             began_s = trio.current_time()
             await trio.sleep(min((certain_s + uncertain_s) / 10, ROUND_MAX_S / 2))  # backs off
             broker = await self.wait_arrived()
+            self._awaited_work = _finished_work(broker)
             if not (expected := set(self._reactions(broker).expected()) - self.missed):
                 return
             if any(each.certain for each in expected) and certain_s < CERTAIN_S:
@@ -192,6 +203,10 @@ def span_ms(span: object) -> int:
     if not timedelta(0) <= span <= SPAN_MAX:
         raise ValueError(f"{span.total_seconds():g} s: the clock moves ahead, by 10 years at most")
     return -(-span // MILLISECOND)
+
+
+def _finished_work(broker: Broker) -> int:
+    return broker.deliveries.finished + broker.redelivery.finished
 
 
 def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:

@@ -9,6 +9,7 @@ import trio
 
 from dledger_py.client import TransactionState, connect, sync
 from dledger_py.client.watching import WATCHES
+from dledger_py.embedded.clock import Clock
 
 HOUR = timedelta(hours=1)
 PATIENT = {"patience_s": 30}
@@ -40,6 +41,31 @@ async def test_one_advance_takes_a_worker_through_all_retries(rocketmq, monkeypa
             assert [] == await rocketmq.dead_letters()
             await rocketmq.clock.advance(hours=3, **PATIENT)
             assert [17] == [each.reconsume_times for each in await rocketmq.dead_letters()]
+            messages.stop()
+
+
+async def test_a_retry_that_becomes_due_between_two_steps_is_waited_for(rocketmq, monkeypatch):
+    step = Clock._step
+
+    async def step_then_stall(clock, broker, step_ms):
+        happened = await step(clock, broker, step_ms // 2)
+        clock._offset.ms += step_ms - step_ms // 2
+        return happened
+
+    async def fail_slowly(messages):
+        async for message in messages:
+            for _ in range(20):
+                await mq.send("Audit", b"tried")
+            message.nack()
+
+    monkeypatch.setattr(Clock, "_step", step_then_stall)
+    async with client(rocketmq) as mq:
+        await mq.send("Orders", b"broken")
+        async with mq.pop_consumer("billing", "Orders") as messages, trio.open_nursery() as tasks:
+            (await anext(messages)).nack()
+            tasks.start_soon(fail_slowly, messages)
+            await rocketmq.clock.advance(minutes=5, **PATIENT)
+            assert 4 * 20 == len(await rocketmq.messages("Audit"))  # at 0:10, 0:40, 1:40 and 3:40
             messages.stop()
 
 
