@@ -1,4 +1,4 @@
-"""The fast path of single sends, without an object for each message.
+"""The fast path of sends, without an object for each message.
 
 A busy broker spends two thirds of its time here. Nearly every send looks alike: one message, with
 the short field names (code 310), to a topic that exists, with a unique id and perhaps a tag. The
