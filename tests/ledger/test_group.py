@@ -854,3 +854,14 @@ async def test_async_flush_commits_and_reaches_the_disk_in_the_end(open_group):
                 await wait_next_poll()
 
         assert commands(10) == leader.machine.commands
+
+
+async def test_entries_that_no_member_needs_leave_the_memory(open_group):
+    async with open_group(1) as group:
+        await group.start()
+        leader = await group.wait_leader()
+        await commit_all(leader, [bytes([number]) * 100_000 for number in range(20)])
+
+        assert 20 == len(leader.machine.commands)
+        assert leader.ledger.parts.core.log.tail_bytes < 500_000
+        assert leader.ledger.parts.tail.size_bytes < 500_000
