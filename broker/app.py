@@ -20,6 +20,7 @@ failed write, a damaged log, a command that this release does not understand) en
     ├─ check back           asks producers what became of their transactions, if it leads
     ├─ feature level        raises the group's feature level once all members know it, if it leads
     ├─ preferred leader     hands leadership to the preferred member, if that is another one
+    ├─ shared listeners     accepts connections at a stable address on this machine, if it leads
     ├─ monitor              looks for events: members, disk, certificates, stuck consumers
     └─ handover             hands leadership over before a planned stop
 
@@ -64,10 +65,11 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.replication.effects import EffectPerformer
 from dledger_py.broker.replication.feature_levels import LevelKeeper
-from dledger_py.broker.replication.handover import LeadershipHandover
+from dledger_py.broker.replication.handover import handover_child
 from dledger_py.broker.replication.preferred_leader import PreferredLeader
 from dledger_py.broker.replication.retention import Retention
 from dledger_py.broker.replication.standard_tables import create_standard_tables
+from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.ticking import Ticking
 from dledger_py.broker.transaction.check_back import CheckBack
@@ -165,9 +167,11 @@ class Broker:
         ]
         if config.preferred_leader not in ("", config.node):
             children.append(Child("preferred leader", lambda: self.preferred_leader))
+        if listeners_of(context):
+            children.append(Child("shared listeners", lambda: SharedListeners(context)))
         children.append(Child("monitor", lambda: self.monitor))
         if alone:  # several members of a process hand over together (`node`)
-            children.append(Child("handover", lambda: LeadershipHandover((context.ledger,))))
+            children.append(handover_child((context,)))
         return Supervisor("broker", children, Strategy.REST_FOR_ONE)
 
     def tree(self) -> TreeNode:

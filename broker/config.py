@@ -29,6 +29,7 @@ from dledger_py.broker.settings.rules import (
     check_range,
     check_topic,
 )
+from dledger_py.broker.settings.stable_address import check_distinct, check_stable_address
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
@@ -122,6 +123,9 @@ class GroupSettings:
     listen: str = setting("", doc="host:port for clients; by default this node's entry in members")
     members: dict[str, str] = setting(Factory(dict), doc="node -> host:port that clients reach")
     preferred_leader: str = setting("", doc="node that leads while it is healthy; by default any")
+    stable_address: str = setting(
+        "", doc="host:port at which clients reach any member of the group"
+    )
 
 
 @frozen(kw_only=True)
@@ -158,6 +162,16 @@ class BrokerConfig:
         " reach them; set by RocketMQ's dLegerPeers",
     )
     preferred_leader: str = setting("", doc="node that leads while it is healthy; by default any")
+    stable_address: str = setting(
+        "",
+        doc="host:port of a load balancer or virtual IP address in front of the members, which"
+        " clients get instead of the members' addresses; the same on all members",
+    )
+    drain_ms: int = setting(
+        1000,
+        doc="with a stable address, how long a member keeps serving after SIGTERM, so that the"
+        " load balancer can notice that its probes fail, in ms",
+    )
     groups: tuple[GroupSettings, ...] = setting(
         (),
         doc="several groups in one process: each has its own broker_name and members, and a"
@@ -269,6 +283,7 @@ class BrokerConfig:
             self.by_group()
         else:
             self.ledger_config()
+            check_stable_address(self.stable_address, self.members.values())
         for name_server in self.namesrv:
             if not parse_address(name_server, of="namesrv")[1]:
                 raise ValueError(f"namesrv: {name_server!r} has no port, such as 9876")
@@ -290,6 +305,9 @@ class BrokerConfig:
     def _check_groups(self) -> None:
         if self.members or self.preferred_leader:
             raise ValueError("members and preferred_leader: with groups, each has its own")
+        if self.stable_address:
+            raise ValueError("stable_address: with groups, set it in each of the groups")
+        check_distinct({group.broker_name: group.stable_address for group in self.groups})
         names = set()
         for group in self.groups:
             name = group.broker_name
@@ -340,6 +358,7 @@ class BrokerConfig:
                 listen=group.listen,
                 members=group.members,
                 preferred_leader=group.preferred_leader,
+                stable_address=group.stable_address,
                 data_dir=self.data_dir / group.broker_name,
                 ledger=evolve(self.ledger, peers=peers),
             )
@@ -350,6 +369,11 @@ class BrokerConfig:
     def advertised(self) -> str:
         """The host:port by which clients and the other members reach this one."""
         return self.members.get(self.node, self.listen)
+
+    @property
+    def routed_address(self) -> str:
+        """The host:port that clients get in routes and message ids while this member leads."""
+        return self.stable_address or self.advertised
 
     def listen_addresses(self) -> tuple[tuple[str, int], ...]:
         """The addresses for clients: `listen` and, with `vip`, the port two below."""

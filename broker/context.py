@@ -93,7 +93,8 @@ class BrokerContext:
         self.now_ms = now_ms  # the group time: stamped into entries
         self.monotonic_ms = monotonic_ms  # for deadlines of this process
         self.run_in_thread = environment.host.run_in_thread  # what may block
-        self.store_host = store_host  # this member's address, as stored messages hold it
+        self.store_host = store_host  # the routed address, as stored messages hold it
+        self.stopping = False  # whether a planned stop has begun
 
         # The replicated log and what was computed from it.
         self.ledger = ledger
@@ -275,7 +276,7 @@ def open_context(
             host=environment.host,
             on_loaded=on_deduplication_loaded,
         )
-    name, port = split_address(config.advertised, of=config.node)
+    name, port = split_address(config.routed_address, of=config.node)
     return BrokerContext(
         settings,
         environment,

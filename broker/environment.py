@@ -1,10 +1,12 @@
 """What a member takes from outside: clocks, threads and sockets, files, and its own connections."""
 
+from collections.abc import Mapping
+
 from attrs import define, field, frozen
 
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
-from dledger_py.runtime.host import Host, RealHost
+from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import FileSystem, RealFiles
 
 
@@ -27,6 +29,8 @@ class Environment:
     """How it connects to name servers and to other members, as any client does."""
     clock_offset: ClockOffset = field(factory=ClockOffset)
     """Added to the times that clients read from their own clocks."""
+    shared_listeners: Mapping[int, Socket] = field(factory=dict)
+    """By port: listening sockets that all members on this machine have (`shared_listeners`)."""
 
     def monotonic_ms(self) -> int:
         """For deadlines of this process, which a corrected wall clock must not move."""

@@ -34,7 +34,7 @@ from dledger_py.actors import (
 from dledger_py.broker.app import Broker
 from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.environment import Environment
-from dledger_py.broker.replication.handover import LeadershipHandover
+from dledger_py.broker.replication.handover import handover_child
 from dledger_py.broker.settings.descriptors import reserve_for_members
 from dledger_py.broker.settings.founders import note_founders
 from dledger_py.broker.settings.start_checks import (
@@ -52,6 +52,7 @@ from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.proxy import hosting
 from dledger_py.runtime import process
 from dledger_py.runtime.addresses import join_address
+from dledger_py.runtime.inherited_listeners import inherited_listeners
 from dledger_py.runtime.listening import CannotListen
 
 log = structlog.get_logger()
@@ -93,9 +94,9 @@ class Node:
         )
         members = [_child(b.context.config.broker_name, _Member(b)) for b in self.brokers]
         if self.peer_acceptor is not None:
-            handover = LeadershipHandover(tuple(b.context.ledger for b in self.brokers))
+            handover = handover_child(tuple(broker.context for broker in self.brokers))
             acceptor = _child("peer acceptor", self.peer_acceptor)
-            members = [acceptor, *members, _child("handover", handover)]
+            members = [acceptor, *members, handover]
         self.supervisor = Supervisor("node", members)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -175,11 +176,16 @@ async def serve(config: BrokerConfig) -> None:
         _make_folder(group)
     node: Node
     endpoint = Endpoint()
+    shared = inherited_listeners()
 
     def make() -> Node:
         nonlocal node
-        node = Node(config, on_ready=ready)
+        node = Node(config, on_ready=ready, environment=Environment(shared_listeners=shared))
         endpoint.sources = [broker.monitor for broker in node.brokers]
+        endpoint.groups = {
+            broker.context.config.broker_name: broker.monitor.serves_as_leader
+            for broker in node.brokers
+        }
         return node
 
     async with trio.open_nursery() as nursery:

@@ -97,6 +97,7 @@ class Registrations:
             enable_acting_master=request.enable_acting_master,
             zone_name=request.zone_name,
             origin=Origin.of(request.ledger_cluster, request.ledger_folders),
+            stable_address=request.ledger_stable_address,
             body=decode_registration(body),
         )
         if registration.is_partial and not self.table.can_update(
@@ -218,7 +219,7 @@ class Routes:
 
     @handles(GetClusterInfo)
     def cluster_info(self, request: GetClusterInfo, context: RequestContext) -> Answer[None]:
-        groups = self._reachable(self.table.broker_groups(), context)
+        groups = self._reachable(self.table.groups_for_clients(), context)
         clusters: dict[str, tuple[str, ...]] = {}
         for group in groups:
             clusters[group.cluster] = (*clusters.get(group.cluster, ()), group.broker_name)

@@ -5,6 +5,7 @@ clients: a container, another machine and a local program each reach this machin
 """
 
 import re
+from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Final
 
@@ -36,8 +37,15 @@ def for_client(group: BrokerData, shown_as: str, reached: str) -> BrokerData:
         return group
     host = reached if shown_as == AUTO else shown_as
     shown = f"[{host}]:" if ":" in host else f"{host}:"
-    addresses = {
-        number: shown + each.removeprefix(REGISTERED) if each.startswith(REGISTERED) else each
-        for number, each in group.broker_addrs.items()
+    return evolve(
+        group,
+        broker_addrs=_with_prefix(group.broker_addrs, shown),
+        member_addrs=group.member_addrs and _with_prefix(group.member_addrs, shown),
+    )
+
+
+def _with_prefix(addresses: Mapping[int, str], shown: str) -> dict[int, str]:
+    return {
+        number: address.replace(REGISTERED, shown, 1) if address.startswith(REGISTERED) else address
+        for number, address in addresses.items()
     }
-    return evolve(group, broker_addrs=addresses)

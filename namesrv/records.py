@@ -78,6 +78,8 @@ class Registration:
     """None if the broker does not support acting masters: its slaves register no topics."""
     zone_name: str | None = None
     origin: Origin | None = None
+    stable_address: str | None = None
+    """The address at which clients reach the group, whichever member leads it."""
     body: RegisterBody = RegisterBody()
 
     @property

@@ -14,6 +14,8 @@ Invariants:
   registration stays.
 - A partial registration leaves the same routes as a complete one would (`can_update`).
 - A member is removed when the connection closes that registered it.
+- Clients see a group as one broker at its stable address only if all its members have registered
+  one, because only those members share their clients with each other.
 
 See also: bytes (`remoting.commands`), configuration entries (`kv`), requests (`handlers`).
 
@@ -52,6 +54,10 @@ GROUPS_MAX = 4096
 TOPICS_MAX = 200_000
 """Topics of one name server; RocketMQ's stays usable to some 50,000."""
 
+LEADERLESS_SCANS: Final = 2
+"""A stable address stays the master's address during an election, because clients keep a route for
+30 s. It becomes a slave's once this many calls of `expire` in a row have found no leader."""
+
 SYNC_MEMBER_GROUP_PREFIX = "rmq_sys_SYNC_BROKER_MEMBER_"
 """Topics by which the members of a group find each other: shown without acting masters."""
 
@@ -63,6 +69,7 @@ class _Group:
     addresses: dict[int, str] = field(factory=dict)
     enable_acting_master: bool = False
     zone_name: str | None = None
+    leaderless_scans: int = 0
 
     def id_of(self, address: str) -> int | None:
         return next((id_ for id_, held in self.addresses.items() if held == address), None)
@@ -89,6 +96,7 @@ class _Member:
     ha_server_address: str
     filter_servers: tuple[str, ...]
     origin: Origin | None
+    stable_address: str | None
     perms_overridden: bool = False
     """Whether an operator has changed the permissions of its group since it last registered."""
 
@@ -143,6 +151,8 @@ class RouteTable:
         group.enable_acting_master = bool(registration.enable_acting_master)
         group.zone_name = registration.zone_name
         group.addresses[registration.broker_id] = registration.address
+        if registration.broker_id == MASTER_ID:
+            group.leaderless_scans = 0
         if self._brings_topics(group, registration):
             known = self._members.get(key)
             unchanged = (
@@ -160,6 +170,7 @@ class RouteTable:
             ha_server_address=registration.ha_server_address,
             filter_servers=registration.body.filter_server_list,
             origin=registration.origin,
+            stable_address=registration.stable_address,
         )
         return self._answer(group, registration, is_new=holder != registration.address)
 
@@ -197,6 +208,8 @@ class RouteTable:
 
     def expire(self, *, now_ms: int) -> tuple[RemovedMember, ...]:
         """Remove members that were silent for too long."""
+        for group in self._groups.values():
+            group.leaderless_scans += MASTER_ID not in group.addresses
         return self._remove(lambda member: now_ms - member.heard_ms > member.expiry_ms)
 
     def refresh(self, *, cluster: str, address: str, now_ms: int) -> bool:
@@ -219,7 +232,9 @@ class RouteTable:
         queues = self._topics.get(topic)
         if not queues:
             return None
-        brokers = [self._groups[name].shown() for name in sorted(queues) if name in self._groups]
+        brokers = [
+            self._routed(self._groups[name]) for name in sorted(queues) if name in self._groups
+        ]
         if not brokers:
             return None
         if self.policy.support_acting_master and not topic.startswith(SYNC_MEMBER_GROUP_PREFIX):
@@ -231,7 +246,17 @@ class RouteTable:
         )
 
     def broker_groups(self) -> tuple[BrokerData, ...]:
+        """All groups, with the addresses of their members."""
         return tuple(self._groups[name].shown() for name in sorted(self._groups))
+
+    def groups_for_clients(self) -> tuple[BrokerData, ...]:
+        """All groups as routes show them, with the members that a stable address stands for."""
+        return tuple(
+            evolve(self._routed(group), member_addrs=group.shown().broker_addrs)
+            if self._stable_address(group)
+            else group.shown()
+            for _, group in sorted(self._groups.items())
+        )
 
     def broker_group(self, broker_name: str) -> BrokerData | None:
         group = self._groups.get(broker_name)
@@ -271,7 +296,9 @@ class RouteTable:
         names = dict.fromkeys(group.cluster for group in self._groups.values())
         names.update(dict.fromkeys(sorted(self._groups)))
         addresses = (
-            address for group in self._groups.values() for address in group.addresses.values()
+            self._stable_address(group) or address
+            for group in self._groups.values()
+            for address in group.addresses.values()
         )
         return tuple(names), next(addresses, None)
 
@@ -471,6 +498,22 @@ class RouteTable:
             del self._topics[topic]
 
     # -- small parts -----------------------------------------------------------------------------
+
+    def _routed(self, group: _Group) -> BrokerData:
+        """The group as routes show it."""
+        stable_address = self._stable_address(group)
+        if stable_address is None:
+            return group.shown()
+        shown_id = MASTER_ID if group.leaderless_scans < LEADERLESS_SCANS else MASTER_ID + 1
+        return evolve(group.shown(), broker_addrs={shown_id: stable_address})
+
+    def _stable_address(self, group: _Group) -> str | None:
+        """The group's stable address. If the members disagree, the smallest id decides."""
+        members = (
+            self._members.get((group.cluster, a)) for _, a in sorted(group.addresses.items())
+        )
+        addresses = [member.stable_address if member else None for member in members]
+        return addresses[0] if addresses and all(addresses) else None
 
     def _set_perms(self, broker_name: str, change: Callable[[int], int]) -> int:
         for member in self._members.values():

@@ -60,9 +60,13 @@ class Monitor(SupervisedTask):
 
     def why_not_ready(self) -> list[str]:
         config = self._broker.config
-        if (ledger := self._ledger()) is None:
+        if (ledger := self._ledger()) is None or self._broker.stopping:
             return [f"{config.node} of {config.broker_name} starts or stops"]
         return readiness.why_not_ready(self._broker, ledger)
+
+    def serves_as_leader(self) -> bool:
+        """Whether a load balancer that follows the leader should send clients to this member."""
+        return self._running and self._broker.leadership.leads and not self._broker.stopping
 
     async def collect(self, samples: Samples) -> None:
         broker, config = self._broker, self._broker.config

@@ -143,6 +143,10 @@ class Leadership:
             else:
                 asking.deadline = min(asking.deadline, trio.current_time() + LAST_ANSWERS_S)
 
+    async def wait_role_changed(self) -> None:
+        """Wait until this member's role or the leader changes."""
+        await self._changed.wait()
+
     def statistics(self) -> LeadershipStatistics:
         return LeadershipStatistics(
             forwarded=self._forwarded, refused=self._refused, in_hand=self._in_hand

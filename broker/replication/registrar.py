@@ -10,7 +10,8 @@ One DNS name may stand for several name servers: see `name_server_addresses`.
 The leader registers as id 0, a follower as its own number. The term travels as `stateVersion`: a
 name server keeps the highest, so a deposed leader cannot take id 0 back. The ids of the data
 directories travel, too: this project's name servers refuse a member of another group of the same
-name while a member of the first is registered.
+name while a member of the first is registered. They also show clients the group's stable address
+instead of the members, if it has one.
 
 Source: docs/development/protocol/name-servers.md.
 """
@@ -329,6 +330,7 @@ class Registrar:
             heartbeat_timeout_millis=int(self.config.register_period_s * 1000) * EXPIRY_PERIODS,
             body_crc32=crc_of(body),
             ledger_cluster=self.config.cluster_id,
+            ledger_stable_address=self.config.stable_address or None,
             ledger_folders=",".join(
                 f"{directory_id:x}" for directory_id in self.broker.ledger.members.folders()
             ),

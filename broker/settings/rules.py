@@ -22,6 +22,9 @@ DAY_MS: Final = 24 * 3_600_000
 PETABYTE: Final = 1 << 50
 TERABYTE: Final = 1 << 40
 
+DRAIN_MS_MAX: Final = 45_000
+"""The whole stop has to fit into the 60 s that the files in deploy/ allow for it."""
+
 MESSAGE_BYTES_LIMIT: Final = 7 * 1024 * 1024
 """With its properties a message must fit a log entry of 8 MiB."""
 
@@ -43,6 +46,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "transaction_hours_max": (1, 7 * DAY_MS),
     "register_period_s": (1, 60),  # RocketMQ's
     "forward_wait_ms": (0, 3_600_000),
+    "drain_ms": (0, DRAIN_MS_MAX),
     "join_wait_ms": (0, 3_600_000),
     "ledger.tick_ms": (1, 1_000),
     "ledger.heartbeat_ms": (1, 60_000),

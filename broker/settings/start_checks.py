@@ -46,6 +46,9 @@ async def wait_for_names(config: BrokerConfig) -> None:
     async with open_name_waiter(partial(open_metrics_port, config)) as names:
         for group in groups:
             await names.wait_resolved(_advertised(group))
+            if group.stable_address:  # message ids hold its IP address
+                host, port = split_address(group.stable_address, of="stable_address")
+                await names.wait_resolved(Wanted(setting="stable_address", host=host, port=port))
             if await trio.to_thread.run_sync(_other_node_here, group, abandon_on_cancel=True):
                 return  # `check_start` reports it
         clients = [wanted for group in groups for wanted in _for_clients(group)]

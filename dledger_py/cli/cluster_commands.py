@@ -77,6 +77,12 @@ def cluster() -> None:
     metavar="KEY=VALUE",
     help="A setting of brokers; access.* and tls.* are also the name server's.",
 )
+@click.option(
+    "--stable-address/--no-stable-address",
+    default=True,
+    show_default=True,
+    help="Give clients one address for each group, which the current leader serves.",
+)
 @click.option("--detach", is_flag=True, help="Return, and leave it running for `down`.")
 @click.option("--ready-fd", type=int, hidden=True)
 def up(**options: Any) -> None:
@@ -106,6 +112,8 @@ def status(directory: Path, as_json: bool) -> None:
         print_json(_status_document(attached, groups))
     else:
         _show_status(attached, groups)
+        for name, address in attached.state.stable_addresses.items():
+            say(f"Clients reach {name} at {address}.")
         if not attached.keeper_alive:
             say(f"nothing runs; start it: {program()} cluster up --data {directory}")
         for group in groups if attached.keeper_alive else ():
@@ -142,6 +150,7 @@ def _status_document(attached: "AttachedCluster", groups: Sequence["GroupNow"]) 
             {
                 "name": group.name,
                 "leader": group.leader,
+                "stable_address": attached.state.stable_addresses.get(group.name),
                 "members": [
                     {
                         "node": node,
@@ -356,6 +365,8 @@ def _detach(options: dict[str, Any]) -> None:
     arguments = ["--data", str(directory), "--ready-fd", str(write_end)]
     for name in ("nodes", "groups", "ports", "namesrv_port", "base_port", "host", "flush"):
         arguments += [f"--{name.replace('_', '-')}", str(options[name])]
+    if not options["stable_address"]:
+        arguments.append("--no-stable-address")
     for each in options["settings"]:
         arguments += ["--set", each]
     with log_path.open("wb") as log:

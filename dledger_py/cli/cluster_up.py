@@ -84,7 +84,11 @@ class _Report:
 
     def others(self) -> str:
         """The further addresses, and the folder."""
-        rows = [("gRPC", self.cluster.grpc_endpoints), ("console", self.console)]
+        rows = [
+            (group, f"{address}, the stable address that clients get from the name server")
+            for group, address in self.cluster.layout.stable_addresses.items()
+        ]
+        rows += [("gRPC", self.cluster.grpc_endpoints), ("console", self.console)]
         for number, (name, address) in enumerate(self.cluster.layout.metrics.items()):
             rows.append(("" if number else "metrics", f"http://{address}/metrics  {name}"))
         rows.append(("data", str(self.cluster.directory)))
@@ -135,6 +139,7 @@ def run(
     flush: str,
     settings: tuple[str, ...],
     ready_fd: int | None,
+    stable_address: bool = True,
 ) -> int:
     """Run the cluster until SIGINT or SIGTERM; returns the exit code. Raises: ClusterError."""
     cluster = LocalCluster(
@@ -145,6 +150,7 @@ def run(
         if ports == "free"
         else FixedPorts(namesrv=namesrv_port, brokers=base_port),
         host=host,
+        stable_address=stable_address,
         flush="async" if flush == "async" else "sync",
         settings=dict(each.split("=", 1) for each in settings),
         metrics=not any(each.startswith("metrics.") for each in settings),

@@ -106,6 +106,8 @@ class Layout:
     """Members that were added after the groups were founded."""
     metrics: Mapping[str, str] = field(factory=dict)
     """The addresses of the servers that export metrics."""
+    stable_addresses: Mapping[str, str] = field(factory=dict)
+    """By group; empty if the cluster has none."""
 
     @property
     def namesrv_address(self) -> str:
@@ -172,6 +174,7 @@ class Layout:
             "data_dir": str(self.data_path(member.node)),
             "namesrv": [self.namesrv_address],
             "flush": self.flush,
+            **({"drain_ms": 0} if self.stable_addresses else {}),  # there is no load balancer
             "ledger": ledger,
             "grpc": {"listen": member.grpc_address},
             "metrics": self._metrics_of(member.node),
@@ -191,6 +194,8 @@ class Layout:
         }
         if (preferred := self.preferred(broker_name)) is not None:
             group["preferred_leader"] = preferred
+        if broker_name in self.stable_addresses:
+            group["stable_address"] = self.stable_addresses[broker_name]
         return group
 
     def _seen_by(
@@ -312,6 +317,21 @@ def reserve_metrics(
         name: f"{reservations.host}:{reservations.take_preferably(port if usual else 0)}"
         for name, port in wanted.items()
     }
+
+
+def listen_at_stable_addresses(
+    reservations: PortReservations, broker_names: tuple[str, ...], wanted: Mapping[str, int]
+) -> dict[str, str]:
+    """The stable address of each group, at the wanted port if that is free."""
+    return {
+        name: f"{reservations.host}:{reservations.listen_with_vip(wanted.get(name, 0))}"
+        for name in broker_names
+    }
+
+
+def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPlace) -> dict[str, int]:
+    """One step below the first member of each group: 10901, 11001, …"""
+    return {name: port - PORT_STEP for name, port in zip(broker_names, first.ports, strict=True)}
 
 
 def reachable_host(host: str) -> str:

@@ -21,4 +21,4 @@ async def addresses_by_group(
         raise
     except ClientError:
         return {}
-    return {name: group.broker_addrs for name, group in groups.items()}
+    return {name: group.members for name, group in groups.items()}

@@ -41,7 +41,9 @@ from dledger_py.cluster.layout import (
     MemberPlace,
     directly,
     fixed_grpc_ports,
+    fixed_stable_ports,
     group_names,
+    listen_at_stable_addresses,
     node_names,
     reachable_host,
     reserve_fixed,
@@ -60,6 +62,7 @@ from dledger_py.cluster.state import (
     ClusterState,
     ServerState,
     known_ports,
+    known_stable_ports,
     read_state,
     write_state,
 )
@@ -115,6 +118,9 @@ class LocalCluster:
     """Further settings of every broker, as `--set` takes them."""
     namesrv_settings: Mapping[str, str] | None = field(default=None, kw_only=True)
     """Those of the name server; by default the brokers' `access.*` and `tls.*`."""
+    stable_address: bool = field(default=False, kw_only=True)
+    """Whether clients get one address for each group, at which its current leader accepts
+    connections; `layout.stable_addresses` has them."""
     metrics: bool = field(default=False, kw_only=True)
     """Whether the servers export metrics, on loopback; `layout.metrics` has the addresses."""
     ready_timeout_s: float = field(default=300.0, kw_only=True)
@@ -338,6 +344,7 @@ class LocalCluster:
         await self.stop(NAMESRV)
 
     def _make_servers(self, layout: Layout) -> dict[str, ServerProcess]:
+        assert self._reservations is not None, "only while running"
         options = _options(self.settings)
         plans = {NAMESRV: (self.modules["namesrv"], _options(self._namesrv_settings()))}
         plans.update({place.node: (self.modules["broker"], options) for place in layout.members})
@@ -348,6 +355,7 @@ class LocalCluster:
                 arguments=["--config", str(layout.config_path(name)), *more],
                 log_path=layout.log_path(name),
                 on_exit=self._exited,
+                listeners=() if name == NAMESRV else self._reservations.listeners,
             )
             for name, (module, more) in plans.items()
         }
@@ -374,15 +382,18 @@ class LocalCluster:
                         base_port=brokers,
                     )
                     grpc_ports = fixed_grpc_ports(members)
+                    stable_ports = fixed_stable_ports(broker_names, members[0])
                 case FreePorts():
                     known = known_ports(self.directory)
                     namesrv_port, members = reserve_free(
                         reservations, nodes, known, groups=self.groups
                     )
                     grpc_ports = {name: each.grpc_port for name, each in known.items()}
+                    stable_ports = known_stable_ports(self.directory)
             members = tuple(
                 reserve_grpc(reservations, each, grpc_ports.get(each.node, 0)) for each in members
             )
+            stable_groups = broker_names if self.stable_address else ()
             yield Layout(
                 directory=self.directory,
                 host=reservations.host,
@@ -393,6 +404,9 @@ class LocalCluster:
                 flush=self.flush,
                 dialled=self.dialled,
                 metrics=reserve_metrics(loopback, members) if self.metrics else {},
+                stable_addresses=listen_at_stable_addresses(
+                    reservations, stable_groups, stable_ports
+                ),
             )
         finally:
             reservations.close()
@@ -503,6 +517,7 @@ class LocalCluster:
                 broker_name=layout.broker_names[0],
                 servers=(namesrv, *brokers),
                 security=self._security(),
+                stable_addresses=layout.stable_addresses,
             ),
         )
 

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from attrs import define, field
 
 from dledger_py.cluster.errors import PortTaken
+from dledger_py.remoting.listeners import BACKLOG
 from dledger_py.runtime.holders import holder_of
 
 VIP_BELOW = 2
@@ -36,6 +37,8 @@ class PortReservations:
     """The ports that one cluster has reserved. Not thread-safe."""
 
     host: str = "127.0.0.1"
+    listeners: list[socket.socket] = field(factory=list, init=False)
+    """The reserved sockets that listen, for the brokers to inherit."""
     _sockets: dict[int, socket.socket] = field(factory=dict, init=False)
 
     def take(self, port: int, *, what: str) -> int:
@@ -99,6 +102,17 @@ class PortReservations:
                 return False
             taken.append(port)
         return True
+
+    def listen_with_vip(self, wanted: int) -> int:
+        """Listen at a port and at the one two below it: at *wanted* if both are free, or else at
+        ports that the kernel chooses. Returns the upper port; `listeners` has the sockets."""
+        pair = (wanted, wanted - VIP_BELOW)
+        usable = VIP_BELOW < wanted <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
+        port = wanted if usable and self.take_if_free(pair) else self.take_any_with_vip()
+        for number in (port, port - VIP_BELOW):
+            self._sockets[number].listen(BACKLOG)
+            self.listeners.append(self._sockets[number])
+        return port
 
     def release(self, port: int) -> None:
         self._sockets.pop(port).close()

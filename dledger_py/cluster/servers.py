@@ -11,6 +11,7 @@ Invariants:
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
@@ -23,6 +24,7 @@ from dledger_py.cluster import child
 from dledger_py.cluster.errors import ClusterError, NotRunning, ServerFailed
 from dledger_py.cluster.processes import ProcessId
 from dledger_py.runtime import system
+from dledger_py.runtime.inherited_listeners import LISTENER_FDS
 
 READY_FD = "DLEDGER_READY_FD"
 
@@ -49,6 +51,8 @@ class ServerProcess:
     log_path: Path
     on_exit: Callable[["ServerProcess", bool], None] = lambda server, expected: None
     """Called when it ended; True if we ended it, or it never served."""
+    listeners: Sequence[socket.socket] = ()
+    """Listening sockets that it inherits."""
     _popen: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
     _ended: trio.Event = field(factory=trio.Event, init=False)
     _expected: bool = field(default=False, init=False)
@@ -135,14 +139,16 @@ class ServerProcess:
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
         # -P: what lies in the current folder, a `broker.py` or `trio.py` of a user's, is not ours.
         first = [sys.executable, "-P", "-m", child.__name__, str(os.getpid()), self.module]
+        descriptors = [listener.fileno() for listener in self.listeners]
+        inherited = {READY_FD: str(ready_fd), LISTENER_FDS: ",".join(map(str, descriptors))}
         with self.log_path.open("ab") as log:
             return subprocess.Popen(
                 [*first, *self.arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                pass_fds=(ready_fd,),
-                env={**os.environ, READY_FD: str(ready_fd)},
+                pass_fds=(ready_fd, *descriptors),
+                env=os.environ | inherited,
                 process_group=0,
             )
 

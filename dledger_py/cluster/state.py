@@ -52,6 +52,8 @@ class ClusterState:
     """The first group."""
     servers: tuple[ServerState, ...]
     security: SecurityFiles = Factory(SecurityFiles)
+    stable_addresses: Mapping[str, str] = Factory(dict)
+    """By group; empty if the cluster has none."""
 
     @property
     def broker_names(self) -> tuple[str, ...]:
@@ -97,6 +99,7 @@ def read_state(directory: Path) -> ClusterState:
             cluster_name=document["cluster_name"],
             broker_name=document["broker_name"],
             security=SecurityFiles(**document.get("security", {})),
+            stable_addresses=dict(document.get("stable_addresses", {})),
             servers=tuple(
                 _server(each, None if number == 0 else document["broker_name"])
                 for number, each in enumerate(document["servers"])
@@ -154,21 +157,32 @@ class KnownPorts:
 
 
 def known_ports(directory: Path) -> dict[str, KnownPorts]:
-    """The ports by name, from an earlier start. None are known if there was none, or the directory
-    is a copy: the original will look for its ports."""
-    try:
-        state = read_state(directory)
-        servers = () if _is_copy(directory, state) else state.servers
-    except (ClusterError, OSError):
-        return {}
+    """The ports of an earlier start, by server."""
+    state = _earlier_state(directory)
     return {
         server.name: KnownPorts(
             ports=tuple(map(_port, server.groups.values())) or (_port(server.address),),
             peer_port=_port(server.peer_address),
             grpc_port=_port(server.grpc_address),
         )
-        for server in servers
+        for server in (state.servers if state else ())
     }
+
+
+def known_stable_ports(directory: Path) -> dict[str, int]:
+    """The ports of the stable addresses of an earlier start, by group."""
+    state = _earlier_state(directory)
+    addresses = state.stable_addresses if state else {}
+    return {group: _port(address) for group, address in addresses.items()}
+
+
+def _earlier_state(directory: Path) -> ClusterState | None:
+    """None if there was no start, or if the directory is a copy: the original needs its ports."""
+    try:
+        state = read_state(directory)
+        return None if _is_copy(directory, state) else state
+    except (ClusterError, OSError):
+        return None
 
 
 def _server(document: Mapping[str, Any], only_group: str | None) -> ServerState:

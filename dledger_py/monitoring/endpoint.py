@@ -1,4 +1,4 @@
-"""Answers /metrics, /livez and /readyz for the servers of one process.
+"""Answers /metrics, /livez, /readyz and /leader for the servers of one process.
 
 Invariants:
 - HTTP is imported at the first connection and prometheus_client at the first scrape, in a thread.
@@ -8,9 +8,10 @@ Invariants:
 
 import importlib
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
+from urllib.parse import unquote
 
 import structlog
 import trio
@@ -47,9 +48,11 @@ class _Scrape:
 
 @define(eq=False)
 class Endpoint:
-    """`sources` may be replaced while it serves."""
+    """`sources` and `groups` may be replaced while it serves."""
 
     sources: Sequence[Source] = ()
+    groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
+    """For each broker group of this process, whether the process leads it."""
     _scrape: _Scrape | None = field(default=None, init=False)
 
     async def serve(self, listener: socket.socket) -> None:
@@ -78,8 +81,24 @@ class Endpoint:
                 if self.sources and not reasons:
                     return 200, [b"ok\n"]
                 return 503, [f"{each}\n".encode() for each in reasons or ["the server starts"]]
+            case "/leader":
+                return self._leadership(self.groups)
+            case _ if path.startswith("/leader/"):
+                return self._leadership([unquote(path.removeprefix("/leader/"))])
             case _:
-                return 404, [b"/metrics, /livez and /readyz exist\n"]
+                return 404, [b"/metrics, /livez, /readyz and /leader exist\n"]
+
+    def _leadership(self, names: Collection[str]) -> tuple[int, Sequence[bytes]]:
+        """200 if this process leads all of these broker groups."""
+        if not self.groups:
+            return 503, [b"this server is not a broker, or has not started yet\n"]
+        if any(name not in self.groups for name in names):
+            return 404, [
+                f"the broker groups of this server are {', '.join(self.groups)}\n".encode()
+            ]
+        if not_led := [name for name in names if not self.groups[name]()]:
+            return 503, [f"this member does not lead {name}\n".encode() for name in not_led]
+        return 200, [b"ok\n"]
 
     async def _shared_scrape(self) -> list[bytes]:
         while (other := self._scrape) is not None:

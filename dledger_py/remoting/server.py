@@ -49,7 +49,7 @@ from dledger_py.remoting.router import Refused, Routes, refusal, respond
 from dledger_py.remoting.wire.frame import JSON, Frame, FrameError
 from dledger_py.remoting.wire.schema import Malformed
 from dledger_py.runtime.client_tls import ClientTls
-from dledger_py.runtime.host import Host, RealHost
+from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
 
@@ -188,6 +188,11 @@ class Server(ConnectionTable):
         if connection.tls is not None and connection.tls.has_unread:  # epoll cannot know
             self._pause(connection, queued=True)
             self._wakeups.unpark()
+
+    def accept_from(self, listener: Socket) -> bool:
+        """Accept the connections that wait at another listener; False if no descriptor is free."""
+        self._accept(listener)
+        return self._accepting
 
     def statistics(self) -> ServerStatistics:
         return ServerStatistics(

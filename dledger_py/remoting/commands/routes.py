@@ -18,6 +18,14 @@ class BrokerData:
     broker_addrs: Mapping[int, str] = Factory(dict)
     enable_acting_master: bool = False
     zone_name: str | None = None
+    member_addrs: Mapping[int, str] | None = None
+    """Our extension to cluster information: the members of a group whose `broker_addrs` has only
+    its stable address."""
+
+    @property
+    def members(self) -> Mapping[int, str]:
+        """The addresses of the members themselves by id; 0 is the leader."""
+        return self.broker_addrs if self.member_addrs is None else self.member_addrs
 
 
 @frozen(kw_only=True)

@@ -162,6 +162,7 @@ class RegisterBroker(Request[RegisterReply]):
     # Ours alone; RocketMQ's name servers pass over fields that they do not know.
     ledger_cluster: str | None = None
     ledger_folders: str = ""  # hexadecimal, with commas
+    ledger_stable_address: str | None = None
 
 
 @frozen(kw_only=True)

@@ -1,0 +1,37 @@
+"""Rules for the setting `stable_address`. Pure."""
+
+from collections.abc import Iterable, Mapping
+
+from dledger_py.broker.settings.membership import ANY_ADDRESS, parse_address, same_place
+
+
+def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
+    """Check the stable address of one group, which may be empty. **Raises** ValueError."""
+    if not address:
+        return
+    host, port = parse_address(address, of="stable_address")
+    if host in ANY_ADDRESS or not port:
+        raise ValueError(
+            f"stable_address = {address!r}: clients cannot connect to that address; set the host"
+            " and port of the load balancer, such as 10.0.0.100:10901"
+        )
+    members = [same_place(member) for member in member_addresses]
+    if len(members) > 1 and same_place(address) in members:
+        raise ValueError(
+            f"stable_address = {address!r} is the address of a member, so it would fail with that"
+            " member; set the address of a load balancer in front of all members"
+        )
+
+
+def check_distinct(addresses_by_group: Mapping[str, str]) -> None:
+    """Check that no two groups have the same stable address. **Raises** ValueError."""
+    owners: dict[tuple[str, int], str] = {}
+    for group, address in addresses_by_group.items():
+        if not address:
+            continue
+        parse_address(address, of=f"stable_address of {group}")
+        if (owner := owners.setdefault(same_place(address), group)) != group:
+            raise ValueError(
+                f"groups {owner!r} and {group!r} both have the stable_address {address!r}; clients"
+                " tell groups apart by their addresses, so give each group its own port"
+            )

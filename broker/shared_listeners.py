@@ -1,0 +1,63 @@
+"""Serves a stable address on one machine, without a load balancer.
+
+The process that starts the members listens at the stable address and passes its sockets to all of
+them. Only the leader accepts connections from them. During an election, new connections wait in the
+kernel's queue instead of being refused, and no byte takes a detour through a relay.
+
+See also: docs/decisions/stable-address.md.
+"""
+
+from typing import Final
+
+import trio
+from attrs import define
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.settings.membership import vip_port
+from dledger_py.ledger.config import split_address
+from dledger_py.runtime.host import Socket
+
+LEADERLESS_S: Final = 2.0
+"""After this time without a leader, every member accepts connections, so that clients can read and
+get errors for their writes. It is longer than an election and shorter than a client's timeout."""
+
+PAUSE_S: Final = 0.1  # after the server could not accept, for lack of descriptors
+
+
+def listeners_of(broker: BrokerContext) -> list[Socket]:
+    """The shared sockets at this group's stable address and at its VIP port, if there are any."""
+    if not broker.config.stable_address:
+        return []
+    _host, port = split_address(broker.config.stable_address, of="stable_address")
+    shared = broker.environment.shared_listeners
+    return [listener for at, listener in shared.items() if at in (port, vip_port(port))]
+
+
+@define(eq=False)
+class SharedListeners(SupervisedTask):
+    """Accepts connections at the stable address while this member leads."""
+
+    broker: BrokerContext
+
+    async def work(self) -> None:
+        while True:
+            async with trio.open_nursery() as nursery:
+                for listener in listeners_of(self.broker):
+                    nursery.start_soon(self._accept_in_turn, listener)
+                await self.broker.leadership.wait_role_changed()
+                nursery.cancel_scope.cancel()
+
+    async def _accept_in_turn(self, listener: Socket) -> None:
+        """It is cancelled when the role changes."""
+        broker = self.broker
+        if not broker.leadership.leads:
+            if broker.view().leader is not None:
+                return
+            await trio.sleep(LEADERLESS_S)
+        while True:
+            await broker.environment.host.wait_readable(listener)
+            if broker.stopping:
+                return
+            if not broker.server.accept_from(listener):
+                await trio.sleep(PAUSE_S)
