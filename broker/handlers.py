@@ -15,6 +15,7 @@ from dledger_py.broker.admin.settings import Settings
 from dledger_py.broker.admin.topics import Topics
 from dledger_py.broker.admin.unsupported import with_refusals
 from dledger_py.broker.admin.users import UserAdministration
+from dledger_py.broker.admin.whole_group import for_whole_group
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.heartbeats import Heartbeats
 from dledger_py.broker.clients.relays import Relays
@@ -63,7 +64,7 @@ def request_handlers(
     topic_checks = TopicChecks(broker)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
-    return with_refusals(
+    served = with_refusals(
         routes(
             (
                 FastSends(broker, duplicates),
@@ -97,3 +98,4 @@ def request_handlers(
             )
         )
     )
+    return for_whole_group(broker, served)

@@ -111,6 +111,9 @@ class RuntimeTable:
             "raftRole": view.role,
             "raftTerm": str(view.term),
             "raftLeader": view.leader or "",
+            "brokerName": broker.config.broker_name,
+            "memberAddress": broker.config.advertised,
+            "stableAddress": broker.config.stable_address,
         }
         statistics = broker.ledger.statistics()
         if statistics is not None:

@@ -10,6 +10,7 @@ from dledger_py.admin.health import Finding, GroupHealth, Health, Severity
 from dledger_py.admin.records import (
     BrokerState,
     GroupProgress,
+    MembersOutOfReach,
     MemberState,
     NameServerState,
     QueueLag,
@@ -28,6 +29,7 @@ __all__ = [
     "GroupProgress",
     "Health",
     "MemberState",
+    "MembersOutOfReach",
     "NameServerState",
     "PartlyChanged",
     "PolicyEntry",

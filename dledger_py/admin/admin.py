@@ -9,7 +9,8 @@ Invariants:
   do not talk to each other.
 - Brokers are asked in parallel, each over a connection of its own that ends with the answer:
   operators ask seldom, and a broker that hangs must not delay the others.
-- A request goes to a group's leader, or to any member if there is no leader at the moment.
+- A request goes to a group's stable address if it has one. Otherwise it goes to the leader, or to
+  any member if there is no leader at the moment. Only the calls in `members` need the members.
 - Errors are the client's: `Unreachable` and `ResponseError` are definite, `Indefinite` is not.
 
 Runs under trio and asyncio. The request codes are those that RocketMQ's mqadmin uses.
@@ -92,7 +93,7 @@ class Admin(MemberAdmin):
         """All topics, including those of consumer groups and of the system."""
         request: Request[None] = GetAllTopicNames()
         if cluster is not None:
-            groups_of(await self.cluster_info(), cluster)
+            groups_of(await self.cluster_routes(), cluster)
             request = GetTopicsOfCluster(cluster=cluster)
         reply = await self.ask_name_server(request)
         return decoded(TopicList, reply.body, self.name_servers[0]).topic_list
@@ -100,14 +101,15 @@ class Admin(MemberAdmin):
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
         """(cluster, topic, consumer groups) of every topic of every cluster."""
         found = []
-        for cluster in sorted((await self.cluster_info()).cluster_addr_table):
+        for cluster in sorted((await self.cluster_routes()).cluster_addr_table):
             topics = sorted(await self.topic_list(cluster=cluster))
             groups = await side_by_side(topics, self._groups_of_topic)
             found += [(cluster, *each) for each in zip(topics, groups, strict=True)]
         return tuple(found)
 
     async def topic_route(self, topic: str) -> TopicRoute:
-        """The brokers and queues of a topic. **Raises** NoRoute if there are none."""
+        """The brokers and queues of a topic, as clients get them. **Raises** NoRoute if there are
+        none."""
         try:
             reply = await self.ask_name_server(
                 GetRoute(topic=topic, accept_standard_json_only=True)
@@ -266,7 +268,7 @@ class Admin(MemberAdmin):
         Every broker group is asked, not only those in the route of the retry topic, so that a group
         is found whose consumers were never online.
         """
-        groups = groups_of(await self.cluster_info(), cluster)
+        groups = groups_of(await self.cluster_routes(), cluster)
         addresses = [speaker_of(each) for each in groups]
 
         async def ask(address: str) -> ConsumeStats:
@@ -305,7 +307,7 @@ class Admin(MemberAdmin):
         async def ask(address: str) -> GroupTable:
             return decoded(GroupTable, (await self.ask(address, GetAllGroups())).body, address)
 
-        groups = groups_of(await self.cluster_info(), None)
+        groups = groups_of(await self.cluster_routes(), None)
         found = await side_by_side([speaker_of(each) for each in groups], ask)
         return {name for table in found for name in table.subscription_group_table}
 

@@ -40,7 +40,7 @@ class BrokerGroup:
     requester: Requester
     name: str
     addresses: tuple[str, ...]
-    """The leader's comes first."""
+    """The stable address, or else the members, beginning with the leader."""
 
     async def ask(self, request: Request[None], body: bytes = b"") -> bytes:
         """The body of the answer. **Raises** ClientError."""

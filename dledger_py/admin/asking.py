@@ -1,19 +1,26 @@
 """Sends the requests of operators, and decides which members of a group get them."""
 
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Self, TypeVar
 
 import anyio
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.addresses import expand_names
-from dledger_py.admin.records import UnknownName
+from dledger_py.admin.records import MEMBERS_HINT, UnknownName
 from dledger_py.client.connection import HeaderT, Reply, open_connection, parse_address
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
-from dledger_py.client.errors import ClientError, InvalidSetting, MalformedAnswer, ResponseError
+from dledger_py.client.errors import (
+    ClientError,
+    InvalidSetting,
+    MalformedAnswer,
+    ResponseError,
+    Unreachable,
+)
 from dledger_py.client.routes import parse_name_servers
 from dledger_py.client.tls import Tls, find_context
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
@@ -71,6 +78,24 @@ def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
     return [info.broker_addr_table[name] for name in sorted(names)]
 
 
+def with_members(info: ClusterInfo) -> ClusterInfo:
+    """The same groups, with the addresses of their members instead of a stable address."""
+    groups = {
+        name: evolve(group, broker_addrs=group.members, member_addrs=None)
+        for name, group in info.broker_addr_table.items()
+    }
+    return evolve(info, broker_addr_table=groups)
+
+
+def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
+    """By group: the stable addresses in a name server's response."""
+    return {
+        name: speaker_of(group)
+        for name, group in info.broker_addr_table.items()
+        if group.member_addrs is not None
+    }
+
+
 def masters_of(group: BrokerData) -> list[str]:
     """The leader's address, in a list that is empty if the group has no leader."""
     return [address for id_, address in group.broker_addrs.items() if id_ == MASTER_ID]
@@ -85,7 +110,7 @@ def leader_of(group: BrokerData) -> str:
 
 
 def speaker_of(group: BrokerData) -> str:
-    """The address of the leader, or of the member with the smallest id."""
+    """The address with the smallest id: the stable address, the leader, or another member."""
     return group.broker_addrs[min(group.broker_addrs)]
 
 
@@ -143,9 +168,27 @@ class Requester:
         return cls(name_servers, timeout_s, access_key=SERVER_USER, secret_key=secret, tls=tls)
 
     async def cluster_info(self) -> ClusterInfo:
-        """The brokers that are registered."""
+        """The brokers that are registered: each group with the addresses of its members."""
+        return with_members(await self.cluster_routes())
+
+    async def cluster_routes(self) -> ClusterInfo:
+        """The broker groups as clients see them. A group with a stable address has only that in
+        `broker_addrs`; use it for every request that any member can serve."""
         reply = await self.ask_name_server(GetClusterInfo())
         return decoded(ClusterInfo, reply.body, self.name_servers[0])
+
+    @asynccontextmanager
+    async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
+        """`cluster_info`, for a block that sends requests to members. If a member behind a stable
+        address cannot be reached, the error explains why it is needed."""
+        info = await self.cluster_routes()
+        try:
+            yield with_members(info)
+        except Unreachable as error:
+            hidden = (group.member_addrs or {} for group in info.broker_addr_table.values())
+            if not error.hint and any(error.address in members.values() for members in hidden):
+                error.hint = MEMBERS_HINT
+            raise
 
     async def tell_masters(
         self,
@@ -161,14 +204,14 @@ class Requester:
         return addresses
 
     async def masters(self, cluster: str | None, broker_address: str | None) -> tuple[str, ...]:
-        """The brokers to send a change to: one per group, the leader if there is one.
+        """The brokers to send a change to: one per group, at its stable address or its leader.
 
         *broker_address* names a single broker instead. *cluster* is needed if there are several.
         **Raises** UnknownName.
         """
         if broker_address is not None:
             return (broker_address,)
-        groups = groups_of(await self.cluster_info(), cluster or await self.only_cluster())
+        groups = groups_of(await self.cluster_routes(), cluster or await self.only_cluster())
         return tuple(speaker_of(group) for group in groups)
 
     async def only_cluster(self) -> str:

@@ -87,8 +87,12 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
         return None
     if not 0 <= position <= LOG_POSITION_MAX:
         return None
-    groups = (await admin.cluster_info()).broker_addr_table.values()
-    named = [each for each in groups if f"{host}:{port}" in each.broker_addrs.values()]
+    groups = (await admin.cluster_routes()).broker_addr_table.values()
+    named = [
+        group
+        for group in groups
+        if f"{host}:{port}" in (*group.broker_addrs.values(), *group.members.values())
+    ]
     for group in named or groups:
         message = await _view(admin, speaker_of(group), group.broker_name, position)
         if message is not None and (named or message.offset_message_id == message_id.upper()):
@@ -97,8 +101,8 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
 
 
 async def address_of(admin: Admin, broker_name: str) -> str:
-    """The member that answers for a broker group. **Raises** UnknownName."""
-    group = (await admin.cluster_info()).broker_addr_table.get(broker_name)
+    """The address that responds for a broker group. **Raises** UnknownName."""
+    group = (await admin.cluster_routes()).broker_addr_table.get(broker_name)
     if group is None:
         raise UnknownName(f"no member of broker group {broker_name!r} is available")
     return speaker_of(group)

@@ -70,7 +70,7 @@ async def settings(
 ) -> tuple[GroupSettings, ...]:
     """The group's settings on each broker group that knows it. **Raises** UnknownName if none
     does."""
-    brokers = groups_of(await admin.cluster_info(), cluster)
+    brokers = groups_of(await admin.cluster_routes(), cluster)
 
     async def ask(broker: BrokerData) -> GroupSettings | None:
         config = await _settings_at(admin, speaker_of(broker), group)
@@ -142,7 +142,7 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
 
     **Raises** UnknownName if there are none.
     """
-    brokers = groups_of(await admin.cluster_info(), cluster)
+    brokers = groups_of(await admin.cluster_routes(), cluster)
 
     async def ask(broker: BrokerData) -> ConsumerConnections | None:
         address = speaker_of(broker)
@@ -187,7 +187,7 @@ async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = Fa
     request = GetConsumerRunningInfo(
         consumer_group=group, client_id=client_id, jstack_enable=stacks
     )
-    for broker in groups_of(await admin.cluster_info(), None):
+    for broker in groups_of(await admin.cluster_routes(), None):
         try:
             reply = await patient.ask(speaker_of(broker), request)
         except ResponseError as error:
@@ -276,7 +276,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
 
 async def names(admin: Admin) -> tuple[str, ...]:
     """Every group that has settings on a broker, or a retry topic."""
-    brokers = groups_of(await admin.cluster_info(), None)
+    brokers = groups_of(await admin.cluster_routes(), None)
 
     async def ask(broker: BrokerData) -> GroupTable:
         address = speaker_of(broker)
@@ -290,7 +290,7 @@ async def names(admin: Admin) -> tuple[str, ...]:
 
 async def is_known(admin: Admin, group: str) -> bool:
     """Whether a broker has settings of this group, offsets, or a retry topic."""
-    addresses = [speaker_of(each) for each in groups_of(await admin.cluster_info(), None)]
+    addresses = [speaker_of(each) for each in groups_of(await admin.cluster_routes(), None)]
 
     async def ask(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:

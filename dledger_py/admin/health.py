@@ -5,10 +5,11 @@ See also: the rules for one group, which /readyz shares (`dledger_py.monitoring.
 
 from collections.abc import Mapping, Sequence
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.admin.membership import by_group, leader_among
-from dledger_py.admin.records import MemberState, NameServerState
+from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
+from dledger_py.admin.stable_addresses import judge_stable_address, out_of_reach
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
@@ -36,6 +37,15 @@ class GroupHealth:
     """The leader, and those that follow it and have caught up; without a leader, those that
     answer."""
     findings: tuple[Finding, ...] = ()
+    stable_address: str = ""
+    """The address that clients get instead of the members' addresses; empty if there is none."""
+    reached_node: str = ""
+    """The member that responded at the stable address; empty if none did, or it was not tried."""
+
+    @property
+    def is_seen_from_outside(self) -> bool:
+        """Whether only the stable address could be reached, so that the voters are unknown."""
+        return bool(self.reached_node) and not self.voters_ready
 
 
 @frozen(kw_only=True)
@@ -68,13 +78,18 @@ def judge(
     members: Sequence[MemberState],
     *,
     expected: Sequence[str] = (),
+    stable: Sequence[StableAddressState] = (),
 ) -> Health:
     """The health of a cluster. *members* come from `Admin.cluster_list`; *expected* names broker
-    groups that have to be there, whether or not a name server knows them."""
+    groups that have to be there, whether or not a name server knows them. *stable* comes from
+    `Admin.stable_address_states`."""
     answering = [each for each in name_servers if each.info is not None]
     found = [_silent(each, bool(answering)) for each in name_servers if each.info is None]
     grouped = by_group(members)
-    groups = [_judge_group(name, group, answering) for name, group in sorted(grouped.items())]
+    groups = [
+        _with_stable_address(_judge_group(name, group, answering), group, answering, stable)
+        for name, group in sorted(grouped.items())
+    ]
     if answering:
         found += [
             Finding(
@@ -120,6 +135,53 @@ def _judge_group(
         voters=len(voters),
         voters_ready=len(ready),
         findings=judge_group(views, routes),
+    )
+
+
+def _with_stable_address(
+    group: GroupHealth,
+    members: Sequence[MemberState],
+    name_servers: Sequence[NameServerState],
+    stable: Sequence[StableAddressState],
+) -> GroupHealth:
+    name = group.broker_name
+    states = [state for state in stable if state.broker_name == name]
+    working = next((state for state in states if state.failure is None), None)
+    if working is not None and all(member.failure for member in members):
+        group = _judge_from_outside(group, members, working)
+    shown = (name_server.stable_addresses.get(name) for name_server in name_servers)
+    return evolve(
+        group,
+        findings=(*group.findings, *judge_stable_address(members, name_servers, states)),
+        stable_address=next(filter(None, shown), ""),
+        reached_node="" if working is None else working.runtime.get("raftNode", ""),
+    )
+
+
+def _judge_from_outside(
+    group: GroupHealth, members: Sequence[MemberState], state: StableAddressState
+) -> GroupHealth:
+    """A group of which only the stable address can be reached. It serves if the member there knows
+    a leader; whether it has all its voters cannot be seen."""
+    name, leader = group.broker_name, state.runtime.get("raftLeader", "")
+    error = out_of_reach(name, state.address, (member.address for member in members))
+    unknown = Finding(
+        severity=Severity.DEGRADED,
+        about="member",
+        text=f"{error.reason}. Their state is unknown",
+        broker_name=name,
+    )
+    leaderless = Finding(
+        severity=Severity.UNAVAILABLE,
+        about="leader",
+        text=f"{name} has no leader, according to the member at its stable address",
+        broker_name=name,
+    )
+    return evolve(
+        group,
+        leader=leader,
+        term=int(state.runtime["raftTerm"]) if leader else None,
+        findings=(unknown,) if leader else (leaderless, unknown),
     )
 
 

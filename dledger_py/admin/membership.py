@@ -25,7 +25,7 @@ class ListedMember:
 
 def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
     """The knowledge of several name servers in one; where two differ about a member, the first
-    counts."""
+    counts. A stable address takes precedence over the addresses of members."""
     groups: dict[str, BrokerData] = {}
     clusters: dict[str, tuple[str, ...]] = {}
     lost: dict[str, BrokerData] = {}
@@ -33,6 +33,9 @@ def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
         lost |= info.lost_groups or {}
         for name, group in info.broker_addr_table.items():
             known = groups.setdefault(name, group)
+            if known.member_addrs is not None or group.member_addrs is not None:
+                groups[name] = group if known.member_addrs is None else known
+                continue
             addresses = dict(known.broker_addrs)
             for broker_id, address in group.broker_addrs.items():
                 if address not in addresses.values():

@@ -2,7 +2,7 @@
 
 Every broker group that has the topic is asked. A message is named by its offset message id, which
 is its place in one group's log, or by the unique id of its sender. Both look alike, so an id counts
-as the former only if it names a registered member.
+as the former only if it names a stable address or a registered member.
 """
 
 from collections.abc import Iterable, Mapping
@@ -252,10 +252,16 @@ async def place_of(admin: Admin, message_id: str) -> tuple[BrokerData | None, in
         return None, 0
     if position > LOG_POSITION_MAX:
         return None, 0
-    for group in (await admin.cluster_info()).broker_addr_table.values():
-        for address in group.broker_addrs.values():
-            if await is_at(address, host, port):
-                return group, position
+    groups = (await admin.cluster_routes()).broker_addr_table.values()
+    routed = [(group, address) for group in groups for address in group.broker_addrs.values()]
+    # Messages from before the group had a stable address name a member. Members come last, because
+    # this machine may not be able to resolve their names.
+    hidden = [
+        (group, address) for group in groups for address in (group.member_addrs or {}).values()
+    ]
+    for group, address in (*routed, *hidden):
+        if await is_at(address, host, port):
+            return group, position
     return None, 0
 
 

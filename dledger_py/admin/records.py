@@ -3,17 +3,30 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from attrs import frozen
+from attrs import Factory, frozen
 
-from dledger_py.client.errors import ClientError, Refused
+from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.remoting.commands.routes import ClusterInfo
 
 NOT_REGISTERED_ID: Final = -1
 """The broker id of a member that no name server knows."""
 
+MEMBERS_HINT: Final = (
+    "this needs the members' own addresses and not the stable address: run it on a machine that"
+    " can reach the members"
+)
+
 
 class UnknownName(Refused):
     """There is no cluster, broker or group with that name; no request was sent."""
+
+
+class MembersOutOfReach(Unreachable):
+    """The call needs the members of a group, and only its stable address can be reached."""
+
+    def __init__(self, address: str, message: str) -> None:
+        super().__init__(address, message, hint=MEMBERS_HINT)
+        self.args = (message,)
 
 
 @frozen(kw_only=True)
@@ -22,9 +35,24 @@ class NameServerState:
 
     address: str
     info: ClusterInfo | None = None
+    """The groups with the addresses of their members, as from `Admin.cluster_info`."""
     version: str = ""
     """The release of dledger-py that it runs; empty for other name servers."""
     error: ClientError | None = None
+    stable_addresses: Mapping[str, str] = Factory(dict)
+    """By broker group: the address that it gives to clients instead of the members' addresses."""
+
+
+@frozen(kw_only=True)
+class StableAddressState:
+    """The result of connecting to the stable address of a group."""
+
+    broker_name: str
+    address: str
+    runtime: Mapping[str, str] = Factory(dict)
+    """The runtime table of the member that responded there."""
+    failure: str | None = None
+    """Why no member of the group responded."""
 
 
 @frozen(kw_only=True)
@@ -55,6 +83,11 @@ class MemberState:
     def release(self) -> str:
         """The release of dledger-py; empty for other brokers."""
         return self.runtime.get("dledgerVersion", "")
+
+    @property
+    def stable_address(self) -> str:
+        """Its setting `stable_address`; empty if it has none, or did not respond."""
+        return self.runtime.get("stableAddress", "")
 
     def index(self, name: str) -> int | None:
         """A number of its runtime table, such as `raftLastIndex`; None if it is not there."""

@@ -1,9 +1,10 @@
 """Settings of running brokers, and checks of expired transactions."""
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import leader_of, side_by_side
+from dledger_py.admin.asking import groups_of, leader_of, side_by_side, speaker_of
 from dledger_py.admin.messages import place_of
 from dledger_py.admin.records import UnknownName
 from dledger_py.client.errors import MalformedAnswer
@@ -17,7 +18,6 @@ async def of_brokers(
     admin: Admin, *, cluster: str | None = None, broker_address: str | None = None
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
     """(address, settings) of one broker, or of a cluster's leaders."""
-    addresses = await admin.masters(cluster, broker_address)
 
     async def ask(address: str) -> tuple[str, Mapping[str, str]]:
         reply = await admin.ask(address, GetBrokerConfig())
@@ -26,7 +26,8 @@ async def of_brokers(
         except MalformedBody as error:
             raise MalformedAnswer(address, str(error)) from error
 
-    return await side_by_side(addresses, ask)
+    async with _leaders(admin, cluster, broker_address) as addresses:
+        return await side_by_side(addresses, ask)
 
 
 async def update(
@@ -41,9 +42,23 @@ async def update(
     Returns the addresses of the brokers that got the change. **Raises** ResponseError if not all
     members changed their settings.
     """
-    return await admin.tell_masters(
-        UpdateBrokerConfig(), cluster, broker_address, encode_settings(changes)
-    )
+    request, body = UpdateBrokerConfig(), encode_settings(changes)
+    async with _leaders(admin, cluster, broker_address) as addresses:
+        await side_by_side(addresses, lambda address: admin.ask(address, request, body))
+        return tuple(addresses)
+
+
+@asynccontextmanager
+async def _leaders(
+    admin: Admin, cluster: str | None, broker_address: str | None
+) -> AsyncIterator[Sequence[str]]:
+    """*broker_address*, or one member of each group: the leader if there is one."""
+    if broker_address is not None:
+        yield [broker_address]
+        return
+    async with admin.reaching_members() as info:
+        groups = groups_of(info, cluster or await admin.only_cluster())
+        yield [speaker_of(group) for group in groups]
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:

@@ -85,7 +85,7 @@ async def unread_by(admin: Admin, queues: Iterable[QueueLag]) -> tuple[UnreadQue
     for queue in queues:
         if queue.lag > 0:
             behind.setdefault((queue.topic, queue.broker_name), {})[queue.queue_id] = queue.lag
-    brokers = (await admin.cluster_info()).broker_addr_table if behind else {}
+    brokers = (await admin.cluster_routes()).broker_addr_table if behind else {}
 
     async def ask(place: tuple[str, str]) -> UnreadQueues:
         topic, broker = place

@@ -15,7 +15,7 @@ from dledger_py.cli.output import print_json, printable, say
 if TYPE_CHECKING:
     import ssl
 
-    from dledger_py.admin import Admin, Health
+    from dledger_py.admin import Admin, GroupHealth, Health
     from dledger_py.runtime.client_tls import TlsSettings
 
 POLL_S = 0.5
@@ -46,6 +46,13 @@ POLL_S = 0.5
     help="0 also while something is missing, as long as every group serves.",
 )
 @click.option(
+    "--stable-address/--no-stable-address",
+    "try_stable_addresses",
+    default=True,
+    help="Whether to connect to the stable address of each group. Switch it off on a machine that"
+    " cannot reach that address.",
+)
+@click.option(
     "--broker-config",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
@@ -59,10 +66,12 @@ def health(
     groups: tuple[str, ...],
     serving: bool,
     broker_config: Path | None,
+    try_stable_addresses: bool = True,
 ) -> None:
     """Whether every broker group has a leader, all its voters and a route.
 
-    Exit code 0: so it is. 1: something is missing, and what.
+    A stable address must lead to a member of its group. The exit code is 0 if nothing is missing,
+    and 1 otherwise.
     """
     import trio
 
@@ -81,11 +90,11 @@ def health(
 
     async def ask() -> "Health":
         deadline = trio.current_time() + wait_s
-        found = await admin.health(groups=groups)
+        found = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
         with trio.move_on_at(deadline):
             while not is_enough(found):
                 await trio.sleep(POLL_S)
-                found = await admin.health(groups=groups)
+                found = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
         return found
 
     found = trio.run(ask)
@@ -152,8 +161,16 @@ def _show(found: "Health") -> None:
     for finding in found.findings:
         say(f"  {printable(finding.text)}")
     for group in found.groups:
-        led = f"led by {group.leader}" if group.leader else "no leader"
-        say(printable(f"{group.broker_name}: {led}, {group.voters_ready} of {group.voters} voters"))
+        say(printable(f"{group.broker_name}: {', '.join(_summary(group))}"))
+
+
+def _summary(group: "GroupHealth") -> list[str]:
+    parts = [f"led by {group.leader}" if group.leader else "no leader"]
+    if not group.is_seen_from_outside:
+        parts.append(f"{group.voters_ready} of {group.voters} voters")
+    if group.stable_address:
+        parts.append(f"stable address {group.stable_address}")
+    return parts
 
 
 def _state(found: "Health") -> str:
@@ -185,6 +202,8 @@ def _as_json(found: "Health") -> dict[str, Any]:
                 "term": each.term,
                 "voters": each.voters,
                 "votersReady": each.voters_ready,
+                "stableAddress": each.stable_address or None,
+                "reachedNode": each.reached_node or None,
             }
             for each in found.groups
         ],

@@ -11,7 +11,7 @@ import trio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.admin import Admin, MemberState, NameServerState
-from dledger_py.client.connection import HeaderT, Reply
+from dledger_py.client.connection import SILENT_S, HeaderT, Reply
 from dledger_py.client.errors import CallTimedOut, ClientError, Unreachable
 from dledger_py.client.pool import Pool
 from dledger_py.remoting.commands.operations import GetFeatureLevel
@@ -71,10 +71,16 @@ class Connections:
         self._silent.remove(address)
 
     async def _hangs(self, address: str) -> bool:
+        """A timeout also ends the connection: at a stable address, the next one may reach another
+        member."""
         try:
-            return await self._call(address, GetFeatureLevel(), b"", SILENT_S_MAX) is None
+            connection = await self._pool.get(address)
+            await connection.call(GetFeatureLevel(), b"", timeout_s=SILENT_S)
+        except CallTimedOut:
+            return True
         except ClientError as error:  # a refusal is an answer, too
             return isinstance(error, Unreachable) and error.retryable and not error.at_once
+        return False
 
 
 @frozen
@@ -88,8 +94,8 @@ class Reader(Admin):
     ) -> Reply[HeaderT]:
         return await self.connections.ask(address, request, body, self.timeout_s)
 
-    async def cluster_info(self) -> ClusterInfo:
-        info = await super().cluster_info()
+    async def cluster_routes(self) -> ClusterInfo:
+        info = await super().cluster_routes()
         groups = self.connections.answering(info.broker_addr_table.values())
         return evolve(info, broker_addr_table={each.broker_name: each for each in groups})
 

@@ -107,7 +107,7 @@ async def topic_names(admin: Admin) -> dict[str, list[str]]:
 async def group_names(admin: Admin) -> dict[str, list[str]]:
     """By kind."""
     names: set[str] = set()
-    for address in map(speaker_of, (await admin.cluster_info()).broker_addr_table.values()):
+    for address in map(speaker_of, (await admin.cluster_routes()).broker_addr_table.values()):
         reply = await admin.ask(address, GetAllGroups())
         names.update(decoded(GroupTable, reply.body, address).subscription_group_table)
     kinds: dict[str, list[str]] = {"application": [], "system": []}

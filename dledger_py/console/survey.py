@@ -29,6 +29,11 @@ class BrokerGroup:
         return next((m for m in self.members if name and name in (m.node, m.address)), None)
 
     @property
+    def is_measured(self) -> bool:
+        """Whether any member has reported its figures."""
+        return any(member.failure is None for member in self.members)
+
+    @property
     def majority(self) -> int:
         return self.health.voters // 2 + 1
 
@@ -76,8 +81,12 @@ class Survey:
 
     @property
     def absent(self) -> list[str]:
-        """The broker groups of which no member answers."""
-        return [each.name for each in self.groups if all(m.failure for m in each.members)]
+        """The broker groups of which no member responds, not even at the stable address."""
+        return [
+            group.name
+            for group in self.groups
+            if not group.is_measured and not group.health.reached_node
+        ]
 
     def group(self, name: str) -> BrokerGroup:
         """**Raises** UnknownName."""

@@ -78,7 +78,7 @@ class Viewer:
     async def is_admitted(self) -> bool:
         """Whether a name server and a broker accept the keys. **Raises** ClientError."""
         try:
-            groups = (await self.reader.cluster_info()).broker_addr_table.values()
+            groups = (await self.reader.cluster_routes()).broker_addr_table.values()
             for address in (each for group in groups for each in group.broker_addrs.values()):
                 try:
                     await self.impatient_reader.ask(address, GetFeatureLevel())
@@ -119,7 +119,8 @@ class Viewer:
                 if isinstance(each.error, AccessDenied):
                     raise each.error
         members = await self.impatient_reader.members_known_to(self._known) if self._known else ()
-        survey = Survey.of(judge(name_servers, members), members)
+        stable = await self.impatient_reader.stable_address_states(self._known, members)
+        survey = Survey.of(judge(name_servers, members, stable=stable), members)
         if any(each.failure is None for each in members):
             now_s = trio.current_time()
             self.history.stored.add(now_s, sum(each.stored_per_s for each in survey.groups))

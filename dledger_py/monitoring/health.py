@@ -33,7 +33,7 @@ class Finding:
 
     severity: Severity
     about: str
-    """name server, group, route, leader, quorum, member, disk or clock."""
+    """name server, group, route, leader, quorum, member, disk, clock or stable address."""
     text: str
     broker_name: str = ""
     node: str = ""

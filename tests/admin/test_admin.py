@@ -186,10 +186,10 @@ async def test_no_name_server_is_unreachable() -> None:
     [(("east", "west"), "which cluster? there are east, west"), ((), "no cluster is there")],
 )
 async def test_a_change_needs_a_cluster_unless_there_is_one(names, reason, monkeypatch) -> None:
-    async def cluster_info(_admin: Admin) -> ClusterInfo:
+    async def cluster_routes(_admin: Admin) -> ClusterInfo:
         return ClusterInfo(cluster_addr_table=dict.fromkeys(names, ()))
 
-    monkeypatch.setattr(Admin, "cluster_info", cluster_info)
+    monkeypatch.setattr(Admin, "cluster_routes", cluster_routes)
 
     with pytest.raises(UnknownName, match=re.escape(reason)):
         await Admin(DOWN_1).update_topic("T")

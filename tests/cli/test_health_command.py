@@ -66,6 +66,8 @@ def test_the_answer_for_programs(dledger: Any, fake: FakeCluster) -> None:
             "term": 7,
             "voters": 1,
             "votersReady": 1,
+            "stableAddress": None,
+            "reachedNode": None,
         }
     ] == document["groups"]
     assert [True, False] == [each["answers"] for each in document["nameServers"]]

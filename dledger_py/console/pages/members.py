@@ -155,6 +155,8 @@ def _unusable(group: BrokerGroup, node: str, address: str) -> str:
 
 
 def _without_leader(group: BrokerGroup) -> str:
+    if group.health.is_seen_from_outside:
+        return f"The console cannot reach the members of {group.name}, only its stable address."
     return "" if group.leader else f"{group.name} has no leader, and only a leader can do this."
 
 

@@ -1,0 +1,172 @@
+"""Responds to operators for the whole group, whichever member a load balancer has picked.
+
+Tools assume that the address with id 0 is the leader: they read a setting immediately after they
+have changed it, and expect that this broker has counted all messages. Behind a stable address a
+follower therefore passes reads to the leader, and every member adds the counts of the others.
+
+Invariants:
+- A member that does not respond in time is left out. Without a leader, a member responds from what
+  it has applied, as it does without a stable address.
+- A request that another member has forwarded is served from this member's own state.
+- Requests about a single member (runtime table, settings, replication) are not affected.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, Final
+
+import trio
+from attrs import evolve
+
+from dledger_py.access.forwarding import FORWARDED_BY
+from dledger_py.broker.clients.client_calls import handed_on
+from dledger_py.broker.context import BrokerContext
+from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.statistics import ConsumeStats, StatisticReply, Sum
+from dledger_py.remoting.router import Answer, Refused, RequestContext, Route, Routes, refusal
+from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+
+MEMBER_TIMEOUT_S: Final = 0.5
+"""A member that runs responds within milliseconds, and tools make many requests in a row."""
+
+SEARCH_TIMEOUT_S: Final = 3.0
+"""A search by key may read the log. Tools wait five seconds, which leaves time to search here."""
+
+READ_AT_LEADER: Final = (
+    RequestCode.GET_TOPIC_CONFIG,
+    RequestCode.GET_ALL_TOPIC_CONFIG,
+    RequestCode.GET_TOPIC_STATS_INFO,
+    RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG,
+    RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG,
+    RequestCode.GET_ALL_MESSAGE_REQUEST_MODE,
+    RequestCode.GET_ALL_CONSUMER_OFFSET,
+    RequestCode.GET_BROKER_CONSUME_STATS,
+    RequestCode.QUERY_TOPICS_BY_CONSUMER,
+    RequestCode.QUERY_TOPIC_CONSUME_BY_WHO,
+    RequestCode.QUERY_CONSUME_TIME_SPAN,
+    RequestCode.QUERY_CONSUME_QUEUE,
+    RequestCode.QUERY_MESSAGE,
+    RequestCode.SEARCH_OFFSET_BY_TIMESTAMP,
+    RequestCode.AUTH_GET_USER,
+    RequestCode.AUTH_LIST_USER,
+    RequestCode.AUTH_GET_ACL,
+    RequestCode.AUTH_LIST_ACL,
+)
+
+OwnAnswer = Callable[[], Awaitable[Answer[Any]]]
+Strategy = Callable[[BrokerContext, RequestContext, OwnAnswer], Awaitable[Answer[Any]]]
+
+
+def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
+    """The routes, changed as described above if the group has a stable address."""
+    if not broker.config.stable_address:
+        return routes
+    strategies: dict[int, Strategy] = {
+        **dict.fromkeys(READ_AT_LEADER, _read_at_leader),
+        RequestCode.VIEW_MESSAGE_BY_ID: _read_here_or_at_leader,
+        RequestCode.GET_CONSUME_STATS: partial(_combined, _combine_progress),
+        RequestCode.VIEW_BROKER_STATS_DATA: partial(_combined, _combine_counts),
+    }
+    changed = {
+        code: _with_strategy(broker, routes.by_code[code], strategy)
+        for code, strategy in strategies.items()
+    }
+    return evolve(routes, by_code={**routes.by_code, **changed})
+
+
+def _with_strategy(broker: BrokerContext, route: Route, strategy: Strategy) -> Route:
+    async def handle(request: Any, context: RequestContext) -> Answer[Any]:
+        async def own_answer() -> Answer[Any]:
+            try:
+                result = route.method(request, context)
+                answer: Answer[Any] = await result if route.is_async else result
+            except Refused as error:
+                return refusal(error)
+            return answer
+
+        if FORWARDED_BY in context.frame.fields:
+            return await own_answer()
+        return await strategy(broker, context, own_answer)
+
+    return evolve(route, method=handle, is_async=True)
+
+
+async def _read_at_leader(
+    broker: BrokerContext, context: RequestContext, own_answer: OwnAnswer
+) -> Answer[Any]:
+    return await _leaders_answer(broker, context) or await own_answer()
+
+
+async def _read_here_or_at_leader(
+    broker: BrokerContext, context: RequestContext, own_answer: OwnAnswer
+) -> Answer[Any]:
+    """A stored message never changes, so only one that is missing here needs the leader."""
+    answer = await own_answer()
+    if answer.code != ResponseCode.SYSTEM_ERROR:
+        return answer
+    return await _leaders_answer(broker, context) or answer
+
+
+async def _leaders_answer(broker: BrokerContext, context: RequestContext) -> Answer[Any] | None:
+    leader = broker.view().leader
+    if leader is None or leader == broker.config.node:
+        return None
+    is_search = context.frame.code == RequestCode.QUERY_MESSAGE
+    timeout_s = SEARCH_TIMEOUT_S if is_search else MEMBER_TIMEOUT_S
+    frame = await broker.leadership.ask(leader, context, timeout_s)
+    return None if frame is None else handed_on(frame)
+
+
+async def _combined(
+    combine: Callable[[Sequence[bytes]], bytes],
+    broker: BrokerContext,
+    context: RequestContext,
+    own_answer: OwnAnswer,
+) -> Answer[Any]:
+    """*combine* gets the bodies of all members that have one, beginning with the leader's."""
+    own = await own_answer()
+    answers = {broker.config.node: own}
+
+    async def ask(member: str) -> None:
+        if (frame := await broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)) is not None:
+            answers[member] = handed_on(frame)
+
+    async with trio.open_nursery() as nursery:
+        for member in broker.other_members():
+            nursery.start_soon(ask, member)
+    leader = broker.view().leader
+    bodies = [
+        answers[member].body
+        for member in sorted(answers, key=lambda member: member != leader)
+        if answers[member].code == ResponseCode.SUCCESS
+    ]
+    return Answer(body=combine(bodies)) if bodies else own
+
+
+def _combine_progress(bodies: Sequence[bytes]) -> bytes:
+    """The leader's offsets, with the pulls that any member has served."""
+    reports = [decode_body(ConsumeStats, body, dialect_bytes_max=len(body)) for body in bodies]
+    # A member that the consumers have left may remember a pull from before a reset.
+    serving = [report for report in reports if report.consume_tps] or reports
+    table = {}
+    for queue, progress in reports[0].offset_table.items():
+        rows = [report.offset_table[queue] for report in serving if queue in report.offset_table]
+        pulled = [row.pull_offset for row in rows if row.pull_offset > row.consumer_offset]
+        table[queue] = evolve(progress, pull_offset=max([progress.consumer_offset, *pulled]))
+    consume_tps = sum(report.consume_tps for report in reports)
+    return encode_body(ConsumeStats(offset_table=table, consume_tps=consume_tps))
+
+
+def _combine_counts(bodies: Sequence[bytes]) -> bytes:
+    reports = [decode_body(StatisticReply, body) for body in bodies]
+    return encode_body(
+        StatisticReply(
+            stats_minute=_total([report.stats_minute for report in reports]),
+            stats_hour=_total([report.stats_hour for report in reports]),
+            stats_day=_total([report.stats_day for report in reports]),
+        )
+    )
+
+
+def _total(parts: Sequence[Sum]) -> Sum:
+    return Sum(sum=sum(part.sum for part in parts), tps=sum(part.tps for part in parts))

@@ -1,0 +1,144 @@
+"""Judges the stable address of a broker group: who agrees on it, and where it leads. Pure.
+
+An operator adds, changes or removes the setting on one member after the other, and waits for
+`dledger health` after each restart. So members that disagree are only a note, as long as every
+address that clients get works.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from dledger_py.admin.records import (
+    MembersOutOfReach,
+    MemberState,
+    NameServerState,
+    StableAddressState,
+)
+from dledger_py.client.errors import ClientError, TlsFailed, Unreachable
+from dledger_py.monitoring.health import Finding, Severity
+
+ABOUT: Final = "stable address"
+
+
+def addresses_of(
+    members: Sequence[MemberState], name_servers: Sequence[NameServerState]
+) -> tuple[str, ...]:
+    """The stable addresses that name servers show for one group, then others that its members
+    have in their settings. There is at most one unless they disagree."""
+    shown = _shown(members[0].broker_name, name_servers).values()
+    configured = (member.stable_address for member in members)
+    return tuple(filter(None, dict.fromkeys((*shown, *configured))))
+
+
+def wrong_destination(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:
+    """Why the broker with this runtime table is not one of *members*; None if it is."""
+    address = runtime.get("memberAddress")
+    if address is None:  # releases before 0.4 report only their node
+        nodes = {member.node for member in members if "memberAddress" not in member.runtime}
+        if runtime.get("raftNode") in nodes:
+            return None
+        return "it leads to a broker that is not a member of this group"
+    for member in members:
+        if address in (member.address, member.runtime.get("memberAddress")):
+            return None
+    return (
+        f"it leads to {runtime.get('raftNode')} of {runtime.get('brokerName')} at {address}, which"
+        " is not a member of this group"
+    )
+
+
+def judge_stable_address(
+    members: Sequence[MemberState],
+    name_servers: Sequence[NameServerState],
+    states: Sequence[StableAddressState],
+) -> list[Finding]:
+    """The problems of one group. *states* are the addresses that were tried."""
+    name = members[0].broker_name
+    shown = _shown(name, name_servers)
+    findings = [_broken(state, shown) for state in states if state.failure is not None]
+    nodes_by_address: dict[str, list[str]] = {}
+    for member in members:
+        if member.failure is None:
+            nodes_by_address.setdefault(member.stable_address, []).append(member.node)
+    if len(nodes_by_address) > 1:
+        return [*findings, _disagreement(name, nodes_by_address)]
+    for agreed in nodes_by_address:
+        findings += [
+            _not_shown(name, name_server, agreed, address)
+            for name_server, address in shown.items()
+            if address != agreed
+        ]
+    return findings
+
+
+def out_of_reach(broker_name: str, address: str, members: Iterable[str]) -> MembersOutOfReach:
+    """The error for a group that responds at its stable *address*, and at none of *members*."""
+    return MembersOutOfReach(
+        address,
+        f"{broker_name} responds at its stable address {address}, but none of its members can be"
+        f" reached from this machine: {', '.join(filter(None, members))}",
+    )
+
+
+def describe_failure(address: str, error: ClientError) -> str:
+    """Why a request to a stable address failed, and what to check."""
+    if isinstance(error, TlsFailed):
+        host = address.rpartition(":")[0]
+        reason = error.reason.rstrip(".")
+        return f"{reason}. The certificate of every member must be valid for {host}"
+    reason = error.reason if isinstance(error, Unreachable) else error.args[0]
+    return f"{reason}. Check the load balancer"
+
+
+def _shown(broker_name: str, name_servers: Sequence[NameServerState]) -> dict[str, str]:
+    """By name server that knows the group: its stable address there, or an empty string."""
+    return {
+        name_server.address: name_server.stable_addresses.get(broker_name, "")
+        for name_server in name_servers
+        if name_server.info is not None and broker_name in name_server.info.broker_addr_table
+    }
+
+
+def _broken(state: StableAddressState, shown: Mapping[str, str]) -> Finding:
+    clients_get_only_this = set(shown.values()) == {state.address}
+    return Finding(
+        severity=Severity.UNAVAILABLE if clients_get_only_this else Severity.DEGRADED,
+        about=ABOUT,
+        text=f"the stable address {state.address} of {state.broker_name} does not work:"
+        f" {state.failure}",
+        broker_name=state.broker_name,
+        address=state.address,
+    )
+
+
+def _disagreement(broker_name: str, nodes_by_address: Mapping[str, Sequence[str]]) -> Finding:
+    settings = "; ".join(
+        f"{address or 'none'} on {', '.join(nodes)}" for address, nodes in nodes_by_address.items()
+    )
+    return Finding(
+        severity=Severity.NOTE,
+        about=ABOUT,
+        text=f"the members of {broker_name} have different stable addresses ({settings}): set the"
+        " same stable_address on all of them",
+        broker_name=broker_name,
+    )
+
+
+def _not_shown(broker_name: str, name_server: str, agreed: str, shown: str) -> Finding:
+    if shown:
+        text = (
+            f"gives clients the stable address {shown} for {broker_name}, but the members that"
+            f" respond have {agreed or 'none'}"
+        )
+    else:
+        text = (
+            f"does not give clients the stable address {agreed} of {broker_name}, so they are slow"
+            " to find a new leader. It must run dledger-py 0.4 or later"
+        )
+    return Finding(
+        severity=Severity.DEGRADED,
+        about=ABOUT,
+        text=f"name server {name_server} {text}",
+        broker_name=broker_name,
+        address=name_server,
+    )
