@@ -49,6 +49,7 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.recalling import recall
 from dledger_py.client.replying import Replier, Requests
 from dledger_py.client.routes import Routes
+from dledger_py.client.stable_addresses import StableConnections
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
     From,
@@ -118,6 +119,7 @@ class Client:
             self._producer = MeasuredSender(self._producer, metrics)
         self._puller = Puller(routes, asker)
         self._membership = Membership(pool, routes, client_id, producer_group)
+        self._stable_connections = StableConnections(tasks, pool, routes, self._membership)
         replier = Replier(routes, asker, producer_group, self._ids.make, self._now_s)
         self._services = Services(
             pool, routes, asker, self._membership, replier, timeout_s, self._tracer, tasks

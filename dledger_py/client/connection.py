@@ -11,9 +11,10 @@ Invariants:
 * One task checks all deadlines, every `SWEEP_S`; a cancel scope per call would cost as much as the
   call. So a call may end up to `SWEEP_S` after its deadline.
 * A cancelled call leaves the connection usable: its answer is dropped when it comes.
-* If nothing came from the server since a call was made `SILENT_S` or more ago, the connection is
-  aborted. So calls that may take longer (held pulls) do not wait for a dead server, and requests
-  that have not arrived by then do not arrive later.
+* If a call times out after `SILENT_S` or more, and nothing has come from the server for half of
+  that time, the connection is aborted. So calls that may take longer (held pulls) do not wait for a
+  dead server, requests that have not arrived by then do not arrive later, and the next attempt at a
+  stable address can reach another member.
 * The end of the connection fails every pending call with `ConnectionLost`: indefinite.
   `Unreachable` (never connected) and `ClientClosed` (nothing written) are definite.
 * Bytes that are not the protocol end the connection at once: `GarbageReceived`.
@@ -172,6 +173,10 @@ class Connection:
     async def wait_closed(self) -> None:
         """Wait until the connection has ended."""
         await self._ended.wait()
+
+    def silent_s(self) -> float:
+        """The time since the last bytes arrived from the server."""
+        return self._now() - self._heard_at
 
     def statistics(self) -> ConnectionStatistics:
         """The counters at this moment."""
@@ -440,13 +445,12 @@ class Connection:
             await anyio.sleep(SWEEP_S)
             now = self._now()
             late = [opaque for opaque, call in self._pending.items() if call.due <= now]
-            silent = False
+            overdue = False
             for opaque in late:
                 call = self._pending.pop(opaque)
                 call.fail(CallTimedOut(f"{self.address} did not answer in time"))
-                silent |= self._heard_at < call.asked_at <= now - SILENT_S
-            if silent:
-                silent_s = now - self._heard_at
+                overdue |= call.asked_at <= now - SILENT_S
+            if overdue and (silent_s := now - self._heard_at) > SILENT_S / 2:
                 why = f"{self.address} has been silent for {silent_s:.1f} s"
                 self.abort(lambda: ConnectionLost(why))  # noqa: B023 - left at once
                 everything.cancel()

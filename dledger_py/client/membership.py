@@ -15,6 +15,7 @@ Invariants:
 """
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 
 import anyio
@@ -71,7 +72,9 @@ class Membership:
         self._producers = (ProducerData(group_name=producer_group),)
         self._joined: dict[str, _Joined] = {}
         self._new: set[str] = set()
-        self._under_way: set[str] = set()
+        self._dialling: Counter[str] = Counter()
+        """By address, the heartbeats that wait for a connection, and will be the first on it."""
+        self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
         self._everywhere = False
         self._others: tuple[str, ...] = ()
@@ -79,6 +82,14 @@ class Membership:
         self._refusals: dict[str, str] = {}
         """By address, why a broker refused the last heartbeat."""
         pool.on_opened(self._connection_opened)
+
+    def on_heartbeat(self, callback: Callable[[str], None]) -> None:
+        """Call *callback* with the address before each heartbeat."""
+        self._on_heartbeat.append(callback)
+
+    def expects_requests_from(self, address: str) -> bool:
+        """Whether this broker may send the client notifications, replies or transaction checks."""
+        return (self._everywhere or bool(self._joined)) and address in self._brokers()
 
     def heartbeat_everywhere(self) -> None:
         """Send heartbeats to every broker of the cluster from now on, beginning at once."""
@@ -142,14 +153,10 @@ class Membership:
         logged. A broker that already knows the other groups gets only *group*, if it is given."""
         # In the order of the routes, so that a run can be repeated exactly.
         targets = tuple(dict.fromkeys(self._brokers() if addresses is None else addresses))
-        self._under_way.update(targets)
-        try:
-            with anyio.move_on_after(HEARTBEAT_TIMEOUT_S):
-                async with anyio.create_task_group() as tasks:
-                    for address in targets:
-                        tasks.start_soon(self._heartbeat, address, group)
-        finally:
-            self._under_way.difference_update(targets)
+        with anyio.move_on_after(HEARTBEAT_TIMEOUT_S):
+            async with anyio.create_task_group() as tasks:
+                for address in targets:
+                    tasks.start_soon(self._heartbeat, address, group)
 
     def check_admitted(self, group: str, addresses: Iterable[str]) -> None:
         """**Raises** AccessDenied if one of these brokers denied the last heartbeat for *group*."""
@@ -178,9 +185,18 @@ class Membership:
             except ClientError as error:
                 logger.debug("%s took no heartbeat: %s", connection.address, error)
 
-    async def _heartbeat(self, address: str, group: str | None) -> None:
+    async def _connection(self, address: str) -> Connection:
+        self._dialling[address] += 1
         try:
-            connection = await self._pool.get(address)
+            return await self._pool.get(address)
+        finally:
+            self._dialling[address] -= 1
+
+    async def _heartbeat(self, address: str, group: str | None) -> None:
+        for callback in self._on_heartbeat:
+            callback(address)
+        try:
+            connection = await self._connection(address)
             if group in self._joined and self._registered.get(address) is connection:
                 groups = [self._joined[group]]
             else:
@@ -238,7 +254,7 @@ class Membership:
             return self._others
 
     def _connection_opened(self, address: str) -> None:
-        if address not in self._under_way:
+        if not self._dialling[address]:
             self._new.add(address)
             self._wake.set()
 

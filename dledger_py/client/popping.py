@@ -429,7 +429,7 @@ class PopConsumer:
                 failures += 1
                 level = logging.WARNING if failures == 3 else logging.DEBUG
                 logger.log(level, "%s cannot pop %s at the moment: %s", self.group, queue, error)
-                await anyio.sleep(retry.CONSUME_BACK_OFF.pause_s(failures, random.random()))
+                await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
     def _capacity(self) -> int:
         """How many more messages may be popped."""

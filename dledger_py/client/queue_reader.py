@@ -278,7 +278,7 @@ class QueueReader:
             self._on_unregistered()
         level = logging.WARNING if failures == 3 else logging.DEBUG
         logger.log(level, "%s cannot be read at the moment: %s", self.queue, error)
-        await anyio.sleep(retry.CONSUME_BACK_OFF.pause_s(failures, random.random()))
+        await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
     async def _read(self) -> None:
         progress = self._progress

@@ -20,6 +20,8 @@ from enum import Enum
 
 from attrs import frozen
 
+from dledger_py.client.errors import ClientError, ConnectionLost, Unreachable
+
 FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 0.2
 
@@ -109,6 +111,18 @@ REDELIVERY_BACK_OFF = BackOff(first_s=1.0, longest_s=60.0)
 
 CONSUME_BACK_OFF = BackOff(first_s=0.1, longest_s=3.0)
 """Pauses of a consumer's own loops after a failure; Java and Go always wait 3 s."""
+
+QUICK_RECONNECTS = 50
+"""After a connection has failed, a consumer's pauses do not grow for this many attempts, which take
+about four seconds. A load balancer needs a few health checks to find the next leader, and pauses
+that doubled meanwhile could make the outage twice as long."""
+
+
+def consumer_pause_s(error: ClientError, failures: int, roll: float) -> float:
+    """The pause of a consumer's loop after *error*, the last of so many *failures* in a row."""
+    if isinstance(error, Unreachable | ConnectionLost):
+        failures = max(1, failures - QUICK_RECONNECTS)
+    return CONSUME_BACK_OFF.pause_s(failures, roll)
 
 
 DELAY_LEVELS_S = (1, 5, 10, 30, *(60 * n for n in range(1, 11)), 1200, 1800, 3600, 7200)

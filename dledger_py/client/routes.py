@@ -30,7 +30,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.pool import Pool
 from dledger_py.client.route_tables import DEFAULT_TOPIC, TopicRoute, inherit, parse_route
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.routes import ClusterInfo
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 
@@ -156,8 +156,22 @@ class Routes:
         raise NoRoute(topic, "it does not exist")
 
     async def all_brokers(self) -> tuple[str, ...]:
-        """The addresses of all members of all broker groups.  **Raises** as `get`."""
-        return await self._first_answer(self._ask_brokers, "")
+        """The addresses that routes have for all broker groups.  **Raises** as `get`."""
+        return tuple(
+            address
+            for group in await self._first_answer(self._ask_groups, "")
+            for _, address in sorted(group.broker_addrs.items())
+        )
+
+    async def is_stable(self, address: str) -> bool:
+        """Whether *address* is the stable address of a broker group.  **Raises** as `get`."""
+        routed = (group for route in self._known.values() for group in route.groups.values())
+        if any(address in group.addresses and len(group.addresses) > 1 for group in routed):
+            return False
+        return any(
+            group.member_addrs is not None and address in group.broker_addrs.values()
+            for group in await self._first_answer(self._ask_groups, "")
+        )
 
     async def _ask(self, topic: str) -> TopicRoute | None:
         """The answer of the first name server that gives one; None if it knows no route."""
@@ -182,15 +196,10 @@ class Routes:
         assert failure is not None
         raise failure
 
-    async def _ask_brokers(self, address: str, _topic: str) -> tuple[str, ...]:
+    async def _ask_groups(self, address: str, _topic: str) -> tuple[BrokerData, ...]:
         connection = await self._pool.get(address)
         reply = await connection.call(GetClusterInfo(), timeout_s=ASK_TIMEOUT_S)
-        found = decode_body(ClusterInfo, reply.body)
-        return tuple(
-            each
-            for group in found.broker_addr_table.values()
-            for _, each in sorted(group.broker_addrs.items())
-        )
+        return tuple(decode_body(ClusterInfo, reply.body).broker_addr_table.values())
 
     async def _ask_one(self, address: str, topic: str) -> TopicRoute | None:
         connection = await self._pool.get(address)

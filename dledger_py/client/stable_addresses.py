@@ -1,0 +1,87 @@
+"""Keeps a working connection to each stable address, for clients that brokers send requests to.
+
+Without a stable address, a client is connected to every member, so the next leader can reach it for
+a reply or a transaction check. With one, it has a single connection. This module reopens that
+connection when it ends, and gives it up when the member behind it is silent.
+
+A route does not say whether its only address is a stable one, so a name server is asked once for
+each such address. Other addresses get no additional requests.
+
+See also: `membership`, which sends a heartbeat on each new connection.
+"""
+
+import logging
+import random
+from contextlib import suppress
+from typing import Final
+
+import anyio
+
+from dledger_py.client import retry
+from dledger_py.client._tasks import Starter
+from dledger_py.client.connection import SILENT_S, Connection
+from dledger_py.client.errors import ClientClosed, ClientError
+from dledger_py.client.membership import Membership
+from dledger_py.client.pool import Pool
+from dledger_py.client.routes import REFRESH_S, Routes
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+
+logger = logging.getLogger(__name__)
+
+PROBE_S: Final = 2.0
+"""A connection on which nothing has arrived for this long gets a small request. A silent member is
+then noticed within `PROBE_S + SILENT_S`, and an idle client costs one request in this time."""
+
+
+class StableConnections:
+    """The connections of one client to stable addresses."""
+
+    def __init__(self, tasks: Starter, pool: Pool, routes: Routes, membership: Membership) -> None:
+        self._tasks = tasks
+        self._pool = pool
+        self._routes = routes
+        self._membership = membership
+        self._examined: set[str] = set()
+        membership.on_heartbeat(self._examine)
+
+    def _examine(self, address: str) -> None:
+        if address not in self._examined and self._membership.expects_requests_from(address):
+            self._examined.add(address)
+            self._tasks.start_soon(self._keep, address, name=f"keep {address} connected")
+
+    async def _keep(self, address: str) -> None:
+        with suppress(ClientClosed):
+            if await self._is_stable(address):
+                await self._reconnect_while_needed(address)
+                self._examined.discard(address)
+
+    async def _is_stable(self, address: str) -> bool:
+        while True:
+            try:
+                return await self._routes.is_stable(address)
+            except ClientClosed:
+                raise
+            except ClientError as error:
+                logger.debug("no name server listed the brokers: %s", error)
+                await anyio.sleep(REFRESH_S)
+
+    async def _reconnect_while_needed(self, address: str) -> None:
+        failures = 0
+        while self._membership.expects_requests_from(address):
+            try:
+                await _probe_when_idle(await self._pool.get(address))
+                failures = 0
+            except ClientClosed:
+                raise
+            except ClientError as error:
+                failures += 1
+                logger.debug("reconnecting to %s: %s", address, error)
+                await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
+
+
+async def _probe_when_idle(connection: Connection) -> None:
+    """Wait for up to `PROBE_S`, and check the connection. **Raises** ClientError if it failed."""
+    with anyio.move_on_after(max(0.0, PROBE_S - connection.silent_s())):
+        await connection.wait_closed()
+    if connection.closed or connection.silent_s() >= PROBE_S:
+        await connection.call(GetFeatureLevel(), timeout_s=SILENT_S)  # a timeout aborts it
