@@ -20,6 +20,7 @@ failed write, a damaged log, a command that this release does not understand) en
     ├─ check back           asks producers what became of their transactions, if it leads
     ├─ feature level        raises the group's feature level once all members know it, if it leads
     ├─ preferred leader     hands leadership to the preferred member, if that is another one
+    ├─ client sharing       copies the other members' clients, if the group has a stable address
     ├─ shared listeners     accepts connections at a stable address on this machine, if it leads
     ├─ monitor              looks for events: members, disk, certificates, stuck consumers
     └─ handover             hands leadership over before a planned stop
@@ -48,7 +49,9 @@ from dledger_py.actors import (
     TreeNode,
     fail_stop_in,
 )
+from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.heartbeats import Heartbeats
+from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.watch import ClockWatch
 from dledger_py.broker.config import BrokerConfig
@@ -122,7 +125,8 @@ class Broker:
         self.preferred_leader = PreferredLeader(context, self.clock_watch)
         self.pop_queues = PopQueues(context)
         self.pop_owners = PopOwners(context)
-        self.heartbeats = Heartbeats(context, self.pop_owners)
+        self.sharing = ClientSharing(context, ClientCalls(context))
+        self.heartbeats = Heartbeats(context, self.pop_owners, self.sharing)
         self.effects = EffectPerformer(context, self.deliveries, self.redelivery)
         context.serve(
             request_handlers(
@@ -139,6 +143,7 @@ class Broker:
         self._listening = Listening(context, on_ready or _nothing)
         context.settings.on_change(self._settings_changed)
         context.ledger.on_role_change(self._ledger_role_changed)
+        context.leadership.on_handover = self._leading_changed
         context.ledger.after_turn(context.flush)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
         self.supervisor = self._tree(alone=peer_acceptor is None)
@@ -167,6 +172,8 @@ class Broker:
         ]
         if config.preferred_leader not in ("", config.node):
             children.append(Child("preferred leader", lambda: self.preferred_leader))
+        if config.stable_address:
+            children.append(Child("client sharing", lambda: self.sharing))
         if listeners_of(context):
             children.append(Child("shared listeners", lambda: SharedListeners(context)))
         children.append(Child("monitor", lambda: self.monitor))
@@ -260,6 +267,11 @@ class Broker:
         context.registrar.changed()
         self.feature_levels.role_changed()
         self.preferred_leader.role_changed()
+        self._leading_changed()
+
+    def _leading_changed(self) -> None:
+        """Start or stop the work of a leader, also around a handover."""
+        context = self.context
         leads = context.leadership.leads
         if leads != self._led:
             self._led = leads

@@ -15,7 +15,6 @@ from dledger_py.broker.admin.settings import Settings
 from dledger_py.broker.admin.topics import Topics
 from dledger_py.broker.admin.unsupported import with_refusals
 from dledger_py.broker.admin.users import UserAdministration
-from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.heartbeats import Heartbeats
 from dledger_py.broker.clients.relays import Relays
 from dledger_py.broker.clients.replies import Replies
@@ -59,7 +58,7 @@ def request_handlers(
 ) -> Routes:
     """All handlers, by the codes that they answer."""
     lookups = Lookups(broker, KeySearch(broker, key_index))
-    calls = ClientCalls(broker)
+    calls = heartbeats.sharing.calls
     topic_checks = TopicChecks(broker)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
@@ -80,6 +79,7 @@ def request_handlers(
                 Peeking(broker, pop_queues),
                 Acknowledging(broker),
                 heartbeats,
+                heartbeats.sharing,
                 Replies(broker, calls),
                 Relays(broker, calls, lookups),
                 lookups,

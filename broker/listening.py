@@ -1,14 +1,55 @@
-"""The listener for clients, as an actor of a member."""
+"""The listener for clients, as an actor of a member, and how it parts with them at a planned stop.
+
+Several clients do not notice that a connection has ended while they wait for a response on it. They
+wait for their timeout instead: 3 s for a send, 30 s for a pull. So a member that stops first gets
+its clients to have no request open, and only then closes their connections:
+
+1. It refuses pulls and pops, which makes consumers pause for their retry delay. Clients that know
+   GO_AWAY get that for every request, and repeat it on a new connection immediately.
+2. It closes a connection directly after a response, when the next request is furthest away.
+3. It closes the other connections as soon as they have no open request.
+
+Without a stable address clients have nowhere to go, so the first two steps take no time. With one,
+a member that is cut off from its group parts with its clients in the same way.
+"""
 
 from collections.abc import Callable
-from typing import Never
+from typing import Final, Never
 
+import structlog
 import trio
-from attrs import define
+from attrs import define, evolve
 
 from dledger_py.actors import FailStop, Inbox
 from dledger_py.broker.context import BrokerContext
+from dledger_py.remoting.router import Connection, Refused
 from dledger_py.remoting.server import AddressUnavailable
+from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+from dledger_py.remoting.wire.frame import ONE_WAY, Frame
+
+log = structlog.get_logger()
+
+STEP_S: Final = 0.25
+"""The length of the first two steps. Together they are shorter than any client's retry delay."""
+
+OPEN_REQUESTS_S: Final = 1.0  # the longest that the third step takes
+LOOK_S: Final = 0.01
+
+ISOLATED_S: Final = (2, 6, 15, 30)
+"""After so many seconds without contact to its group, a member closes its connections. It repeats
+that for load balancers that notice late, but not for ever: it may be the only member that is left."""
+
+GO_AWAY_VERSION: Final = 477
+"""Java 5.3.2. Earlier clients do not reconnect reliably, so RocketMQ does not send it to them."""
+
+_HELD: Final = frozenset(
+    {
+        RequestCode.PULL_MESSAGE,
+        RequestCode.LITE_PULL_MESSAGE,
+        RequestCode.POP_MESSAGE,
+        RequestCode.NOTIFICATION,
+    }
+)
 
 
 @define(eq=False)
@@ -40,7 +81,58 @@ class Listening:
             if not self._told:
                 self._told = True
                 self.on_ready()
-            await inbox.wait_closed()
-            broker.long_polls.end_all()  # a last answer instead of a broken connection
-            broker.held_pops.end_all()
+            async with trio.open_nursery() as watching:
+                if broker.config.stable_address:
+                    watching.start_soon(self._drain_when_isolated)
+                await inbox.wait_closed()
+                watching.cancel_scope.cancel()
+            broker.server.close_listeners()
+            await self._drain()
             nursery.cancel_scope.cancel()
+
+    async def _drain_when_isolated(self) -> None:
+        """Not every load balancer cuts the connections of a member whose probes fail."""
+        broker, isolated_s = self.broker, 0
+        while True:
+            await trio.sleep(1)
+            is_isolated = broker.view().leader is None and broker.ledger.alone
+            isolated_s = isolated_s + 1 if is_isolated else 0
+            if isolated_s in ISOLATED_S:
+                log.info("broker.clients_sent_away", reason="no other member is in reach")
+                await self._drain()
+                broker.server.closes_after_responses = False
+                broker.server.use_routes(broker.routes)
+
+    async def _drain(self) -> None:
+        broker, server = self.broker, self.broker.server
+        step_s = STEP_S if broker.config.stable_address else 0.0
+        server.use_routes(evolve(broker.routes, admit=self._admit_while_draining, bulk=None))
+        broker.long_polls.end_all()  # a last answer instead of a broken connection
+        broker.held_pops.end_all()
+        await self._wait_for_clients(step_s)
+        server.closes_after_responses = True
+        await self._wait_for_clients(step_s)
+        with trio.move_on_after(OPEN_REQUESTS_S):
+            while server.close_idle():
+                await trio.sleep(LOOK_S)
+
+    async def _wait_for_clients(self, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            while self.broker.server.statistics().connections:
+                await trio.sleep(LOOK_S)
+
+    def _admit_while_draining(self, connection: Connection, frame: Frame) -> None:
+        broker = self.broker
+        if broker.routes.admit is not None:
+            broker.routes.admit(connection, frame)
+        remark = f"member {broker.config.node} is closing this connection; try again"
+        if broker.config.stable_address and _follows_go_away(frame):
+            raise Refused(remark, code=ResponseCode.GO_AWAY)
+        if frame.code in _HELD:
+            raise Refused(remark, code=ResponseCode.SERVICE_NOT_AVAILABLE)
+
+
+def _follows_go_away(frame: Frame) -> bool:
+    return (
+        frame.language == "JAVA" and frame.version >= GO_AWAY_VERSION and not frame.flag & ONE_WAY
+    )

@@ -41,7 +41,7 @@ class Consensus:
             raise InvalidParameter(f"node {node!r}: the group has {', '.join(nodes)}")
         self._require_leading()
         try:
-            await self.broker.ledger.transfer_leadership(node)
+            await self.broker.leadership.hand_over(node)
         except NotLeader as error:
             raise NoLeader(str(error)) from error
         except TransferFailed as error:

@@ -1,7 +1,8 @@
 """Keeps the connected producers and consumers, as their heartbeats describe them.
 
 Clients send a heartbeat to every member of the group each 30 seconds, so every member knows them
-all, and a new leader needs no handover. A client is removed when it unregisters, when its
+all, and a new leader needs no handover. (With a stable address, the members pass the heartbeats on:
+see `sharing`.) A client is removed when it unregisters, when its
 connection ends (Go's clients never unregister), or when it has been silent for two minutes.
 
 The last heartbeat of any of its consumers describes a consumer group: consumers with different
@@ -16,6 +17,7 @@ Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerMa
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 from attrs import define, field, frozen
@@ -34,10 +36,14 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.router import Connection
 
 SILENCE_MS: Final = 120_000  # Java's; clients send four heartbeats in it
+RETURN_MS: Final = 40_000
+"""A client that has lost its connection sends its next heartbeat within 30 s."""
 CLIENTS_MAX: Final = 100_000
 """Per member: limits the memory that heartbeats with invented ids can take."""
 KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
 """Memory for what consumers subscribe to: 100,000 topics of as many groups."""
+DISCONNECTED_BYTES_MAX: Final = KEPT_BYTES_MAX // 4
+"""The same for groups whose consumers have all lost their connections."""
 
 OVERLAP_MS: Final = 1_000
 """Two connections with one client id are two clients if each carried a heartbeat so long after the
@@ -61,6 +67,8 @@ class Client:
     beat_ms: int
     behind_proxy: tuple[str, int] | None = None
     """Its own host and port, if the connection is that of a proxy."""
+    is_remote: bool = False
+    """Whether it is connected to another member, which has reported it."""
     since_ms: int = field(init=False)
     """When this connection carried its first heartbeat."""
     reported: bool = field(default=False, init=False)
@@ -147,6 +155,12 @@ class ConsumerGroup:
         others = self._others.get(client.client_id, ())
         return next((each for each in others if each.connection is client.connection), None)
 
+    def local_clients(self) -> Iterator[Client]:
+        """The latest connection of each client id to this member."""
+        for client_id, current in self.clients.items():
+            connections = (current, *reversed(self._others.get(client_id, ())))
+            yield from islice((client for client in connections if not client.is_remote), 1)
+
     def beats_by(self, connection: Connection) -> str | None:
         """The id of the consumer that sends heartbeats on this connection, if there is one."""
         for client in self.clients.values():
@@ -173,8 +187,13 @@ class ConsumerGroup:
         return len(others) + 1 - before
 
     def rival(self, client: Client) -> Client | None:
-        """Another live client with this id. To be asked after a heartbeat of this one."""
+        """Another live client with this id. To be asked after a heartbeat of this one.
+
+        A connection to another member proves nothing: a client may connect to all of them.
+        """
         for other in self._others.get(client.client_id, ()):
+            if client.is_remote or other.is_remote:
+                continue
             overlap_ms = min(other.beat_ms - client.since_ms, client.beat_ms - other.since_ms)
             if overlap_ms >= OVERLAP_MS and not other.connection.closed:
                 return other
@@ -243,6 +262,15 @@ class ConsumerGroup:
         return old if is_same or self.told.has(old.topic, expression) else new
 
 
+@frozen
+class _Disconnected:
+    """The subscriptions of a group without consumers."""
+
+    group: ConsumerGroup
+    beat_ms: int
+    size_bytes: int
+
+
 @define(eq=False)
 class ClientTable:
     """All clients of this member."""
@@ -254,6 +282,9 @@ class ClientTable:
     _consumer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     _producer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     """The groups that each connection id has joined, until it closes or the group has no client."""
+    _disconnected: dict[str, _Disconnected] = field(factory=dict)
+    """The groups that lost their last consumer with its connection, oldest first."""
+    _disconnected_bytes: int = 0
     _clients: int = 0
     _bytes: int = 0
 
@@ -277,6 +308,7 @@ class ClientTable:
                 left_out = f"{CLIENTS_MAX} clients are connected: no room"
                 continue
             self._consumers[data.group_name] = group
+            self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
             here = member or client
             here.beat_ms = now_ms
@@ -353,11 +385,33 @@ class ClientTable:
         """Remove the clients of this connection; returns the consumer groups that they were in."""
         consumers = [name for _, name in self._consumer_names.remove_with(0, connection.id)]
         producers = [name for _, name in self._producer_names.remove_with(0, connection.id)]
+        for group in map(self._consumers.__getitem__, consumers):
+            if len(group.clients) == 1:
+                self._keep_disconnected(group)
         return self._remove(lambda client: client.connection is connection, consumers, producers)
+
+    def _keep_disconnected(self, group: ConsumerGroup) -> None:
+        self._forget_disconnected(group.name)
+        size = _SUBSCRIPTION_BYTES + size_of(group.subscriptions.values())
+        kept = ConsumerGroup(
+            group.name, message_model=group.message_model, subscriptions=group.subscriptions
+        )
+        (client,) = group.clients.values()
+        self._disconnected[group.name] = _Disconnected(kept, client.beat_ms, size)
+        self._disconnected_bytes += size
+        while self._disconnected_bytes > DISCONNECTED_BYTES_MAX:
+            self._forget_disconnected(next(iter(self._disconnected)))
+
+    def _forget_disconnected(self, name: str) -> None:
+        if (kept := self._disconnected.pop(name, None)) is not None:
+            self._disconnected_bytes -= kept.size_bytes
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
         """Remove clients that have been silent too long; returns the consumer groups that they were
         in."""
+        for name, kept in list(self._disconnected.items()):
+            if now_ms - kept.beat_ms > SILENCE_MS:
+                self._forget_disconnected(name)
         return self._remove(
             lambda client: now_ms - client.beat_ms > SILENCE_MS,
             [*self._consumers],
@@ -410,6 +464,16 @@ class ClientTable:
     def consumer_group(self, name: str) -> ConsumerGroup | None:
         """The group, if any of its consumers is connected."""
         return self._consumers.get(name)
+
+    def subscriber(self, name: str) -> ConsumerGroup | None:
+        """The group with its subscriptions, even if its consumers have just lost their connections.
+
+        Most clients pull on a new connection long before they send their next heartbeat.
+        """
+        group = self._consumers.get(name)
+        if group is None and (kept := self._disconnected.get(name)) is not None:
+            return kept.group
+        return group
 
     def producers(self, group: str) -> tuple[Client, ...]:
         """The connected producers of a group."""

@@ -1,6 +1,7 @@
 """Takes heartbeats of clients, tells consumers of changes in their group, and lists its members.
 
-Consumers send heartbeats to every member, so each answers from its own table. The leader also
+Consumers send heartbeats to every member, or the members share them (`sharing`), so each member
+answers from its own table. The leader also
 creates the groups that they consume in, with their retry topics: clients look for those at once.
 
 A client with the id of another client is kept in the table, and gets an error for each of its
@@ -9,7 +10,7 @@ heartbeats: clients write that to their logs and go on.
 Source: docs/development/protocol/consuming.md; ClientManageProcessor.java.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any, Final
 
 import structlog
@@ -20,11 +21,13 @@ from dledger_py.broker.admission import client_host
 from dledger_py.broker.clients.client_table import (
     WATCHED,
     Client,
-    ConsumerGroup,
     Heard,
 )
 from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
 from dledger_py.broker.clients.heartbeat_limits import body_size_error, heartbeat_error
+from dledger_py.broker.clients.notifications import notify_consumers
+from dledger_py.broker.clients.shared_table import Identity
+from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.consume.request_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.owners import PopOwners
@@ -36,7 +39,6 @@ from dledger_py.remoting.commands.clients import (
     GetConsumerIds,
     Heartbeat,
     HeartbeatReply,
-    NotifyConsumersChanged,
     UnregisterClient,
 )
 from dledger_py.remoting.commands.heartbeats import (
@@ -68,6 +70,7 @@ class Heartbeats:
 
     broker: BrokerContext
     pop_owners: PopOwners
+    sharing: ClientSharing
 
     @handles(Heartbeat)
     def beat(
@@ -105,11 +108,13 @@ class Heartbeats:
             broker.guard.note_producer(context, data.client_id)
         if data.without_sub:  # this broker does not offer it, but a client may know it from another
             complete = broker.client_table.refresh(data, client, beat_ms)
+            complete = complete and not broker.config.stable_address  # only full ones are shared
             return Answer(HeartbeatReply(subscription_changed=not complete))
         heard = broker.client_table.beat(data, client, beat_ms)
         if not is_proxied:  # a proxy's connection also carries the requests of other consumers
             self._end_unsubscribed(connection, data, heard)
-        self._notify(heard.changed)
+            self.sharing.heard(client, data)
+        notify_consumers(self.broker, heard.changed)
         _log(heard)
         for group in heard.changed:
             for item in group.subscriptions.values():
@@ -143,14 +148,18 @@ class Heartbeats:
         if request.consumer_group:
             self._end_waits(context.connection, request.consumer_group)
             self.pop_owners.left(context.connection, request.consumer_group)
-        self._notify(
+        notify_consumers(
+            self.broker,
             self.broker.client_table.unregister(
                 request.client_id,
                 request.consumer_group,
                 request.producer_group,
                 context.connection,
-            )
+            ),
         )
+        for group, is_consumer in ((request.consumer_group, True), (request.producer_group, False)):
+            identity = Identity(request.client_id, group or "", is_consumer)
+            self.sharing.unregistered(context.connection, identity)
         return Answer()
 
     @handles(CheckClientConfig)
@@ -180,7 +189,7 @@ class Heartbeats:
 
     def expire(self) -> None:
         """Remove clients that have been silent for too long."""
-        self._notify(self.broker.client_table.expire(self.broker.monotonic_ms()))
+        notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.look()
 
     def _admitted(self, heartbeat: HeartbeatData) -> HeartbeatData:
@@ -219,19 +228,7 @@ class Heartbeats:
 
     def _closed(self, connection: Connection) -> None:
         self.pop_owners.closed(connection)
-        self._notify(self.broker.client_table.connection_closed(connection))
-
-    def _notify(self, groups: Iterable[ConsumerGroup]) -> None:
-        """Tell the consumers of these groups to share their queues out again."""
-        for group in groups:
-            settings = self.broker.state.groups.get(group.name)
-            if group.message_model is MessageModel.BROADCASTING or (
-                settings is not None and not settings.notify_consumer_ids_changed_enable
-            ):
-                continue
-            for client in group.clients.values():
-                if not client.behind_proxy:  # those pop from all queues
-                    client.connection.request(NotifyConsumersChanged(consumer_group=group.name))
+        notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))
 
 
 def _unsupported(consumer: ConsumerData) -> str | None:

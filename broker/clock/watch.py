@@ -145,7 +145,7 @@ class ClockWatch(SupervisedTask):
             return
         group = self.broker.config.broker_name
         try:
-            await ledger.transfer_leadership(successor)
+            await self.broker.leadership.hand_over(successor)
         except LedgerError as error:
             self._handover_at = trio.current_time() + HANDOVER_PAUSE_S
             log.warning("clock.not_handed_over", group=group, to=successor, reason=str(error))

@@ -467,7 +467,7 @@ class Pulling:
 
     def _registered(self, request: PullMessage, settings: GroupConfig | None) -> MessageFilter:
         """The filter from the group's heartbeats."""
-        group = self.broker.client_table.consumer_group(request.consumer_group)
+        group = self.broker.client_table.subscriber(request.consumer_group)
         if group is None:
             raise SubscriptionMissing(request.consumer_group, request.topic)
         if (

@@ -125,7 +125,7 @@ class NameMetrics:
     async def _count(
         self, totals: Totals[tuple[str, ...]], clients: Iterable[Client], *labels: str
     ) -> None:
-        for client in tuple(clients):
+        for client in [client for client in clients if not client.is_remote]:
             language = client.language if client.language in LanguageCode.__members__ else "other"
             protocol = "grpc" if client.behind_proxy else "remoting"
             totals.add((language.lower(), version_text(client.version), protocol, *labels))

@@ -22,16 +22,13 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.client_table import WATCHED
+from dledger_py.broker.clients.client_table import RETURN_MS, WATCHED
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.commands.pops import ExpirePops, SuspendMessages
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES
 from dledger_py.broker.state.pops import Handle, PopKey
 from dledger_py.remoting.router import Connection
-
-RETURN_MS: Final = 40_000
-"""A client that has lost its connection sends its next heartbeat within 30 s."""
 
 EXPIRED_MAX: Final = 1_000
 """Pops of one log entry: 200 KB with the longest names."""

@@ -114,6 +114,14 @@ class DuplicateLookup:
             or names.is_dead_letter_topic(topic)
         )
 
+    def covers(self, topic: str, sent_properties: str) -> bool:
+        """Whether duplicates are looked for when a producer sends such a message."""
+        return (
+            _CAME_FROM_A_BROKER not in sent_properties
+            and bool(props.find(sent_properties, props.UNIQ_KEY))
+            and self.is_checked(topic)
+        )
+
     def identity_of(self, message: Message, sent_properties: str) -> int:
         """The identity of a message, or of the first one of a batch; 0 if its duplicates are not
         looked for. `sent_properties` are those that it came with."""

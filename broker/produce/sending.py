@@ -64,7 +64,7 @@ class Sending:
         """Store one message, or a batch of them, and answer where they are."""
         broker, body = self.broker, context.frame.body
         if not broker.leadership.leads:
-            return broker.leadership.relay(context)
+            return broker.leadership.relay(context, repeatable=self._is_deduplicated(request))
         broker.disk.admit()
         target = self.topic_checks.find_target(request, context)
         body_bytes_max = broker.config.max_message_bytes
@@ -92,6 +92,14 @@ class Sending:
         else:
             send.store(0)
         return send.deferred
+
+    def _is_deduplicated(self, request: SendMessage) -> bool:
+        """Whether the leader is certain to detect a repetition of this send."""
+        return (
+            self.duplicates is not None
+            and not request.batch
+            and self.duplicates.covers(request.topic, request.properties)
+        )
 
     def _identity(self, request: SendMessage, messages: Sequence[Message]) -> int:
         """What duplicates of the messages are found by; 0 if they are not looked for."""

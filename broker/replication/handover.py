@@ -18,7 +18,6 @@ from attrs import define
 from dledger_py.actors import Child, Inbox
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.ledger.ledger import Ledger
 
 log = structlog.get_logger()
 
@@ -55,20 +54,20 @@ def _drain_s(member: BrokerContext) -> float:
 
 async def _leave(member: BrokerContext) -> None:
     drained_at = trio.current_time() + _drain_s(member)
-    await _hand_over(member.ledger)
+    await _hand_over(member)
     if trio.current_time() < drained_at:
         await trio.sleep_until(drained_at)
-        await _hand_over(member.ledger)  # a preferred leader may have become the leader again
+        await _hand_over(member)  # a preferred leader may have become the leader again
 
 
-async def _hand_over(ledger: Ledger) -> None:
-    successor = ledger.best_successor()
+async def _hand_over(member: BrokerContext) -> None:
+    successor = member.ledger.best_successor()
     if successor is None:
         return
-    group = ledger.config.group
+    group = member.config.broker_name
     try:
         with trio.move_on_after(HANDOVER_S):
-            await ledger.transfer_leadership(successor)
+            await member.leadership.hand_over(successor)
             log.info("broker.handed_over", group=group, successor=successor)
     except LedgerError as error:
         log.info("broker.not_handed_over", group=group, successor=successor, reason=str(error))

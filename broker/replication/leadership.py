@@ -11,14 +11,16 @@ Invariants:
   again.
 - A request is sent a second time only if the first leader certainly did nothing with it: the
   request was not written to the connection, or the leader answered SERVICE_NOT_AVAILABLE, which
-  members use for definite refusals only.
+  members use for definite refusals only. The exception is a send that the next leader would
+  deduplicate: Go's client and ordered sends do not repeat it themselves.
+- During a handover writes wait for the next leader, as they do during an election.
 - Where that is uncertain the client is told so, and soon: a deposed leader answers within
   `LAST_ANSWERS_S` or not at all. The connection is then closed, which discards what has not
   arrived: the client tries again elsewhere, and a commit that arrives after that would undo later
   ones.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from typing import Any, Final, Never, Protocol
@@ -43,7 +45,7 @@ from dledger_py.remoting.router import (
     ResponseWriter,
     refusal,
 )
-from dledger_py.remoting.wire.codes import LASTING, ResponseCode
+from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, render_fields
 
 IN_HAND_MAX: Final = 10_000  # requests forwarded or waiting
@@ -52,6 +54,8 @@ ANSWER_TIMEOUT_S: Final = 3.0  # from when a request came: what clients themselv
 LAST_ANSWERS_S: Final = 0.05  # for a deposed leader: it answers all waiting requests at once
 DIAL_S: Final = 0.5  # time for a connection to the leader, if waiting for one allows no more
 REDIAL_S: Final = 0.05  # pause after a leader that could not be reached or was none
+SETTLE_S: Final = 0.25  # how long a handover waits for the entries in flight
+SETTLE_LOOK_S: Final = 0.001
 
 
 @frozen(kw_only=True)
@@ -84,6 +88,9 @@ class Leadership:
     dialer: Dialer = field(factory=Dialer)
     leads: bool = field(default=False, init=False)
     """Whether this member may write: it leads, and has applied all earlier entries."""
+    on_handover: Callable[[], None] = field(default=lambda: None, init=False)
+    """Called when the start or the end of a handover may have changed `leads`."""
+    _handovers: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event)
     _nursery: trio.Nursery | None = None
     _connections: dict[str, Connection] = field(factory=dict)
@@ -94,8 +101,9 @@ class Leadership:
     _forwarded: int = 0
     _refused: int = 0
 
-    def relay(self, context: RequestContext) -> DeferredResponse[Any]:
-        """Forward the request to the leader; the client is answered later.
+    def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
+        """Forward the request to the leader; the client is answered later. A `repeatable` request
+        has no further effect if it is carried out a second time.
 
         Raises: NoLeader for a request that another member forwarded already, TooBusy.
         """
@@ -111,7 +119,7 @@ class Leadership:
         deferred = context.deferred()
         self._in_hand += 1
         self._in_hand_bytes += size
-        self._nursery.start_soon(self._carry, context, deferred)
+        self._nursery.start_soon(self._carry, context, deferred, repeatable)
         return deferred
 
     async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
@@ -129,11 +137,30 @@ class Leadership:
         except (Unreachable, Indefinite, ClientClosed):
             return None
 
+    async def hand_over(self, successor: str) -> None:
+        """Hand leadership over without failing a write: those in flight complete first, and new
+        ones wait for the successor. **Raises** as `Ledger.transfer_leadership`."""
+        ledger = self.broker.ledger
+        self.broker.flush()
+        self._count_handovers(+1)
+        try:
+            with trio.move_on_after(SETTLE_S):
+                while ledger.has_pending_proposals:
+                    await trio.sleep(SETTLE_LOOK_S)
+            await ledger.transfer_leadership(successor)
+        finally:
+            self._count_handovers(-1)
+
+    def _count_handovers(self, change: int) -> None:
+        self._handovers += change
+        self.role_changed()
+        self.on_handover()
+
     def role_changed(self) -> None:
         """Have waiting requests look for the leader again. To be called at once when the role or
         the leader changes."""
         view = self.broker.view()
-        self.leads = view.role == "leader" and view.ready
+        self.leads = view.role == "leader" and view.ready and not self._handovers
         self._changed.set()
         self._changed = trio.Event()
         leader = view.leader
@@ -161,9 +188,14 @@ class Leadership:
             self._nursery = None
             nursery.cancel_scope.cancel()
 
-    async def _carry(self, context: RequestContext, deferred: DeferredResponse[Any]) -> None:
+    async def _carry(
+        self, context: RequestContext, deferred: DeferredResponse[Any], repeatable: bool
+    ) -> None:
         try:
-            answer = await self._answer(context, deferred)
+            came_at = trio.current_time()
+            answer = await self._answer(context, deferred, came_at)
+            if repeatable and answer is not None and _is_outcome_unknown(answer):
+                answer = await self._repeat(context, deferred, came_at) or answer
         finally:
             self._in_hand -= 1
             self._in_hand_bytes -= context.frame.size
@@ -172,11 +204,10 @@ class Leadership:
             self.broker.flush()
 
     async def _answer(
-        self, context: RequestContext, deferred: DeferredResponse[Any]
+        self, context: RequestContext, deferred: DeferredResponse[Any], came_at: float
     ) -> Answer[Any] | None:
         """The answer; None if this member became the leader and answers by itself, or the client
         has disconnected."""
-        came_at = trio.current_time()
         deadline = came_at + self.wait_ms / 1000
         refused: Answer[Any] = refusal(NoLeader())
         while not deferred.abandoned:
@@ -200,6 +231,24 @@ class Leadership:
             if trio.current_time() >= deadline:
                 self._refused += 1
                 return refused
+        return None
+
+    async def _repeat(
+        self, context: RequestContext, deferred: DeferredResponse[Any], came_at: float
+    ) -> Answer[Any] | None:
+        """The next leader's response if that is a success. A refusal would tell the client that
+        nothing was stored, which is not known; to see it, even this member is sent a frame."""
+        deadline = came_at + ANSWER_TIMEOUT_S - LAST_ANSWERS_S
+        while trio.current_time() < deadline and not deferred.abandoned:
+            changed, leader = self._changed, self.broker.view().leader
+            if leader is None and self.broker.ledger.alone:
+                break
+            if leader is not None:
+                answer, final = await self._ask(leader, context, came_at, deadline)
+                if answer is not None and final and not _is_outcome_unknown(answer):
+                    return answer if answer.code == ResponseCode.SUCCESS else None
+            with trio.move_on_after(REDIAL_S):
+                await changed.wait()
         return None
 
     async def _ask(
@@ -278,3 +327,7 @@ class Leadership:
         async with self.dialer.open_for_clients(host, port) as connection:
             task_status.started(connection)
             await connection.wait_closed()
+
+
+def _is_outcome_unknown(answer: Answer[Any]) -> bool:
+    return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN.encode() in answer.rendered

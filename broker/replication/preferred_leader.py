@@ -151,7 +151,7 @@ class PreferredLeader(SupervisedTask):
     async def _hand_over(self) -> None:
         group, preferred = self.broker.config.broker_name, self.policy.preferred
         try:
-            await self.broker.ledger.transfer_leadership(preferred)
+            await self.broker.leadership.hand_over(preferred)
         except LedgerError as error:
             self.policy.failed()
             log.warning(

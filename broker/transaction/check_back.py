@@ -272,7 +272,12 @@ class CheckBack(SupervisedTask):
     def _producers(self, known: _Known) -> tuple[Client, ...]:
         """Any client can claim a producer group, and a check shows it the message."""
         clients = self.broker.client_table.producers(known.group)
-        return tuple(c for c in clients if self.broker.guard.may_publish(c.connection, known.topic))
+        return tuple(
+            client
+            for client in clients
+            if not client.connection.closed
+            and self.broker.guard.may_publish(client.connection, known.topic)
+        )
 
     def _one_of(self, clients: tuple[Client, ...]) -> Client | None:
         """Another client each time, as the last one may be the one that does not answer."""

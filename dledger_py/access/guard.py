@@ -155,6 +155,23 @@ class Guard:
         if self.enforces and user != SERVER_USER:
             self._client_ids.announce(client_id, context.connection, user)
 
+    def signers_of(self, connection: Connection) -> tuple[str, ...]:
+        """The users that have signed on this connection with the secrets that they still have."""
+        signers: dict[str, bytes] = connection.attributes.get(_SIGNERS, {})
+        return tuple(
+            user
+            for user, secret in signers.items()
+            if any(account.secret == secret for account in self._accounts(user))
+        )
+
+    def adopt(self, connection: Connection, users: Sequence[str], producer_id: str | None) -> None:
+        """Give the stand-in for a connection to another member the `signers_of` the real one."""
+        connection.attributes[_SIGNERS] = {
+            user: account.secret for user in users for account in self._accounts(user)[:1]
+        }
+        if self.enforces and producer_id is not None and users:
+            self._client_ids.announce(producer_id, connection, users[0])
+
     def may_receive_replies(self, connection: Connection, client_id: str) -> bool:
         """False while a producer of another user is connected with the same client id."""
         return self._client_ids.users_of(client_id).issubset(

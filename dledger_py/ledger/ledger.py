@@ -348,6 +348,11 @@ class Ledger:
         return self.parts.members
 
     @property
+    def has_pending_proposals(self) -> bool:
+        """Whether a proposal of this member has no outcome yet."""
+        return bool(self._pending_proposals.waiting)
+
+    @property
     def current(self) -> bool:
         """Whether the machine here can be read.
 

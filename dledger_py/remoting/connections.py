@@ -9,8 +9,10 @@ Invariants:
 
 import errno
 import socket
+import struct
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -32,9 +34,17 @@ from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 log = structlog.get_logger()
 
 ACCEPTS_MAX: Final = 64  # per listener and event-loop iteration
+UNREAD_MAX: Final = 256  # sockets with unread requests that a stopping server looks for
 
 _OUT_OF_RESOURCES: Final = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
+
+STOPPED: Final = "server stopped"
+
+_RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
+"""SO_LINGER. A connection is reset when the server stops or is killed, because Java's client before
+5.x fails the requests that it waits for only then. After an orderly end it waits for its timeout."""
+_ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
 
 class ConnectionTable(ABC):
@@ -58,6 +68,8 @@ class ConnectionTable(ABC):
         self.budget = budget
         self.allowed = Allowed(0, 0, 0)
         self.addresses: tuple[tuple[str, int], ...] = ()
+        self.closes_after_responses = False
+        """Whether a connection is closed once it has been sent its last open response."""
         self._listen = tuple(listen)
         self._host = host
         self._epoll: Poller | None = None
@@ -108,6 +120,11 @@ class ConnectionTable(ABC):
 
     # --- accepting -----------------------------------------------------------------------------
 
+    def accept_from(self, listener: Socket) -> bool:
+        """Accept the connections that wait at another listener; False if no descriptor is free."""
+        self._accept(listener)
+        return self._accepting
+
     def _accept(self, listener: Socket) -> None:
         for _ in range(ACCEPTS_MAX):
             try:
@@ -139,6 +156,7 @@ class ConnectionTable(ABC):
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
             connection = InboundConnection(self._accepted + 1, sock, peer, self)
         except OSError:  # the client has closed it already
             sock.close()
@@ -203,6 +221,27 @@ class ConnectionTable(ABC):
 
     # --- closing -------------------------------------------------------------------------------
 
+    def close_idle(self) -> int:
+        """Close the connections that have no open request. Returns how many others there are."""
+        for connection in list(self._connections.values()):
+            self._close_if_idle(connection)
+        return len(self._connections)
+
+    def _close_if_idle(self, connection: InboundConnection) -> None:
+        if connection.closed or connection.unanswered or connection.held_bytes():
+            return
+        assert self._epoll is not None
+        if connection.socket.fileno() not in dict(self._epoll.poll(0, UNREAD_MAX)):
+            self.close(connection, STOPPED)
+
+    def close_listeners(self) -> None:
+        """Accept no more connections."""
+        assert self._epoll is not None
+        while self._listeners:
+            fd, listener = self._listeners.popitem()
+            self._epoll.unregister(fd)
+            listener.close()
+
     def _close_overdue(self) -> None:
         """Close the connections that are late with their handshake or their first signature."""
         now_s = self._host.monotonic_s()
@@ -234,6 +273,9 @@ class ConnectionTable(ABC):
         connection."""
         if connection.closed:
             return
+        if reason != STOPPED:
+            with suppress(OSError):
+                connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
         ordinary = reason.endswith("by peer") and not connection.unanswered  # as health checks end
         level = log.warning if broken else log.debug if ordinary else log.info
         limited = broken or (connection.unauthenticated and not ordinary)

@@ -36,7 +36,7 @@ import structlog
 import trio
 
 from dledger_py.actors.incarnation import FailStop
-from dledger_py.remoting.connections import ConnectionTable
+from dledger_py.remoting.connections import STOPPED, ConnectionTable
 from dledger_py.remoting.inbound import (
     InboundConnection,
     ServerLimits,
@@ -49,7 +49,7 @@ from dledger_py.remoting.router import Refused, Routes, refusal, respond
 from dledger_py.remoting.wire.frame import JSON, Frame, FrameError
 from dledger_py.remoting.wire.schema import Malformed
 from dledger_py.runtime.client_tls import ClientTls
-from dledger_py.runtime.host import Host, RealHost, Socket
+from dledger_py.runtime.host import Host, RealHost
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
 
@@ -173,6 +173,8 @@ class Server(ConnectionTable):
             self._count(connection)
         if connection.paused and not connection.queued and connection.is_relieved():
             self._resume(connection)
+        if self.closes_after_responses:
+            self._close_if_idle(connection)
 
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
         """Look at this connection at the next flush: it has something to send, or may be
@@ -189,10 +191,9 @@ class Server(ConnectionTable):
             self._pause(connection, queued=True)
             self._wakeups.unpark()
 
-    def accept_from(self, listener: Socket) -> bool:
-        """Accept the connections that wait at another listener; False if no descriptor is free."""
-        self._accept(listener)
-        return self._accepting
+    def use_routes(self, routes: Routes) -> None:
+        """Serve all further requests with these routes."""
+        self._routes = routes
 
     def statistics(self) -> ServerStatistics:
         return ServerStatistics(
@@ -574,10 +575,8 @@ class Server(ConnectionTable):
         while self._bulky:
             self._send_bulky(0)
         for connection in list(self._connections.values()):
-            self.close(connection, "server stopped")
-        for listener in self._listeners.values():
-            listener.close()
-        self._listeners.clear()
+            self.close(connection, STOPPED)
+        self.close_listeners()
 
 
 def _nothing() -> None:

@@ -347,7 +347,7 @@ class TlsSocket:
     def setblocking(self, flag: bool, /) -> None:
         self._socket.setblocking(flag)
 
-    def setsockopt(self, level: int, option: int, value: int, /) -> None:
+    def setsockopt(self, level: int, option: int, value: int | bytes, /) -> None:
         self._socket.setsockopt(level, option, value)
 
     def bind(self, address: Any, /) -> None:

@@ -325,7 +325,7 @@ class SimSocket:
     def setsockopt(self, level: int, option: int, value: int | bytes, /) -> None:
         if isinstance(value, bytes):
             assert (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER)
-            self.aborts = True
+            self.aborts = any(value)
         elif (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
             self.user_timeout_s = value / 1000
 

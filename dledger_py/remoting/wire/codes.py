@@ -122,6 +122,8 @@ class RequestCode(IntEnum):
     REGISTER_USERS = 59003  # ours: from brokers to name servers
     GET_USER_TABLE = 59004  # ours: from proxies to brokers
     GET_EVENTS = 59005  # ours: from operators to brokers
+    GET_SHARED_CLIENTS = 59006  # ours: between the members of a group
+    CALL_SHARED_CLIENT = 59007  # ours: between the members of a group
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

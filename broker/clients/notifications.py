@@ -1,0 +1,21 @@
+"""Notifies consumers that their group has changed, so that they divide its queues again."""
+
+from collections.abc import Iterable
+
+from dledger_py.broker.clients.client_table import ConsumerGroup
+from dledger_py.broker.context import BrokerContext
+from dledger_py.remoting.commands.clients import NotifyConsumersChanged
+from dledger_py.remoting.commands.heartbeats import MessageModel
+
+
+def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
+    """Each member notifies the consumers that are connected to it."""
+    for group in groups:
+        settings = broker.state.groups.get(group.name)
+        if group.message_model is MessageModel.BROADCASTING or (
+            settings is not None and not settings.notify_consumer_ids_changed_enable
+        ):
+            continue
+        for client in group.local_clients():
+            if not client.behind_proxy:  # those pop from all queues
+                client.connection.request(NotifyConsumersChanged(consumer_group=group.name))

@@ -1,0 +1,110 @@
+"""Stand-ins for the connections that clients have to other members of the group.
+
+The client table holds them like this member's own connections. A transaction check, a reply or an
+operator's request that is sent to one travels to the member that has the client.
+"""
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any, Final
+
+import msgspec
+import trio
+from attrs import define
+
+from dledger_py.broker.clients.client_calls import IN_HAND_BYTES_MAX, IN_HAND_MAX, OTHERS_S
+from dledger_py.client.connection import Connection
+from dledger_py.client.errors import ClientError
+from dledger_py.remoting.commands.shared_clients import CallSharedClient, SharedClient
+from dledger_py.remoting.wire.frame import RESPONSE, Frame
+from dledger_py.remoting.wire.message import pack_host
+from dledger_py.remoting.wire.schema import Request, encode
+
+OnReply = Callable[[Frame | None], None]
+
+_IDS: Final = count(-1, -1)  # the server numbers its connections from 1 upwards
+
+
+@define(eq=False)
+class MemberLink:
+    """An open connection to another member, which carries requests to that member's clients."""
+
+    connection: Connection
+    nursery: trio.Nursery
+    _calls: int = 0
+    _calls_bytes: int = 0
+
+    def send(self, call: CallSharedClient, body: bytes, on_reply: OnReply) -> None:
+        """Never blocks. `on_reply` gets None if the client's response does not arrive."""
+        is_full = self._calls >= IN_HAND_MAX or self._calls_bytes + len(body) > IN_HAND_BYTES_MAX
+        if is_full or self.connection.closed:
+            on_reply(None)
+            return
+        self._calls += 1
+        self._calls_bytes += len(body)
+        self.nursery.start_soon(self._call, call, body, on_reply)
+
+    async def _call(self, call: CallSharedClient, body: bytes, on_reply: OnReply) -> None:
+        response = None
+        try:
+            reply = await self.connection.call(call, body, timeout_s=OTHERS_S)
+            code, remark = reply.header.client_code, reply.header.client_remark
+            response = Frame(code=code, flag=RESPONSE, remark=remark, body=reply.body)
+        except ClientError:
+            pass
+        finally:
+            self._calls -= 1
+            self._calls_bytes -= len(body)
+            on_reply(response)
+
+
+class RemoteConnection:
+    """A `router.Connection`. It is `closed` while its member is out of reach."""
+
+    def __init__(self, client: SharedClient) -> None:
+        self.id = next(_IDS)
+        self.name = client.connection
+        self.remote = self.local = (client.host, client.port)
+        self.packed_remote = pack_host(client.host, client.port)
+        self.attributes: dict[str, Any] = {}
+        self.closed = True
+        self._link: MemberLink | None = None
+        self._close_callbacks: list[Callable[[], None]] = []
+
+    def use(self, link: MemberLink | None) -> None:
+        """Set the link to the member that has the client; None while there is no such link."""
+        self._link, self.closed = link, link is None
+
+    def end(self) -> None:
+        """The client has left, or has another connection."""
+        self.use(None)
+        while self._close_callbacks:
+            self._close_callbacks.pop()()
+
+    def request(
+        self, request: Request[Any], body: bytes = b"", *, on_reply: OnReply | None = None
+    ) -> int:
+        call = CallSharedClient(
+            connection=self.name,
+            client_code=request.code,
+            client_fields=msgspec.json.encode(encode(request)).decode(),
+            one_way=on_reply is None,
+        )
+        if self._link is not None:
+            self._link.send(call, body, on_reply or _ignore)
+        elif on_reply is not None:
+            on_reply(None)
+        return 0
+
+    def forget(self, number: int) -> None:
+        """A call ends by its own timeout, and a late callback does no harm."""
+
+    def on_close(self, callback: Callable[[], None]) -> None:
+        self._close_callbacks.append(callback)
+
+    def mark_authenticated(self) -> None:
+        """The member that has the client applies the limits for unauthenticated connections."""
+
+
+def _ignore(_response: Frame | None) -> None:
+    """One-way requests have no response."""

@@ -1,0 +1,150 @@
+"""What the members of a group tell each other about their clients. Pure: callers pass the time.
+
+The table has one entry for each client id in each producer group or consumer group. It comes from
+this member's own connection to the client, or from another member.
+
+Invariants:
+- Of two connections of one client, the one with the later heartbeat has the entry.
+- A member passes on its own entries, and the uncertain ones of others. A member that has just
+  started thus also learns the clients of one that is down.
+- An entry that has become uncertain stays until the client is heard again, unregisters, or
+  `RETURN_MS` have passed. The end of its old connection says nothing about such a client, because a
+  load balancer cuts the connections of a member that does not respond.
+"""
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from attrs import define, evolve, field
+
+from dledger_py.broker.clients.client_table import CLIENTS_MAX, RETURN_MS, SILENCE_MS, size_of
+from dledger_py.remoting.commands.shared_clients import Presence, SharedClient, SharedClients
+
+ENTRIES_MAX: Final = 2 * CLIENTS_MAX  # as many again that have left
+PAGE_BYTES: Final = 512 * 1024
+"""Of one response, roughly. Encoding it takes the event loop about 10 ms."""
+
+_ENTRY_BYTES: Final = 1000  # without subscriptions
+
+
+class Identity(NamedTuple):
+    client_id: str
+    group: str
+    is_consumer: bool
+
+
+def identity_of(client: SharedClient) -> Identity:
+    return Identity(client.client_id, client.group, client.is_consumer)
+
+
+@define(eq=False, kw_only=True)
+class Entry:
+    """The times are on this member's monotonic clock."""
+
+    client: SharedClient
+    member: str | None
+    """The member from which it came; None for this member's own connections."""
+    heard_ms: int
+    expires_ms: int
+    position: int = 0
+
+    @property
+    def is_present(self) -> bool:
+        """Whether the client counts as a member of its group."""
+        return self.client.presence in (Presence.CONNECTED, Presence.UNCERTAIN)
+
+
+@define(eq=False)
+class SharedTable:
+    """The entries, in the order in which they last changed."""
+
+    position: int = field(default=0, init=False)
+    """The number of changes so far."""
+    _entries: dict[Identity, Entry] = field(factory=dict, init=False)
+
+    def get(self, identity: Identity) -> Entry | None:
+        return self._entries.get(identity)
+
+    # --- this member's own clients ---------------------------------------------------------------
+
+    def heard(self, client: SharedClient, now_ms: int) -> None:
+        """Record a heartbeat, or that a client has unregistered."""
+        kept_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
+        self._put(Entry(client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms))
+
+    def disconnected(self, identity: Identity, connection: str, now_ms: int) -> None:
+        """Record the end of a connection, unless the client was heard on another one since."""
+        entry = self._entries.get(identity)
+        if entry is not None and entry.client.connection == connection and entry.is_present:
+            client = evolve(entry.client, presence=Presence.DISCONNECTED, consumer=None)
+            self._put(evolve(entry, client=client, expires_ms=now_ms + RETURN_MS))
+
+    def changes(self, after: int, now_ms: int) -> SharedClients:
+        """One page of the entries to pass on that have changed after this position."""
+        changed = []
+        for entry in reversed(self._entries.values()):
+            if entry.position <= after:
+                break
+            if entry.member is None or entry.client.presence is Presence.UNCERTAIN:
+                changed.append(entry)
+        page, page_bytes = [], 0
+        for entry in reversed(changed):
+            age_ms, left_ms = now_ms - entry.heard_ms, entry.expires_ms - now_ms
+            page.append(evolve(entry.client, age_ms=age_ms, left_ms=left_ms))
+            consumer = entry.client.consumer
+            page_bytes += _ENTRY_BYTES + size_of(consumer.subscription_data_set if consumer else ())
+            if page_bytes >= PAGE_BYTES:
+                return SharedClients(position=entry.position, clients=tuple(page))
+        return SharedClients(position=self.position, clients=tuple(page))
+
+    # --- the clients of other members ------------------------------------------------------------
+
+    def merge(self, client: SharedClient, member: str, now_ms: int) -> bool:
+        """Record what another member reports; False if this table knows better."""
+        entry = Entry(
+            client=client,
+            member=member,
+            heard_ms=now_ms - client.age_ms,
+            expires_ms=now_ms + min(client.left_ms, SILENCE_MS),
+        )
+        known = self._entries.get(identity_of(client))
+        if client.left_ms <= 0 or (known is not None and not _replaces(entry, known)):
+            return False
+        return self._put(entry)
+
+    def lost(self, member: str, now_ms: int) -> list[Identity]:
+        """The member is out of reach. Returns its clients, which have become uncertain."""
+        entries = [
+            entry
+            for entry in self._entries.values()
+            if entry.member == member and entry.client.presence is Presence.CONNECTED
+        ]
+        for entry in entries:
+            client = evolve(entry.client, presence=Presence.UNCERTAIN)
+            expires_ms = min(entry.expires_ms, now_ms + RETURN_MS)
+            self._put(evolve(entry, client=client, expires_ms=expires_ms))
+        return [identity_of(entry.client) for entry in entries]
+
+    def expire(self, now_ms: int) -> Iterator[Identity]:
+        """Remove the entries whose time is over, and yield their identities."""
+        for identity in [key for key, entry in self._entries.items() if entry.expires_ms <= now_ms]:
+            del self._entries[identity]
+            yield identity
+
+    def _put(self, entry: Entry) -> bool:
+        identity = identity_of(entry.client)
+        if self._entries.pop(identity, None) is None and len(self._entries) >= ENTRIES_MAX:
+            return False
+        self.position += 1
+        entry.position = self.position
+        self._entries[identity] = entry
+        return True
+
+
+def _replaces(new: Entry, known: Entry) -> bool:
+    presence = new.client.presence
+    if new.client.connection != known.client.connection:
+        return new.heard_ms > known.heard_ms
+    if presence is Presence.UNCERTAIN:
+        return False
+    return presence is not Presence.DISCONNECTED or known.client.presence is Presence.CONNECTED

@@ -1,0 +1,303 @@
+"""Shares the connected clients among the members of a group that has a stable address.
+
+Such clients send their heartbeats to one member only, and to another after a failover. But every
+member must list the same consumers and know their subscriptions, and the leader must reach every
+producer. So each member keeps a long poll open at each of the others, and copies their clients into
+its own client table.
+
+None of this is replicated state: it is rebuilt from heartbeats within 30 s. A member of an earlier
+release shares nothing, and name servers do not use the stable address while there is one.
+
+See also: which report about a client counts (`shared_table`), requests to the clients of other
+members (`remote_connections`), and docs/decisions/stable-address.md.
+"""
+
+from functools import cache
+from typing import Final
+
+import msgspec
+import structlog
+import trio
+from attrs import define, field
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.broker.clients.client_calls import ClientCalls
+from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.notifications import notify_consumers
+from dledger_py.broker.clients.remote_connections import MemberLink, RemoteConnection
+from dledger_py.broker.clients.shared_table import Identity, SharedTable, identity_of
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ClientUnknown, InvalidParameter
+from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.ledger.config import split_address
+from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, ProducerData
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.remoting.commands.shared_clients import (
+    CallSharedClient,
+    GetSharedClients,
+    Presence,
+    SharedClient,
+    SharedClientReply,
+    SharedClients,
+)
+from dledger_py.remoting.router import Answer, Connection, Refused, RequestContext, handles
+from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.schema import Decode, spellings
+
+log = structlog.get_logger()
+
+HOLD_S: Final = 1.0  # how long a poll waits for a change
+POLL_TIMEOUT_S: Final = 2.5  # then the member counts as out of reach
+POLL_PAUSE_S: Final = 0.01  # so that many heartbeats share one response
+REDIAL_S: Final = 0.2
+REFUSED_PAUSE_S: Final = 1.0  # after a member that is starting, stopping or of an earlier release
+LOOK_S: Final = 1.0  # for new members and expired entries
+
+_CALLS: Final = frozenset(
+    {
+        RequestCode.CHECK_TRANSACTION_STATE,
+        RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT,
+        RequestCode.RESET_CONSUMER_CLIENT_OFFSET,
+        RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT,
+        RequestCode.GET_CONSUMER_RUNNING_INFO,
+        RequestCode.CONSUME_MESSAGE_DIRECTLY,
+    }
+)
+"""The requests that one member sends to the clients of another."""
+
+
+@define(eq=False)
+class _Local:
+    """A connection of this member, and the clients that have sent heartbeats on it."""
+
+    client: Client
+    identities: set[Identity] = field(factory=set)
+
+
+@define(eq=False)
+class ClientSharing(SupervisedTask):
+    """Codes 59006 and 59007, and the task that polls the other members."""
+
+    broker: BrokerContext
+    calls: ClientCalls
+    _table: SharedTable = field(factory=SharedTable, init=False)
+    _locals: dict[str, _Local] = field(factory=dict, init=False)
+    _remotes: dict[Identity, RemoteConnection] = field(factory=dict, init=False)
+    _changed: trio.Event = field(factory=trio.Event, init=False)
+    _running: bool = field(default=False, init=False)
+    _run_id: str = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._run_id = f"{self.broker.config.node}-{self.broker.environment.host.now_ns():x}"
+
+    # --- this member's own clients ---------------------------------------------------------------
+
+    def heard(self, client: Client, heartbeat: HeartbeatData) -> None:
+        """Share a heartbeat that the client table has recorded."""
+        if not self.broker.config.stable_address:
+            return
+        table, client_id = self.broker.client_table, client.client_id
+        for consumer in heartbeat.consumer_data_set:
+            group = table.consumer_group(consumer.group_name)
+            if group is not None and group.known(client) is not None:
+                self._share(client, Identity(client_id, group.name, True), consumer)
+        for producer in heartbeat.producer_data_set:
+            if client_id in table.producer_groups().get(producer.group_name, ()):
+                self._share(client, Identity(client_id, producer.group_name, False), None)
+        self._wake_polls()
+
+    def unregistered(self, connection: Connection, identity: Identity) -> None:
+        """Share that a client has left a group, on whichever connection it had joined it."""
+        if self._table.get(identity) is None:
+            return
+        gone = SharedClient(
+            **identity._asdict(), presence=Presence.UNREGISTERED, connection=self._name(connection)
+        )
+        self._table.heard(gone, self.broker.monotonic_ms())
+        self._remove_remote(identity)
+        self._wake_polls()
+
+    def _share(self, client: Client, identity: Identity, consumer: ConsumerData | None) -> None:
+        connection = client.connection
+        name = self._name(connection)
+        if name not in self._locals:
+            self._locals[name] = _Local(client)
+            connection.on_close(lambda: self._closed(name))
+        self._locals[name].identities.add(identity)
+        shared = SharedClient(
+            **identity._asdict(),
+            presence=Presence.CONNECTED,
+            connection=name,
+            host=connection.remote[0],
+            port=connection.remote[1],
+            language=client.language,
+            version=client.version,
+            users=self.broker.guard.signers_of(connection),
+            consumer=consumer,
+        )
+        self._table.heard(shared, client.beat_ms)
+        self._remove_remote(identity)
+
+    def _closed(self, name: str) -> None:
+        local = self._locals.pop(name, None)
+        for identity in local.identities if local else ():
+            self._table.disconnected(identity, name, self.broker.monotonic_ms())
+        self._wake_polls()
+
+    def _name(self, connection: Connection) -> str:
+        return f"{self._run_id}-{connection.id}"
+
+    def _wake_polls(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
+
+    # --- requests of other members ---------------------------------------------------------------
+
+    @handles(GetSharedClients)
+    async def changes(self, request: GetSharedClients, context: RequestContext) -> Answer[None]:
+        """Once this member stops it reports nothing more, so that the others keep the clients whose
+        connections it is about to close."""
+        if self._running and request.after >= self._table.position:
+            with trio.move_on_after(HOLD_S):
+                await self._changed.wait()
+        if not self._running:
+            raise Refused("this member starts or stops, or has no stable_address")
+        changes = self._table.changes(request.after, self.broker.monotonic_ms())
+        return Answer(body=encode_body(changes))
+
+    @handles(CallSharedClient)
+    async def call(
+        self, request: CallSharedClient, context: RequestContext
+    ) -> Answer[SharedClientReply]:
+        """Send another member's request to a client of this one."""
+        if request.client_code not in _CALLS:
+            raise InvalidParameter(f"request {request.client_code} is not one for clients")
+        try:
+            fields = msgspec.json.decode(request.client_fields, type=dict[str, str])
+        except msgspec.DecodeError as error:
+            raise InvalidParameter(f"clientFields is not an object of strings: {error}") from error
+        for_client = _decoder(request.client_code)(fields)
+        local, guard = self._locals.get(request.connection), self.broker.guard
+        if local is None or (guard.enforces and not guard.signers_of(local.client.connection)):
+            raise ClientUnknown("the client has disconnected, or its secret key has changed")
+        if request.one_way:
+            local.client.connection.request(for_client, context.frame.body)
+            return Answer(SharedClientReply())
+        with self.calls.holding(context.frame.size):
+            response = await self.calls.call(local.client, for_client, context.frame.body)
+        reply = SharedClientReply(client_code=response.code, client_remark=response.remark)
+        return Answer(reply, body=response.body)
+
+    # --- the clients of other members ------------------------------------------------------------
+
+    async def work(self) -> None:
+        followed: set[str] = set()
+        self._running = True
+        try:
+            async with trio.open_nursery() as nursery:
+                while True:
+                    for member in self.broker.other_members():
+                        if member not in followed:
+                            followed.add(member)
+                            nursery.start_soon(self._follow, member, followed)
+                    await trio.sleep(LOOK_S)
+                    self._expire()
+        finally:
+            self._running = False
+            self._wake_polls()
+
+    def _expire(self) -> None:
+        for identity in self._table.expire(self.broker.monotonic_ms()):
+            self._remove_remote(identity)
+        for local in self._locals.values():
+            local.identities = {key for key in local.identities if self._table.get(key)}
+
+    async def _follow(self, member: str, followed: set[str]) -> None:
+        """Poll a member for as long as it belongs to the group."""
+        while member in self.broker.other_members():
+            pause_s = REDIAL_S
+            try:
+                await self._poll(member)
+            except (ClientError, MalformedBody) as error:
+                log.debug("clients.not_shared", member=member, reason=str(error))
+                if isinstance(error, ResponseError):
+                    pause_s = REFUSED_PAUSE_S
+            finally:
+                self._lose(member)
+            await trio.sleep(pause_s)
+        followed.discard(member)
+
+    async def _poll(self, member: str) -> None:
+        """Copy the member's clients until the connection fails. **Raises** that failure."""
+        address = self.broker.client_address_of(member)
+        if address is None:
+            return
+        failure: ClientError | MalformedBody
+        opening = self.broker.dialer.open_as_server(*split_address(address, of=member))
+        async with opening as connection, trio.open_nursery() as calls:
+            link, after = MemberLink(connection, calls), 0
+            try:
+                while True:
+                    request = GetSharedClients(after=after)
+                    reply = await connection.call(request, timeout_s=POLL_TIMEOUT_S)
+                    changes = decode_body(SharedClients, reply.body)
+                    for client in changes.clients:
+                        self._merge(client, member, link)
+                    after = changes.position
+                    await trio.sleep(POLL_PAUSE_S)
+            except (ClientError, MalformedBody) as error:
+                failure = error
+                self._lose(member)
+                calls.cancel_scope.cancel()
+        raise failure
+
+    def _lose(self, member: str) -> None:
+        for identity in self._table.lost(member, self.broker.monotonic_ms()):
+            self._remotes[identity].use(None)
+        self._wake_polls()
+
+    def _merge(self, shared: SharedClient, member: str, link: MemberLink) -> None:
+        broker, identity, now_ms = self.broker, identity_of(shared), self.broker.monotonic_ms()
+        if not self._table.merge(shared, member, now_ms):
+            return
+        if shared.presence not in (Presence.CONNECTED, Presence.UNCERTAIN):
+            self._remove_remote(identity)
+            return
+        connection = self._remotes.get(identity)
+        if connection is None or connection.name != shared.connection:
+            connection = RemoteConnection(shared)
+        connection.use(link if shared.presence is Presence.CONNECTED else None)
+        broker.guard.adopt(
+            connection, shared.users, None if shared.is_consumer else shared.client_id
+        )
+        client = Client(
+            client_id=shared.client_id,
+            connection=connection,
+            language=shared.language,
+            version=shared.version,
+            beat_ms=now_ms - shared.age_ms,
+            is_remote=True,
+        )
+        heard = broker.client_table.beat(_heartbeat(shared), client, client.beat_ms)
+        if self._remotes.get(identity) is not connection:
+            self._remove_remote(identity)  # afterwards, so that the client never leaves its group
+            self._remotes[identity] = connection
+        notify_consumers(broker, heard.changed)
+
+    def _remove_remote(self, identity: Identity) -> None:
+        connection = self._remotes.pop(identity, None)
+        if connection is not None:
+            connection.end()
+            notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))
+
+
+def _heartbeat(shared: SharedClient) -> HeartbeatData:
+    if shared.consumer is not None:
+        return HeartbeatData(client_id=shared.client_id, consumer_data_set=(shared.consumer,))
+    producer = ProducerData(group_name=shared.group)
+    return HeartbeatData(client_id=shared.client_id, producer_data_set=(producer,))
+
+
+@cache
+def _decoder(code: int) -> Decode:
+    return next(spelling.decode for spelling in spellings() if spelling.code == code)
