@@ -13,11 +13,15 @@ from pathlib import Path
 import trio
 
 from chaos import cut_off, full_disk, leader_kills, membership, pauses, semantics
+from chaos.apache import programs
+from chaos.apache import scenario as apache
+from chaos.apache.limits import FAULTS
+from chaos.apache.report import Report
 from chaos.judging import Verdict, report
 from chaos.load import Say
 from dledger_py.runtime import logs
 
-Run = Callable[[Path, Say], Awaitable[Verdict]]
+Run = Callable[[Path, Say], Awaitable[Verdict | Report]]
 
 
 def main() -> int:
@@ -31,7 +35,7 @@ def main() -> int:
     try:
         verdict = trio.run(run, directory, _say)
         passed = verdict.passed
-        print(f"\n{title}\n{report(verdict)}")
+        print(f"\n{title}\n{verdict.text if isinstance(verdict, Report) else report(verdict)}")
     finally:
         if not passed:
             print(f"the members' data and logs are in {directory}")
@@ -103,6 +107,18 @@ def _parser() -> argparse.ArgumentParser:
         help="whom to kill; or stop leader and followers for a while (default: leader)",
     )
     kept.set_defaults(prepare=_semantics)
+
+    clients = scenarios.add_parser(
+        "apache-clients", parents=[_common(10)], help="measure the pauses of Apache's clients"
+    )
+    clients.add_argument("--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"])
+    clients.add_argument("--fault", choices=FAULTS, default="kill", help="what hits the leader")
+    clients.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
+    clients.add_argument(
+        "--no-stable-address", action="store_true", help="give clients the members' addresses"
+    )
+    clients.add_argument("--no-build", action="store_true", help="use the programs as last built")
+    clients.set_defaults(prepare=_apache_clients)
     return parser
 
 
@@ -168,6 +184,27 @@ def _membership(options: argparse.Namespace) -> tuple[str, Run]:
     plan = membership.Plan(times=options.times, nodes=options.nodes)
     title = f"{plan.nodes} nodes, members added, removed and replaced {plan.times} times"
     return title, lambda directory, say: membership.run(directory, plan, say=say)
+
+
+def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
+    plan = apache.Plan(
+        clients=tuple(dict.fromkeys(options.clients)),
+        fault=options.fault,
+        times=options.times,
+        nodes=options.nodes,
+        groups=options.groups,
+        stable_address=not options.no_stable_address,
+    )
+    for client in () if options.no_build else plan.clients:
+        _say(f"building the {client} program")
+        try:
+            programs.build(client)
+        except programs.BuildFailed as error:
+            sys.exit(f"chaos: {error}")
+    groups = "" if plan.groups == 1 else f" with {plan.groups} groups"
+    address = "a stable address" if plan.stable_address else "no stable address"
+    title = f"{plan.nodes} nodes{groups}, {address}, {plan.fault} of the leader {plan.times} times"
+    return title, lambda directory, say: apache.run(directory, plan, say=say)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""The client programs: how they are built and how they are called."""
+"""The client programs and what each can do. chaos/apache/programs.py builds the main six."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
+import sys
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
@@ -23,13 +23,10 @@ from matrix import (
 )
 
 HERE = Path(__file__).parent
-BUILD = HERE / ".build"
-BUILD_TIMEOUT_S = 600
-"""A first build fetches the whole dependency tree; later ones take seconds."""
+sys.path.append(str(HERE.resolve().parents[1]))  # the package `chaos` is not installed
 
-
-class BuildFailed(Exception):
-    """A program could not be built; the message shows the end of what the tool said."""
+from chaos.apache.programs import BUILD, LAUNCHERS, call  # noqa: E402
+from chaos.apache.programs import BuildFailed as BuildFailed  # noqa: E402
 
 
 class Transport(Enum):
@@ -75,18 +72,9 @@ class Program:
         return [tool for tool in self.tools if shutil.which(tool) is None]
 
 
-def _build_go() -> None:
-    target = BUILD / "go" / "interop"
-    call(["go", "build", "-o", str(target), "."], HERE / "go")
-
-
 def _build_go_snapshot() -> None:
     snapshot = ["-modfile", "snapshot.mod", "-tags", "snapshot"]
     call(["go", "build", *snapshot, "-o", str(BUILD / "go213" / "interop"), "."], HERE / "go")
-
-
-def _build_java() -> None:
-    call(["mvn", "-q", "-B", f"-Dbuild.dir={BUILD / 'java'}", "package"], HERE / "java")
 
 
 def _build_mqadmin() -> None:
@@ -104,59 +92,6 @@ def _tool_jars(version: str) -> Path:
     return BUILD / f"mqadmin-{version}"
 
 
-def _build_java_with(version: str) -> None:
-    """The same program, to be run with another version of the client."""
-    _build_java()
-    jars = f"-DoutputDirectory={_jars(version)}"
-    goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
-    call(["mvn", "-q", "-B", f"-Drocketmq.version={version}", *goal], HERE / "java")
-
-
-def _jars(version: str) -> Path:
-    return BUILD / f"java-{version}"
-
-
-def _build_node() -> None:
-    """In a copy, because npm puts what it installs beside the program."""
-    target = BUILD / "node"
-    target.mkdir(parents=True, exist_ok=True)
-    for name in ("interop.js", "features.js", "package.json", "package-lock.json"):
-        shutil.copy(HERE / "node" / name, target / name)
-    call(["npm", "ci", "--no-audit", "--no-fund"], target)
-
-
-def _build_python() -> None:
-    target = BUILD / "python"
-    if not (target / "bin" / "pip").exists():
-        call(["python3", "-m", "venv", str(target)], HERE)
-    pip = [str(target / "bin" / "pip"), "install", "--quiet"]
-    call([*pip, "-r", str(HERE / "python" / "requirements.txt")], HERE)
-
-
-def call(command: Sequence[str], folder: Path) -> None:
-    try:
-        done = subprocess.run(
-            command,
-            cwd=folder,
-            timeout=BUILD_TIMEOUT_S,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            check=False,
-        )
-    except subprocess.TimeoutExpired as error:
-        raise BuildFailed(f"{' '.join(command)}: not done after {BUILD_TIMEOUT_S} s") from error
-    if done.returncode != 0:
-        tail = "\n".join(f"  {line}" for line in done.stdout.splitlines()[-20:])
-        raise BuildFailed(f"{' '.join(command)}: exit code {done.returncode}\n{tail}")
-
-
-def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence[str]:
-    classpath = f"{BUILD / 'java' / 'interop.jar'}:{jars}/*"
-    own = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]  # it writes into both
-    return ["java", "-Xmx128m", *own, "-cp", classpath, "interop.Interop"]
-
-
 def _mqadmin_command(folder: Path, jars: Path = BUILD / "mqadmin" / "lib") -> Sequence[str]:
     classpath = f"{BUILD / 'mqadmin' / 'mqadmin.jar'}:{jars}/*"
     own = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
@@ -165,52 +100,25 @@ def _mqadmin_command(folder: Path, jars: Path = BUILD / "mqadmin" / "lib") -> Se
     return ["java", "-Xmx256m", *own, namesrv, "-cp", classpath, "interop.MQAdmin"]
 
 
+def _program(client: Client, **traits: object) -> Program:
+    launcher = LAUNCHERS[client.name]
+    return Program(
+        client=client,
+        tools=launcher.tools,
+        build=launcher.build,
+        command=launcher.command,
+        **traits,
+    )
+
+
 PROGRAMS = (
-    Program(
-        client=JAVA,
-        tools=("java", "mvn"),
-        transport=Transport.VERIFIED,
-        build=_build_java,
-        command=_java_command,
-    ),
-    Program(
-        client=JAVA_55,
-        tools=("java", "mvn"),
-        transport=Transport.VERIFIED,
-        build=partial(_build_java_with, "5.5.0"),
-        command=partial(_java_command, jars=_jars("5.5.0")),
-    ),
-    Program(
-        client=JAVA_49,
-        tools=("java", "mvn"),
-        transport=Transport.VERIFIED,
-        build=partial(_build_java_with, "4.9.8"),
-        command=partial(_java_command, jars=_jars("4.9.8")),
-    ),
-    Program(
-        client=GO,
-        tools=("go",),
-        build=_build_go,
-        unsigned_checks=("topics",),
-        command=lambda folder: [str(BUILD / "go" / "interop")],
-    ),
-    Program(
-        client=NODE,
-        tools=("node", "npm"),
-        build=_build_node,
-        command=lambda folder: ["node", str(BUILD / "node" / "interop.js")],
-        gives_ids=False,
-        creates_topics=False,  # ali-ons refuses to send to a topic without a route
-    ),
-    Program(
-        client=PYTHON,
-        tools=("python3",),
-        build=_build_python,
-        command=lambda folder: [
-            str(BUILD / "python" / "bin" / "python"),
-            str(HERE / "python" / "interop.py"),
-        ],
-    ),
+    _program(JAVA, transport=Transport.VERIFIED),
+    _program(JAVA_55, transport=Transport.VERIFIED),
+    _program(JAVA_49, transport=Transport.VERIFIED),
+    _program(GO, unsigned_checks=("topics",)),
+    # ali-ons refuses to send to a topic without a route
+    _program(NODE, gives_ids=False, creates_topics=False),
+    _program(PYTHON),
 )
 
 GO_SNAPSHOT = Program(

@@ -24,6 +24,9 @@ import (
 // As an application would pause, once the client's own retries are used up.
 const pauseAfterFailure = 500 * time.Millisecond
 
+// An ordered producer's message group is the remainder of the message's number by this.
+const messageGroups = 4
+
 // What a requester grants the replier, who may still be waiting for its queues.
 const replyWithin = 10 * time.Second
 
@@ -34,7 +37,7 @@ const hello = "hello"
 type options struct {
 	namesrv, topic, group, log, sql string
 	check, broker                   string
-	failover                        bool
+	failover, ordered, noRetry      bool
 	count, deadline, interval       int
 }
 
@@ -74,8 +77,10 @@ func main() {
 	flags.StringVar(&o.check, "check", "", "feature to try")
 	flags.StringVar(&o.broker, "broker", "", "host:port of a broker, for what is asked of one")
 	failover := flags.String("failover", "false", "whether the leader is killed halfway")
+	ordered := flags.String("ordered", "false", "whether messages are sent and consumed in order")
+	noRetry := flags.String("no-retry", "false", "whether the next message follows a failed send")
 	_ = flags.Parse(os.Args[2:])
-	o.failover = *failover == "true"
+	o.failover, o.ordered, o.noRetry = *failover == "true", *ordered == "true", *noRetry == "true"
 	if o.log != "" {
 		if err := rlog.SetOutputPath(o.log); err != nil {
 			os.Exit(fail(err))
@@ -116,6 +121,9 @@ func produce(o options) int {
 			message = primitive.NewMessage(o.topic, []byte("body of "+key)).WithKeys([]string{key}).WithTag("interop")
 			message.WithProperty("number", strconv.Itoa(i))
 			message.WithProperty("third", strconv.Itoa(i%3))
+			if o.ordered {
+				message.WithShardingKey(fmt.Sprintf("k%d", i%messageGroups))
+			}
 		}
 		result, err := p.SendSync(context.Background(), message)
 		if err == nil && result.Status != primitive.SendOK {
@@ -124,7 +132,13 @@ func produce(o options) int {
 		if err != nil {
 			failed++
 			say("failed", map[string]any{"key": key, "error": err.Error()})
-			time.Sleep(pauseAfterFailure)
+			if o.noRetry {
+				i++
+				message = nil
+				time.Sleep(time.Duration(o.interval) * time.Millisecond)
+			} else {
+				time.Sleep(pauseAfterFailure)
+			}
 			continue
 		}
 		acked++
@@ -228,6 +242,7 @@ func consume(o options) int {
 		consumer.WithCredentials(credentials), consumerTLS,
 		consumer.WithGroupName(o.group),
 		consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset),
+		consumer.WithConsumerOrder(o.ordered),
 	)
 	if err != nil {
 		return fail(err)
@@ -389,11 +404,15 @@ func reply(o options) int {
 }
 
 func newProducer(o options, group string) (rocketmq.Producer, error) {
-	p, err := rocketmq.NewProducer(
+	settings := []producer.Option{
 		producer.WithNameServer(primitive.NamesrvAddr{o.namesrv}),
 		producer.WithCredentials(credentials), producerTLS,
 		producer.WithGroupName(group),
-	)
+	}
+	if o.ordered {
+		settings = append(settings, producer.WithQueueSelector(producer.NewHashQueueSelector()))
+	}
+	p, err := rocketmq.NewProducer(settings...)
 	if err != nil {
 		return nil, err
 	}

@@ -13,6 +13,9 @@ const TAG = 'interop';
 const FROM_FIRST_OFFSET = 'CONSUME_FROM_FIRST_OFFSET';
 const SEND_OK = 'SEND_OK';
 const PAUSE_AFTER_FAILURE_MS = 500; // as an application would, once the client's own retries are used up
+// The message groups of an ordered producer. Of four queues, the client assigns none of these to
+// queue 0, for which it ignores the key (see ../README.md).
+const SHARDING_KEYS = [ 'k0', 'k1', 'k2', 'k3' ];
 
 const { values: options, positionals } = parseArgs({
   allowPositionals: true,
@@ -28,6 +31,8 @@ const { values: options, positionals } = parseArgs({
     check: { type: 'string' },
     broker: { type: 'string' },
     failover: { type: 'string', default: 'false' },
+    ordered: { type: 'string', default: 'false' },
+    'no-retry': { type: 'string', default: 'false' },
   },
 });
 const count = Number(options.count);
@@ -66,6 +71,7 @@ async function produce() {
     message.keys = [ key ];
     message.properties.number = String(i);
     message.properties.third = String(i % 3);
+    if (options.ordered === 'true') message.shardingKey = SHARDING_KEYS[i % SHARDING_KEYS.length];
     try {
       const result = await producer.send(message);
       if (result.sendStatus !== SEND_OK) throw new Error(`status ${result.sendStatus}`);
@@ -75,7 +81,7 @@ async function produce() {
     } catch (error) {
       say('failed', { key, error: String(error) });
       failed++;
-      await sleep(PAUSE_AFTER_FAILURE_MS);
+      if (options['no-retry'] !== 'true') await sleep(PAUSE_AFTER_FAILURE_MS);
     }
     await sleep(Number(options['interval-ms']));
   }

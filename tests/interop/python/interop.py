@@ -21,6 +21,9 @@ TAG = "interop"
 PAUSE_AFTER_FAILURE_S = 0.5
 """As an application would, once the client's own retries are used up."""
 
+MESSAGE_GROUPS = 4
+"""An ordered producer's message group is the remainder of the message's number by this."""
+
 NOT_TOLD = -1
 EARLY_MS = 20
 """How early the clocks of two processes let a message be."""
@@ -66,20 +69,25 @@ class Program:
         producer = self.new_producer(self.options.group)
         say("ready")
         acked = number = 0
+        interval_s = self.options.interval_ms / 1000
         while acked < self.options.count and time.monotonic() < self.end:
             key = f"{self.options.group}-{number:06d}"
+            message, message_group = self.message(key, TAG), number % MESSAGE_GROUPS
             number += 1
             try:
-                result = producer.send_sync(self.message(key, TAG))
+                if self.options.ordered:
+                    result = producer.send_orderly(message, message_group)
+                else:
+                    result = producer.send_sync(message)
                 if result.status != rocketmq.SendStatus.OK:
                     raise Wrong(f"status {result.status}")
             except Exception as error:
                 say("failed", key=key, error=repr(error))
-                time.sleep(PAUSE_AFTER_FAILURE_S)
+                time.sleep(interval_s if self.options.no_retry else PAUSE_AFTER_FAILURE_S)
                 continue
             acked += 1
             say("acked", key=key, broker="", queue=NOT_TOLD, offset=result.offset)
-            time.sleep(self.options.interval_ms / 1000)
+            time.sleep(interval_s)
         say("done", acked=acked)
         return 0 if acked >= self.options.count else 1
 
@@ -96,7 +104,7 @@ class Program:
             if len(seen) == self.options.count:
                 finished.set()
 
-        self.consumer(self.options.group, receive, expression=TAG)
+        self.consumer(self.options.group, receive, expression=TAG, orderly=self.options.ordered)
         say("ready")
         threading.Thread(target=lambda: (sys.stdin.read(), finished.set()), daemon=True).start()
         complete = finished.wait(self.options.deadline_s)
@@ -348,7 +356,8 @@ def options() -> argparse.Namespace:
     parser.add_argument("role", choices=["producer", "consumer", "check"])
     for name in ("namesrv", "topic", "group", "log", "check", "broker"):
         parser.add_argument(f"--{name}")
-    parser.add_argument("--failover", type=lambda text: text == "true", default=False)
+    for name in ("failover", "ordered", "no-retry"):
+        parser.add_argument(f"--{name}", type=lambda text: text == "true", default=False)
     for name, default in {"count": 0, "interval-ms": 0, "deadline-s": 60}.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     return parser.parse_args()

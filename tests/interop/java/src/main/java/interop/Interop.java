@@ -1,16 +1,20 @@
 package interop;
 
 import java.nio.charset.StandardCharsets;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeMap;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.MessageSelector;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
+import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
+import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
@@ -29,6 +33,8 @@ import org.apache.rocketmq.common.message.MessageExt;
  */
 public final class Interop {
     private static final String TAG = "interop";
+    /** An ordered producer's message group is the remainder of the message's number by this. */
+    private static final int MESSAGE_GROUPS = 4;
     /** As an application would pause, once the client's own retries are used up. */
     private static final long PAUSE_AFTER_FAILURE_MS = 500;
     /** What a requester grants the replier, who may still be waiting for its queues. */
@@ -94,7 +100,9 @@ public final class Interop {
                 message.putUserProperty("third", String.valueOf(i % 3));
             }
             try {
-                SendResult result = producer.send(message);
+                SendResult result = !flag("ordered") ? producer.send(message) : producer.send(
+                    message, (queues, sent, group) -> queues.get((Integer) group % queues.size()),
+                    i % MESSAGE_GROUPS);
                 if (result.getSendStatus() != SendStatus.SEND_OK) {
                     throw new IllegalStateException("status " + result.getSendStatus());
                 }
@@ -109,7 +117,12 @@ public final class Interop {
             } catch (Exception error) {
                 failed++;
                 say("failed", Map.of("key", key, "error", String.valueOf(error)));
-                Thread.sleep(PAUSE_AFTER_FAILURE_MS);
+                if (flag("no-retry")) {
+                    i++;
+                    message = null;
+                } else {
+                    Thread.sleep(PAUSE_AFTER_FAILURE_MS);
+                }
             }
             Thread.sleep(number("interval-ms", 0));
         }
@@ -181,13 +194,23 @@ public final class Interop {
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.subscribe(option("topic"), options.containsKey("sql")
             ? MessageSelector.bySql(option("sql")) : MessageSelector.byTag(TAG));
-        consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
+        Consumer<List<MessageExt>> handler = messages -> {
             messages.forEach(message -> receive(message, seen));
             if (seen.size() == expected) {
                 finished.countDown();
             }
-            return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
-        });
+        };
+        if (flag("ordered")) {
+            consumer.registerMessageListener((MessageListenerOrderly) (messages, context) -> {
+                handler.accept(messages);
+                return ConsumeOrderlyStatus.SUCCESS;
+            });
+        } else {
+            consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
+                handler.accept(messages);
+                return ConsumeConcurrentlyStatus.CONSUME_SUCCESS;
+            });
+        }
         consumer.start();
         say("ready", Map.of());
         atEndOfInput(finished);
@@ -326,6 +349,10 @@ public final class Interop {
             throw new IllegalArgumentException("--" + name + " is missing");
         }
         return value;
+    }
+
+    private boolean flag(String name) {
+        return Boolean.parseBoolean(options.get(name));
     }
 
     long number(String name, long otherwise) {

@@ -1,0 +1,1 @@
+"""Apache's unmodified remoting clients under faults: their programs, load, limits and report."""

@@ -1,0 +1,181 @@
+"""A steady load from Apache's clients, against any cluster.
+
+    async with open_load(namesrv, ["java", "go"], folder, prefix=["ip", "netns", "exec", "app"]) as load:
+        load.fault("n1 killed")
+        …cause the fault…
+        await load.wait_recovered()
+        …repair it…
+        await load.wait_recovered()
+
+Each client runs two streams, a plain one and an ordered one. A stream is a topic, a producer process
+and a consumer process. The programs use their client's default settings and never repeat a send.
+"""
+
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import trio
+from attrs import define, field
+
+from chaos.apache.programs import LAUNCHERS
+from chaos.checkers.streams import Stream
+
+QUEUES: Final = 4
+INTERVAL_MS: Final = 20
+"""The time between one send and the next. It is also the resolution of the pauses."""
+
+RECOVERY_SENDS: Final = 25
+"""A stream has recovered after this many messages: enough for two on each queue of three groups."""
+
+RECOVERY_TIMEOUT_S: Final = 150.0
+"""More than any client needs: a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s)."""
+
+POLL_S: Final = 0.1
+UNLIMITED: Final = 10**6
+"""As the programs' message count and as their deadline in seconds: the load stops them."""
+
+
+@define(eq=False, kw_only=True)
+class Load:
+    """The running streams, and the faults that were announced."""
+
+    streams: Sequence[Stream]
+    faults: list[tuple[float, str]] = field(factory=list)
+    """The time and the description of each fault."""
+
+    def fault(self, description: str) -> None:
+        """Record a fault. Call this immediately before causing it."""
+        self.faults.append((trio.current_time(), description))
+
+    async def wait_recovered(self) -> bool:
+        """Wait until every stream has sent more messages, and has delivered them and all earlier
+        ones. Returns False if one has not; that stream then has an error, which fails the run."""
+        counts = [len(stream.acknowledged) + RECOVERY_SENDS for stream in self.streams]
+        deadline = trio.current_time() + RECOVERY_TIMEOUT_S
+        for stream, count in zip(self.streams, counts, strict=True):
+            if not await _wait(stream, partial(_has_delivered, stream, count), deadline):
+                what = "sends" if len(stream.acknowledged) < count else "deliveries"
+                stream.errors.append(f"{what} did not resume")
+        return not any(stream.errors for stream in self.streams)
+
+
+@asynccontextmanager
+async def open_load(
+    namesrv: str,
+    clients: Sequence[str],
+    folder: Path,
+    *,
+    prefix: Sequence[str] = (),
+    unordered: Collection[str] = (),
+) -> AsyncIterator[Load]:
+    """Create the topics, start the programs, and wait until messages flow in every stream.
+
+    Every command is run behind `prefix`, which must replace itself with the command, as `ip netns
+    exec` and `nsenter` do. This process does not connect to the cluster. The `unordered` clients run
+    no ordered stream. Leaving the block stops the producers and waits for the last deliveries.
+
+    Raises: CalledProcessError if a topic cannot be created.
+    """
+    streams = [
+        Stream(client=client, ordered=ordered)
+        for client in clients
+        for ordered in (False, True)
+        if not (ordered and client in unordered)
+    ]
+    for stream in streams:
+        await _create_topic(namesrv, _topic(stream), prefix)
+    load = Load(streams=streams)
+    async with trio.open_nursery() as consumers:
+        async with trio.open_nursery() as producers:
+            for stream in streams:
+                for role, nursery in (("consumer", consumers), ("producer", producers)):
+                    await nursery.start(_run, stream, role, namesrv, folder, prefix)
+            await load.wait_recovered()
+            yield load
+            producers.cancel_scope.cancel()
+        deadline = trio.current_time() + RECOVERY_TIMEOUT_S
+        for stream in streams:
+            await _wait(stream, partial(_has_delivered, stream, len(stream.acknowledged)), deadline)
+        consumers.cancel_scope.cancel()
+
+
+def _topic(stream: Stream) -> str:
+    return f"chaos-{stream.name}"
+
+
+async def _create_topic(namesrv: str, topic: str, prefix: Sequence[str]) -> None:
+    command = [*prefix, sys.executable, "-m", "dledger_py.cli", "admin", "updateTopic"]
+    command += ["-n", namesrv, "-c", "DefaultCluster", "-t", topic]
+    await trio.run_process([*command, "-r", str(QUEUES), "-w", str(QUEUES)], capture_stdout=True)
+
+
+async def _run(
+    stream: Stream,
+    role: str,
+    namesrv: str,
+    parent: Path,
+    prefix: Sequence[str],
+    task_status: trio.TaskStatus[None],
+) -> None:
+    """Run one program until this task is cancelled."""
+    folder = parent / f"{stream.name}-{role}"
+    folder.mkdir(parents=True)
+    command = [*prefix, *LAUNCHERS[stream.client].command(folder), role]
+    for name, value in {
+        "namesrv": namesrv,
+        "topic": _topic(stream),
+        "group": f"{_topic(stream)}-{role}",
+        "count": UNLIMITED,
+        "deadline-s": UNLIMITED,
+        "interval-ms": INTERVAL_MS,
+        "ordered": str(stream.ordered).lower(),
+        "no-retry": "true",
+        "log": folder / "client.log",
+    }.items():
+        command += [f"--{name}", str(value)]
+    with (folder / "stderr.log").open("wb") as stderr:
+        process = await trio.lowlevel.open_process(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr
+        )
+    task_status.started()
+    try:
+        await read_events(process, lambda line: stream.record(line, trio.current_time()))
+        code = await process.wait()
+        stream.errors.append(f"the {role} exited with code {code}; its logs are in {folder}")
+    finally:
+        process.kill()
+        with trio.CancelScope(shield=True):
+            await process.wait()
+
+
+async def read_events(process: trio.Process, record: Callable[[dict[str, object]], None]) -> None:
+    """Pass each JSON line of a program to `record`, until its output ends."""
+    assert process.stdout is not None
+    rest = b""
+    async for chunk in process.stdout:
+        *lines, rest = (rest + chunk).split(b"\n")
+        for text in lines:
+            if text.startswith(b"{"):  # the clients print lines of their own too
+                with suppress(json.JSONDecodeError):
+                    record(json.loads(text))
+
+
+def _has_delivered(stream: Stream, count: int) -> bool:
+    """Whether the first `count` acknowledged messages exist and were delivered."""
+    first = islice(stream.acknowledged, count)
+    return len(stream.acknowledged) >= count and all(key in stream.delivered for key in first)
+
+
+async def _wait(stream: Stream, condition: Callable[[], bool], deadline: float) -> bool:
+    while not condition():
+        if stream.errors or trio.current_time() > deadline:
+            return False
+        await trio.sleep(POLL_S)
+    return True

@@ -1,0 +1,133 @@
+"""How the programs around Apache's remoting clients are built and started.
+
+Their sources are in tests/interop, whose README describes their arguments and their output.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from attrs import frozen
+
+SOURCES: Final = Path(__file__).resolve().parents[2] / "tests" / "interop"
+BUILD: Final = SOURCES / ".build"
+BUILD_TIMEOUT_S: Final = 600
+"""A first build fetches the whole dependency tree; later ones take seconds."""
+
+
+class BuildFailed(Exception):
+    """A program could not be built; the message shows the end of what the tool said."""
+
+
+@frozen(kw_only=True)
+class Launcher:
+    """One client's program. `command` is given the folder for the files that the client writes."""
+
+    tools: tuple[str, ...]
+    build: Callable[[], None]
+    command: Callable[[Path], Sequence[str]]
+
+
+def build(client: str) -> None:
+    """Build the program of one client. Raises: BuildFailed."""
+    launcher = LAUNCHERS[client]
+    if missing := [tool for tool in launcher.tools if shutil.which(tool) is None]:
+        raise BuildFailed(f"{client} needs {' and '.join(missing)} in PATH")
+    launcher.build()
+
+
+def _build_go() -> None:
+    target = BUILD / "go" / "interop"
+    call(["go", "build", "-o", str(target), "."], SOURCES / "go")
+
+
+def _build_java() -> None:
+    call(["mvn", "-q", "-B", f"-Dbuild.dir={BUILD / 'java'}", "package"], SOURCES / "java")
+
+
+def _build_java_with(version: str) -> None:
+    """The same program, to be run with another version of the client."""
+    _build_java()
+    jars = f"-DoutputDirectory={_jars(version)}"
+    goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
+    call(["mvn", "-q", "-B", f"-Drocketmq.version={version}", *goal], SOURCES / "java")
+
+
+def _jars(version: str) -> Path:
+    return BUILD / f"java-{version}"
+
+
+def _build_node() -> None:
+    """In a copy, because npm puts what it installs beside the program."""
+    target = BUILD / "node"
+    target.mkdir(parents=True, exist_ok=True)
+    for name in ("interop.js", "features.js", "package.json", "package-lock.json"):
+        shutil.copy(SOURCES / "node" / name, target / name)
+    call(["npm", "ci", "--no-audit", "--no-fund"], target)
+
+
+def _build_python() -> None:
+    target = BUILD / "python"
+    if not (target / "bin" / "pip").exists():
+        call(["python3", "-m", "venv", str(target)], SOURCES)
+    pip = [str(target / "bin" / "pip"), "install", "--quiet"]
+    call([*pip, "-r", str(SOURCES / "python" / "requirements.txt")], SOURCES)
+
+
+def call(command: Sequence[str], folder: Path) -> None:
+    try:
+        done = subprocess.run(
+            command,
+            cwd=folder,
+            timeout=BUILD_TIMEOUT_S,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+    except subprocess.TimeoutExpired as error:
+        raise BuildFailed(f"{' '.join(command)}: not done after {BUILD_TIMEOUT_S} s") from error
+    if done.returncode != 0:
+        tail = "\n".join(f"  {line}" for line in done.stdout.splitlines()[-20:])
+        raise BuildFailed(f"{' '.join(command)}: exit code {done.returncode}\n{tail}")
+
+
+def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence[str]:
+    classpath = f"{BUILD / 'java' / 'interop.jar'}:{jars}/*"
+    own = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]  # it writes into both
+    return ["java", "-Xmx128m", *own, "-cp", classpath, "interop.Interop"]
+
+
+def _java_with(version: str) -> Launcher:
+    return Launcher(
+        tools=("java", "mvn"),
+        build=partial(_build_java_with, version),
+        command=partial(_java_command, jars=_jars(version)),
+    )
+
+
+LAUNCHERS: Final[Mapping[str, Launcher]] = {
+    "java": Launcher(tools=("java", "mvn"), build=_build_java, command=_java_command),
+    "java55": _java_with("5.5.0"),
+    "java49": _java_with("4.9.8"),
+    "go": Launcher(
+        tools=("go",), build=_build_go, command=lambda folder: [str(BUILD / "go" / "interop")]
+    ),
+    "node": Launcher(
+        tools=("node", "npm"),
+        build=_build_node,
+        command=lambda folder: ["node", str(BUILD / "node" / "interop.js")],
+    ),
+    "python": Launcher(
+        tools=("python3",),
+        build=_build_python,
+        command=lambda folder: [
+            str(BUILD / "python" / "bin" / "python"),
+            str(SOURCES / "python" / "interop.py"),
+        ],
+    ),
+}
+"""By client. `java` is 5.3.3, and `python` is the C++ client inside its Python package."""

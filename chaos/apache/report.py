@@ -1,0 +1,80 @@
+"""The verdict on a load of Apache's clients, and its table."""
+
+import statistics
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from attrs import frozen
+
+from chaos.apache.load import Load
+from chaos.checkers.streams import Effect, Limit, Stream, effects, findings
+
+ERROR_CHARACTERS: Final = 160
+"""Enough of a send's error to recognise it."""
+
+COLUMNS: Final = (
+    *("client", "acknowledged", "failed sends", "send pause: median", "longest"),
+    *("consumer pause: median", "longest", "lost", "duplicated", "out of order"),
+)
+
+
+@frozen(kw_only=True)
+class Report:
+    """The figures of a run, and what fails it."""
+
+    text: str
+    findings: tuple[str, ...]
+
+    @property
+    def passed(self) -> bool:
+        return not self.findings
+
+
+def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
+    """Judge a load that has ended."""
+    faults_s = [at_s for at_s, _description in load.faults]
+    found = [
+        finding
+        for stream in load.streams
+        for finding in findings(stream, faults_s, limit_of(stream))
+    ]
+    measured = [(stream, effects(stream, faults_s)) for stream in load.streams if faults_s]
+    lines = [_row(COLUMNS), "|---" + "|---:" * (len(COLUMNS) - 1) + "|"]
+    lines += [_row(_cells(stream, its_effects)) for stream, its_effects in measured]
+    lines += ["", "Each fault, as send pause/consumer pause in seconds:"]
+    for stream, its_effects in measured:
+        pauses = (f"{one.send_pause_s:.2f}/{one.consumer_pause_s:.2f}" for one in its_effects)
+        lines.append(f"  {stream.name:15} {' '.join(pauses)}")
+    for stream in load.streams:
+        errors = Counter(error[:ERROR_CHARACTERS] for _at_s, error in stream.failed)
+        lines += [
+            f"  {stream.name}, most frequent error: {text!r}" for text, _ in errors.most_common(1)
+        ]
+    lines += [f"FAILED {finding}" for finding in found]
+    lines.append("FAILED" if found else "passed: no loss, no disorder, no pause above its limit")
+    return Report(text="\n".join(lines), findings=tuple(found))
+
+
+def _cells(stream: Stream, its_effects: Sequence[Effect]) -> list[object]:
+    sends = [effect.send_pause_s for effect in its_effects]
+    deliveries = [effect.consumer_pause_s for effect in its_effects]
+    return [
+        stream.name,
+        len(stream.acknowledged),
+        sum(effect.failed_sends for effect in its_effects),
+        *(
+            f"{pick(pauses):.2f} s"
+            for pauses in (sends, deliveries)
+            for pick in (statistics.median, max)
+        ),
+        len(stream.undelivered),
+        stream.duplicated,
+        len(stream.out_of_order) if stream.ordered else "",
+    ]
+
+
+def _row(cells: Sequence[object]) -> str:
+    name, *figures = cells
+    padded = (f"{cell!s:>{len(column)}}" for cell, column in zip(figures, COLUMNS[1:], strict=True))
+    return f"| {name!s:14} | {' | '.join(padded)} |"

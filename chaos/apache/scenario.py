@@ -1,0 +1,63 @@
+"""The scenario: the leader of a local cluster fails repeatedly under Apache's clients."""
+
+from pathlib import Path
+
+import trio
+from attrs import frozen
+
+from chaos.apache.limits import PAUSE_S, Fault, limit
+from chaos.apache.load import Load, open_load
+from chaos.apache.report import Report, judge
+from chaos.load import Say
+from dledger_py.cluster.local import LocalCluster
+
+
+@frozen(kw_only=True)
+class Plan:
+    """The clients, the cluster, and what happens to its leader how often."""
+
+    clients: tuple[str, ...]
+    fault: Fault = "kill"
+    times: int = 10
+    nodes: int = 3
+    groups: int = 1
+    stable_address: bool = True
+
+
+async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
+    """Run the scenario on a cluster of its own. The programs must have been built."""
+    cluster = LocalCluster(
+        directory, nodes=plan.nodes, groups=plan.groups, stable_address=plan.stable_address
+    )
+    # ali-ons derives only the queue's number from a sharding key, and uses any broker group.
+    unordered = ("node",) if plan.groups > 1 else ()
+    async with cluster.running():
+        await cluster.wait_leaders()
+        await cluster.wait_preferred()
+        async with open_load(
+            cluster.namesrv_address, plan.clients, directory / "clients", unordered=unordered
+        ) as load:
+            for number in range(plan.times):
+                if not await load.wait_recovered():
+                    break
+                groups = cluster.layout.broker_names
+                leader = await cluster.wait_leader(group=groups[number % len(groups)])
+                say(f"{plan.fault} {number + 1} of {plan.times}: {leader}")
+                await _fail_and_return(cluster, load, leader, plan.fault)
+            await load.wait_recovered()
+    return judge(
+        load, lambda stream: limit(stream.client, plan.fault, stable_address=plan.stable_address)
+    )
+
+
+async def _fail_and_return(cluster: LocalCluster, load: Load, node: str, fault: Fault) -> None:
+    load.fault(f"{fault} {node}")
+    if fault == "pause":
+        cluster.pause(node)
+        await trio.sleep(PAUSE_S)
+        cluster.resume(node)
+    else:
+        await (cluster.kill(node) if fault == "kill" else cluster.stop(node))
+        await load.wait_recovered()  # an earlier restart would rescue clients that keep its address
+        await cluster.start(node)
+    await cluster.wait_preferred()

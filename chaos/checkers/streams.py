@@ -1,0 +1,147 @@
+"""What one producer and one consumer of an Apache client reported, and the pauses in it.
+
+See also: docs/failover.md, which defines the figures for readers.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
+from typing import Final
+
+from attrs import define, field, frozen
+
+MESSAGE_GROUPS: Final = 4
+"""The programs derive an ordered message's group from its number, modulo this."""
+
+
+@define(kw_only=True)
+class Stream:
+    """The messages of one topic. Times are in seconds, and keys end with the message's number."""
+
+    client: str
+    ordered: bool
+    acknowledged: dict[str, float] = field(factory=dict)
+    failed: list[tuple[float, str]] = field(factory=list)
+    """The time and the error of each send that the client gave up."""
+    delivered: dict[str, float] = field(factory=dict)
+    """The first delivery of each key, in the order of delivery."""
+    deliveries: Counter[str] = field(factory=Counter)
+    errors: list[str] = field(factory=list)
+
+    @property
+    def name(self) -> str:
+        return f"{self.client}-ordered" if self.ordered else self.client
+
+    def record(self, line: Mapping[str, object], now_s: float) -> None:
+        """Record one line of the producer's or the consumer's output."""
+        match line:
+            case {"event": "acked", "key": str(key)}:
+                self.acknowledged[key] = now_s
+            case {"event": "failed", "error": error}:
+                self.failed.append((now_s, str(error)))
+            case {"event": "received", "key": str(key)}:
+                self.delivered.setdefault(key, now_s)
+                self.deliveries[key] += 1
+            case {"event": "error", "error": error}:
+                self.errors.append(str(error))
+
+    @property
+    def undelivered(self) -> list[str]:
+        return [key for key in self.acknowledged if key not in self.delivered]
+
+    @property
+    def duplicated(self) -> int:
+        """The number of messages that were delivered more than once."""
+        return sum(count > 1 for count in self.deliveries.values())
+
+    @property
+    def out_of_order(self) -> list[str]:
+        """The acknowledged messages that were first delivered after a later one of their group.
+
+        A failed send is left out: it has no outcome that the next send could have waited for.
+        """
+        if not self.ordered:
+            return []
+        highest: dict[int, int] = {}
+        late = []
+        for key in filter(self.acknowledged.__contains__, self.delivered):
+            number = int(key.rpartition("-")[2])
+            group = number % MESSAGE_GROUPS
+            if number < highest.get(group, 0):
+                late.append(key)
+            highest[group] = max(number, highest.get(group, 0))
+        return late
+
+
+@frozen(kw_only=True)
+class Effect:
+    """What happened to a stream between one fault and the next."""
+
+    failed_sends: int
+    send_pause_s: float
+    """The longest time between two acknowledgements."""
+    consumer_pause_s: float
+    """The longest time between two deliveries, or from a message's acknowledgement to its delivery.
+    The latter reveals a single queue that is stuck while the others are consumed."""
+
+
+def effects(stream: Stream, faults_s: Sequence[float]) -> list[Effect]:
+    """One effect for each fault. A pause belongs to the last fault before its end."""
+    waits = [
+        (acknowledged_s, stream.delivered[key])
+        for key, acknowledged_s in stream.acknowledged.items()
+        if key in stream.delivered
+    ]
+    failures = Counter(bisect_right(faults_s, at_s) - 1 for at_s, _error in stream.failed)
+    sends = _longest(pairwise(stream.acknowledged.values()), faults_s)
+    deliveries = _longest([*pairwise(stream.delivered.values()), *waits], faults_s)
+    return [
+        Effect(failed_sends=failures[i], send_pause_s=sends[i], consumer_pause_s=deliveries[i])
+        for i in range(len(faults_s))
+    ]
+
+
+def _longest(spans: Iterable[tuple[float, float]], faults_s: Sequence[float]) -> list[float]:
+    longest = [0.0] * len(faults_s)
+    for start_s, end_s in spans:
+        if (i := bisect_right(faults_s, end_s) - 1) >= 0:
+            longest[i] = max(longest[i], end_s - start_s)
+    return longest
+
+
+@frozen(kw_only=True)
+class Limit:
+    """The longest pauses that are acceptable."""
+
+    send_s: float
+    consumer_s: float
+
+    def exceeded(self, *, send_pause_s: float, consumer_pause_s: float) -> list[str]:
+        """One finding for each pause that is too long."""
+        pauses = [
+            ("sends", send_pause_s, self.send_s),
+            ("deliveries", consumer_pause_s, self.consumer_s),
+        ]
+        return [
+            f"{what} paused for {pause_s:.2f} s, and the limit is {limit_s:g} s"
+            for what, pause_s, limit_s in pauses
+            if pause_s > limit_s
+        ]
+
+
+def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
+    """Everything that fails a run: errors, loss, disorder and long pauses."""
+    found = list(stream.errors)
+    if not stream.acknowledged:
+        found.append("no send was acknowledged")
+    if lost := stream.undelivered:
+        found.append(f"{len(lost)} acknowledged messages were not delivered, first {lost[0]}")
+    if late := stream.out_of_order:
+        found.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
+    for number, effect in enumerate(effects(stream, faults_s), 1):
+        too_long = limit.exceeded(
+            send_pause_s=effect.send_pause_s, consumer_pause_s=effect.consumer_pause_s
+        )
+        found += [f"fault {number}: {finding}" for finding in too_long]
+    return [f"{stream.name}: {finding}" for finding in found]
