@@ -34,6 +34,9 @@ class NamesrvConfig:
     loopback_brokers_as: str = setting(
         "", doc="host that clients from outside get for brokers at 127.0.0.1; auto: the one reached"
     )
+    write_only_names: bool = setting(
+        False, doc="let Apache's producers retry at a follower if a group has no stable_address"
+    )
     log_level: str = setting("info", doc="debug, info, warning or error")
     policy: RoutePolicy = Factory(RoutePolicy)
     access: AccessSettings = Factory(AccessSettings)

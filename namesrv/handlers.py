@@ -16,6 +16,7 @@ from dledger_py.namesrv.loopback import for_client
 from dledger_py.namesrv.records import Origin, Registration, RegistrationRefused, RemovedMember
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.views import in_zone
+from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.registrations import crc_of, decode_registration
 from dledger_py.remoting.commands.routes import (
@@ -57,7 +58,7 @@ from dledger_py.remoting.commands.routing import (
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import Answer, Connection, Refused, RequestContext, handles
-from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
 
 log = structlog.get_logger()
 
@@ -72,6 +73,9 @@ UNIT_SUBSCRIBED_FLAG = 2
 
 SERVICE_WAIT_MS = 45_000
 """How long `need_wait_for_service` refuses routes after the start: 1.5 register periods."""
+
+_IS_TOOL = "is_tool"
+"""Attribute of a connection that has listed all brokers or topics, which producers never do."""
 
 
 @define
@@ -195,6 +199,7 @@ class Routes:
     clock: Clock
     started_ms: int
     loopback_brokers_as: str = ""
+    write_only_names: bool = False
 
     @handles(GetRoute)
     def route(self, request: GetRoute, context: RequestContext) -> Answer[None]:
@@ -207,18 +212,21 @@ class Routes:
                 f"No topic route info in name server for the topic: {request.topic}",
                 code=ResponseCode.TOPIC_NOT_EXIST,
             )
-        fields = context.frame.fields
-        if fields.get("__ZONE_MODE", "").lower() == "true" and fields.get("__ZONE_NAME"):
-            route = in_zone(route, fields["__ZONE_NAME"])
         if policy.order_message_enable:
             order = self.entries.table.get(ORDER_TOPIC_CONFIG, request.topic)
             route = evolve(route, order_topic_conf=order)
+        if self.write_only_names and _may_be_apache_producer(context):
+            route = with_write_only_name(request.topic, route, self.table.can_have_write_only_name)
+        fields = context.frame.fields
+        if fields.get("__ZONE_MODE", "").lower() == "true" and fields.get("__ZONE_NAME"):
+            route = in_zone(route, fields["__ZONE_NAME"])
         if self.loopback_brokers_as:
             route = evolve(route, broker_datas=self._reachable(route.broker_datas, context))
         return Answer(body=encode_body(route))
 
     @handles(GetClusterInfo)
     def cluster_info(self, request: GetClusterInfo, context: RequestContext) -> Answer[None]:
+        context.connection.attributes[_IS_TOOL] = True
         groups = self._reachable(self.table.groups_for_clients(), context)
         clusters: dict[str, tuple[str, ...]] = {}
         for group in groups:
@@ -232,6 +240,7 @@ class Routes:
 
     @handles(GetAllTopicNames)
     def all_topics(self, request: GetAllTopicNames, context: RequestContext) -> Answer[None]:
+        context.connection.attributes[_IS_TOOL] = True
         if not self.table.policy.enable_all_topic_list:
             raise Refused("disable")
         return Answer(body=encode_body(TopicList(topic_list=self.table.topics())))
@@ -385,6 +394,12 @@ def log_removed(gone: tuple[RemovedMember, ...], *, reason: str) -> None:
             address=one.address,
             reason=reason,
         )
+
+
+def _may_be_apache_producer(context: RequestContext) -> bool:
+    """False for tools, and for this project's programs, which find the leader by themselves."""
+    is_ours = context.language == LanguageCode.PYTHON.name
+    return not is_ours and _IS_TOOL not in context.connection.attributes
 
 
 def _log_fields(request: RegisterBroker) -> dict[str, object]:

@@ -39,6 +39,7 @@ from dledger_py.namesrv.records import (
     RouteStatistics,
 )
 from dledger_py.namesrv.views import with_acting_master
+from dledger_py.namesrv.write_only_names import SUFFIX
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 
@@ -243,6 +244,17 @@ class RouteTable:
             broker_datas=tuple(brokers),
             queue_datas=tuple(queues[name] for name in sorted(queues)),
             filter_server_table=self._filter_servers(brokers),
+        )
+
+    def can_have_write_only_name(self, broker_name: str) -> bool:
+        """Whether the name is free, and the group's followers can forward sends to a leader."""
+        group = self._groups[broker_name]
+        members = (self._members.get((group.cluster, a)) for a in group.addresses.values())
+        return (
+            broker_name + SUFFIX not in self._groups
+            and self._stable_address(group) is None
+            and group.leaderless_scans < LEADERLESS_SCANS
+            and all(member and member.origin for member in members)  # RocketMQ's slaves cannot
         )
 
     def broker_groups(self) -> tuple[BrokerData, ...]:
