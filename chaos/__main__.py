@@ -15,7 +15,7 @@ import trio
 from chaos import cut_off, full_disk, leader_kills, membership, pauses, semantics
 from chaos.apache import programs
 from chaos.apache import scenario as apache
-from chaos.apache.limits import FAULTS
+from chaos.apache.limits import FAULTS, Setup
 from chaos.apache.report import Report
 from chaos.judging import Verdict, report
 from chaos.load import Say
@@ -117,6 +117,9 @@ def _parser() -> argparse.ArgumentParser:
     clients.add_argument(
         "--no-stable-address", action="store_true", help="give clients the members' addresses"
     )
+    clients.add_argument(
+        "--write-only-names", action="store_true", help="turn on this setting of the name server"
+    )
     clients.add_argument("--no-build", action="store_true", help="use the programs as last built")
     clients.set_defaults(prepare=_apache_clients)
     return parser
@@ -187,13 +190,17 @@ def _membership(options: argparse.Namespace) -> tuple[str, Run]:
 
 
 def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
+    setup = Setup(
+        stable_address=not options.no_stable_address,
+        groups=options.groups,
+        write_only_names=options.write_only_names,
+    )
     plan = apache.Plan(
         clients=tuple(dict.fromkeys(options.clients)),
         fault=options.fault,
         times=options.times,
         nodes=options.nodes,
-        groups=options.groups,
-        stable_address=not options.no_stable_address,
+        setup=setup,
     )
     for client in () if options.no_build else plan.clients:
         _say(f"building the {client} program")
@@ -201,8 +208,9 @@ def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
             programs.build(client)
         except programs.BuildFailed as error:
             sys.exit(f"chaos: {error}")
-    groups = "" if plan.groups == 1 else f" with {plan.groups} groups"
-    address = "a stable address" if plan.stable_address else "no stable address"
+    groups = "" if setup.groups == 1 else f" with {setup.groups} groups"
+    address = "a stable address" if setup.stable_address else "no stable address"
+    address += ", write-only names" if setup.write_only_names else ""
     title = f"{plan.nodes} nodes{groups}, {address}, {plan.fault} of the leader {plan.times} times"
     return title, lambda directory, say: apache.run(directory, plan, say=say)
 

@@ -1,14 +1,83 @@
-"""The longest pauses that each of Apache's clients may show."""
+"""The longest pauses that Apache's clients may show, derived from the waits in their source.
+
+A limit is the time for which the client waits by its own rules, plus an allowance for the cluster.
+
+See also: docs/failover.md, which names the source lines.
+"""
+
+from collections.abc import Mapping
+from typing import Final, Literal, get_args
+
+from attrs import frozen
 
 from chaos.checkers.streams import Limit
 
-
-def limit(client: str, fault: str, *, stable_address: bool) -> Limit:
-    return Limit(send_s=35, consumer_s=65)
-
-
-PAUSE_S = 5.0
-from typing import Literal
-
 Fault = Literal["kill", "stop", "pause"]
-FAULTS = ("kill", "stop", "pause")
+FAULTS: Final[tuple[Fault, ...]] = get_args(Fault)
+
+PAUSE_S: Final = 5.0
+"""How long the fault `pause` lasts: longer than an election and than a client's send timeout."""
+
+ALLOWANCES: Final[Mapping[Fault, Limit]] = {
+    "kill": Limit(send_s=1.0, consumer_s=1.0),
+    "stop": Limit(send_s=0.3, consumer_s=0.5),
+    "pause": Limit(send_s=PAUSE_S + 1, consumer_s=PAUSE_S + 1),
+}
+"""The share of the cluster. A paused leader keeps its connections, so clients may wait for it."""
+
+ROUTE_REFRESH_S: Final = 30.0
+"""Every client asks the name server for its routes at this interval."""
+
+REBALANCE_S: Final = 20.0
+"""An orderly consumer renews its queue locks at this interval. They may expire in a long pause."""
+
+SEND_TIMEOUT_S: Final = 3.0
+PULL_TIMEOUT_S: Final = 30.0
+
+
+@frozen(kw_only=True)
+class Behaviour:
+    """What a client does at its default settings when its broker fails."""
+
+    pull_retry_s: float
+    """Its delay after a pull has failed."""
+    fails_fast: bool
+    """Whether a broken connection fails the waiting requests. Otherwise they have to time out."""
+
+
+_JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True)
+_GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False)
+BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
+    "java": _JAVA,
+    "java55": _JAVA,
+    "java49": _JAVA,
+    "go": _GO,
+    "go213": _GO,
+    "node": Behaviour(pull_retry_s=3.0, fails_fast=True),
+    "python": Behaviour(pull_retry_s=0.0, fails_fast=False),
+}
+
+
+@frozen(kw_only=True)
+class Setup:
+    """What the routes of a cluster offer to a client whose broker has failed."""
+
+    stable_address: bool = True
+    groups: int = 1
+    write_only_names: bool = False
+
+
+def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> Limit:
+    """The limit for one client. An `ordered` producer cannot move a message to another queue."""
+    behaviour, allowance = BEHAVIOURS[client], ALLOWANCES[fault]
+    send_s, consumer_s = 0.0, behaviour.pull_retry_s
+    if not behaviour.fails_fast:
+        send_s += SEND_TIMEOUT_S
+        consumer_s += PULL_TIMEOUT_S
+    if not setup.stable_address:
+        consumer_s = max(consumer_s, ROUTE_REFRESH_S + behaviour.pull_retry_s)
+        if ordered:
+            consumer_s += REBALANCE_S
+        if ordered or not (setup.groups > 1 or setup.write_only_names):
+            send_s = ROUTE_REFRESH_S
+    return Limit(send_s=send_s + allowance.send_s, consumer_s=consumer_s + allowance.consumer_s)

@@ -1,14 +1,14 @@
 """A steady load from Apache's clients, against any cluster.
 
-    async with open_load(namesrv, ["java", "go"], folder, prefix=["ip", "netns", "exec", "app"]) as load:
+    async with open_load(namesrv, ["java"], folder, prefix=["ip", "netns", "exec", "app"]) as load:
         load.fault("n1 killed")
         …cause the fault…
         await load.wait_recovered()
         …repair it…
         await load.wait_recovered()
 
-Each client runs two streams, a plain one and an ordered one. A stream is a topic, a producer process
-and a consumer process. The programs use their client's default settings and never repeat a send.
+Each client runs two streams, a plain one and an ordered one. A stream is a topic, a producer
+process and a consumer process. The programs use default settings and never repeat a send.
 """
 
 import json
@@ -35,7 +35,7 @@ RECOVERY_SENDS: Final = 25
 """A stream has recovered after this many messages: enough for two on each queue of three groups."""
 
 RECOVERY_TIMEOUT_S: Final = 150.0
-"""More than any client needs: a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s)."""
+"""More than a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s) together."""
 
 POLL_S: Final = 0.1
 UNLIMITED: Final = 10**6
@@ -77,9 +77,9 @@ async def open_load(
 ) -> AsyncIterator[Load]:
     """Create the topics, start the programs, and wait until messages flow in every stream.
 
-    Every command is run behind `prefix`, which must replace itself with the command, as `ip netns
-    exec` and `nsenter` do. This process does not connect to the cluster. The `unordered` clients run
-    no ordered stream. Leaving the block stops the producers and waits for the last deliveries.
+    Every command starts with `prefix`, which must replace itself with the command, as `ip netns
+    exec` does. This process does not connect to the cluster. The `unordered` clients run no
+    ordered stream. Leaving the block stops the producers and waits for the last deliveries.
 
     Raises: CalledProcessError if a topic cannot be created.
     """

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import trio
-from attrs import frozen
+from attrs import Factory, frozen
 
-from chaos.apache.limits import PAUSE_S, Fault, limit
+from chaos.apache.limits import PAUSE_S, Fault, Setup, limit
 from chaos.apache.load import Load, open_load
 from chaos.apache.report import Report, judge
 from chaos.load import Say
@@ -20,17 +20,21 @@ class Plan:
     fault: Fault = "kill"
     times: int = 10
     nodes: int = 3
-    groups: int = 1
-    stable_address: bool = True
+    setup: Setup = Factory(Setup)
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
     """Run the scenario on a cluster of its own. The programs must have been built."""
+    setup = plan.setup
     cluster = LocalCluster(
-        directory, nodes=plan.nodes, groups=plan.groups, stable_address=plan.stable_address
+        directory,
+        nodes=plan.nodes,
+        groups=setup.groups,
+        stable_address=setup.stable_address,
+        namesrv_settings={"write_only_names": "true"} if setup.write_only_names else None,
     )
     # ali-ons derives only the queue's number from a sharding key, and uses any broker group.
-    unordered = ("node",) if plan.groups > 1 else ()
+    unordered = ("node",) if setup.groups > 1 else ()
     async with cluster.running():
         await cluster.wait_leaders()
         await cluster.wait_preferred()
@@ -46,7 +50,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
                 await _fail_and_return(cluster, load, leader, plan.fault)
             await load.wait_recovered()
     return judge(
-        load, lambda stream: limit(stream.client, plan.fault, stable_address=plan.stable_address)
+        load, lambda stream: limit(stream.client, plan.fault, setup, ordered=stream.ordered)
     )
 
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 
 from attrs import define, field
 
+from dledger_py.namesrv.write_only_names import SUFFIX as WRITE_ONLY_SUFFIX
+
 Place = tuple[int, int]
 """Queue and offset, of one broker."""
 
@@ -50,7 +52,7 @@ class History:
                 "offset": int(offset),
             }:
                 self.acked[key] = (queue, offset)
-                self.acked_by[key] = broker
+                self.acked_by[key] = broker.removesuffix(WRITE_ONLY_SUFFIX)
                 self.acked_at.append(now)
             case {"event": "replied", "key": str(key)}:
                 self.replied.add(key)

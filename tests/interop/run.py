@@ -6,8 +6,8 @@ steady first, then choosing by an SQL92 expression, then with the leader killed 
 with the leader killed halfway (killed), mqadmin is asked for all it can do, and a client of
 RocketMQ 5 consumes through Apache's proxy. The oldest release of each client sends and consumes.
 The gRPC clients come last. Ends with 0 if all that was acknowledged was consumed, every request was
-replied to and every feature held, with 1 if not, with 2 if it could not be tried. Everything has a
-deadline.
+replied to, no pause was too long and every feature held, with 1 if not, with 2 if it could not be
+tried. Everything has a deadline.
 
 With --secure the servers enforce access control and TLS, and each program is a normal user.
 """
@@ -20,6 +20,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import decisions
@@ -42,6 +43,8 @@ from rich.table import Table
 from scenario import Result, Scenario, TransactionScenario
 from security import Access, SecureAccess, open_cluster
 
+from chaos.apache.limits import Setup, limit
+from chaos.checkers.streams import Limit
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import LocalCluster
 
@@ -74,7 +77,14 @@ CHECK_LIMIT_S = 120
 until that lock is over, after 60 s; its next look may be 20 s later."""
 
 FAILOVER_LIMIT_S = 150
-"""A client needs up to 30 s to ask for the new leader, and sends on afterwards."""
+"""Without a stable address, a client needs up to 30 s to ask for the new leader, and sends on afterwards."""
+
+PAUSE_MARGIN_S = 3.0
+"""Added to the limits of `make chaos`: these programs sleep for 0.5 s after a failed send, and
+several clusters and JVMs start on the same machine in the meantime."""
+
+REPLY_TIMEOUT_S = 10.0
+"""A requester waits this long for a reply that was lost with the leader."""
 
 FAILOVER_INTERVAL_MS = 20
 """Slow enough that the leader dies among the sends, not after them."""
@@ -133,37 +143,77 @@ async def _run(
     if oldest := _oldest_wanted(options):
         results += await _oldest(oldest, options, folder)
     if _proxy_wanted(options):
-        results += await _proxy(folder)
+        results += await _proxy(options, folder)
     if _fixture_wanted(options):
         results.append(await _fixture(folder))
     return results + await grpc.run(options, folder)
 
 
 async def _client(program: Program, options: argparse.Namespace, folder: Path) -> list[Result]:
-    async with open_cluster(
-        folder / f"cluster-{program.name}", program, groups=options.groups, secure=options.secure
-    ) as (cluster, access):
-        results = [
-            await _scenario(program, name, options, cluster, access, folder)
-            for name in TOLD
-            if name in options.scenarios
-            and program.tries(FAILOVERS.get(name, name), killed=name in FAILOVERS)
-        ]
-        for scenario in (CHECKED, KILLED):
-            checks = program.checks if scenario in options.scenarios else ()
-            results += [
-                await _check(program, check, scenario, cluster, access, folder)
-                for check in checks
-                if not options.checks or check in options.checks
-                if not (options.secure and check in program.unsigned_checks)
-            ]
-        if results and isinstance(access, SecureAccess):
-            results += _with_problems_said([nothing_refused(program, access)])
-        if REFUSED in options.scenarios and isinstance(access, SecureAccess):
-            _say(f"{program.name}: {REFUSED} …")
-            refusals = Refusals(program, access, folder / f"{program.name}-{REFUSED}")
-            results += _with_problems_said(await refusals.run())
-    return results
+    """Most of a scenario's time is spent waiting, so `--jobs` clusters share the scenarios."""
+    trials = [
+        partial(_scenario, program, name, options)
+        for name in TOLD
+        if name in options.scenarios
+        and program.tries(FAILOVERS.get(name, name), killed=name in FAILOVERS)
+    ]
+    trials += [
+        partial(_check, program, check, scenario)
+        for scenario in (CHECKED, KILLED)
+        if scenario in options.scenarios
+        for check in program.checks
+        if not options.checks or check in options.checks
+        if not (options.secure and check in program.unsigned_checks)
+    ]
+    waiting, results, last = enumerate(trials), {}, []
+
+    async def work(job: int) -> None:
+        async with open_cluster(
+            folder / f"cluster-{program.name}-{job}",
+            program,
+            groups=options.groups,
+            secure=options.secure,
+            stable_address=options.stable_address,
+            write_only_names=_setup(options).write_only_names,
+        ) as (cluster, access):
+            for number, trial in waiting:
+                results[number] = await trial(cluster, access, folder)
+            if trials and isinstance(access, SecureAccess):
+                last.append(
+                    evolve(
+                        nothing_refused(program, access), scenario=f"nothing refused, cluster {job}"
+                    )
+                )
+            if job == 1 and REFUSED in options.scenarios and isinstance(access, SecureAccess):
+                _say(f"{program.name}: {REFUSED} …")
+                last.extend(
+                    await Refusals(program, access, folder / f"{program.name}-{REFUSED}").run()
+                )
+
+    try:
+        async with trio.open_nursery() as nursery:
+            for job in range(max(1, min(options.jobs, len(trials)))):
+                nursery.start_soon(work, job + 1)
+    except* ClusterError as errors:
+        raise errors.exceptions[0] from None
+    return [results[number] for number in sorted(results)] + _with_problems_said(last)
+
+
+def _setup(options: argparse.Namespace) -> Setup:
+    """Without a stable address, the producers of a single group rely on write-only names."""
+    return Setup(
+        stable_address=options.stable_address,
+        groups=options.groups,
+        write_only_names=not options.stable_address and options.groups == 1,
+    )
+
+
+def _pause_limit(program: Program, name: str, options: argparse.Namespace) -> Limit:
+    own = limit(program.name, "kill", _setup(options))
+    send_s = own.send_s
+    if FAILOVERS[name] == REQUEST:  # a reply waits for the replier, which is a consumer
+        send_s = own.consumer_s + REPLY_TIMEOUT_S
+    return Limit(send_s=send_s + PAUSE_MARGIN_S, consumer_s=own.consumer_s + PAUSE_MARGIN_S)
 
 
 def _oldest_wanted(options: argparse.Namespace) -> list[Program]:
@@ -176,7 +226,11 @@ async def _oldest(
 ) -> list[Result]:
     """They share a cluster, in which TLS is permissive."""
     async with open_cluster(
-        folder / f"cluster-{OLDEST}", programs[0], groups=options.groups, secure=options.secure
+        folder / f"cluster-{OLDEST}",
+        programs[0],
+        groups=options.groups,
+        secure=options.secure,
+        stable_address=options.stable_address,
     ) as (cluster, access):
         results = [
             await _scenario(program, STEADY, options, cluster, access, folder)
@@ -213,9 +267,10 @@ def _proxy_wanted(options: argparse.Namespace) -> bool:
     return asked and "java" in options.clients
 
 
-async def _proxy(folder: Path) -> list[Result]:
+async def _proxy(options: argparse.Namespace, folder: Path) -> list[Result]:
     _say("java5: through Apache's proxy …")
-    async with LocalCluster(folder / "cluster-proxy").running() as cluster:
+    cluster = LocalCluster(folder / "cluster-proxy", stable_address=options.stable_address)
+    async with cluster.running():
         await cluster.wait_leaders()
         results = await ProxyRun(cluster=cluster, folder=folder / "proxy").run()
     return _with_problems_said(results)
@@ -244,7 +299,9 @@ async def _tool(program: Program, options: argparse.Namespace, folder: Path) -> 
         _say(f"{tool.name}: {name} …")
         own = folder / f"{program.name}-{name}"
         data = folder / f"cluster-{own.name}"
-        async with open_cluster(data, tool, groups=1, secure=secure) as (cluster, access):
+        async with open_cluster(
+            data, tool, groups=1, secure=secure, stable_address=options.stable_address
+        ) as (cluster, access):
             result = await MQAdminRun(cluster, own, tool, program, access, steps).run()
         results.append(evolve(result, scenario=f"{name}, {result.scenario}"))
     if DECISIONS in options.scenarios:
@@ -299,6 +356,7 @@ async def _scenario(
         scenario.disturb = kill_leader
         scenario.interval_ms = FAILOVER_INTERVAL_MS
         scenario.limit_s = FAILOVER_LIMIT_S
+        scenario.pause_limit = _pause_limit(program, name, options)
     result = await _played(scenario)
     await _restart(cluster, killed)
     return result
@@ -341,7 +399,7 @@ async def _played(scenario: Scenario | Check) -> Result:
     _say(f"{scenario.program.name}: {title} …")
     result = await scenario.run()
     for problem in result.problems:
-        _say(f"  {problem}")
+        _say(f"  {scenario.program.name}, {title}: {problem}")
     return result
 
 
@@ -366,7 +424,7 @@ def _build(program: Program) -> None:
 
 
 def _report(results: Sequence[Result]) -> int:
-    console = Console(width=140)
+    console = Console(width=150)
     told = [result for result in results if result.history is not None]
     if told:
         console.print(_table_of_told(told))
@@ -381,7 +439,16 @@ def _report(results: Sequence[Result]) -> int:
 def _table_of_told(results: Sequence[Result]) -> Table:
     """Who sent and consumed what."""
     table = Table("client", "scenario", title="Unmodified clients")
-    columns = ("brokers", "acked", "failed", "consumed", "again", "longest pause", "took")
+    columns = (
+        "brokers",
+        "acked",
+        "failed",
+        "consumed",
+        "again",
+        "send pause",
+        "consumer pause",
+        "took",
+    )
     for column in columns:
         table.add_column(column, justify="right")
     table.add_column("")
@@ -397,6 +464,7 @@ def _table_of_told(results: Sequence[Result]) -> Table:
             str(len(history.received)),
             str(history.deliveries - len(history.received)),
             f"{history.longest_pause_s:.1f} s",
+            "" if result.consumer_pause_s is None else f"{result.consumer_pause_s:.1f} s",
             f"{result.duration_s:.1f} s",
             _verdict(result),
         )
@@ -428,6 +496,15 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="what is tried with which client")
     parser.add_argument("--checks", nargs="+", help="of the features, only these")
     parser.add_argument("--groups", type=int, default=1, help="broker groups on the three nodes")
+    parser.add_argument(
+        "--no-stable-address",
+        dest="stable_address",
+        action="store_false",
+        help="give clients the members' own addresses",
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=3, help="clusters that test one client at a time"
+    )
     parser.add_argument("--messages", type=int, default=300, help="acknowledged sends wanted")
     parser.add_argument("--namesrv", help="another cluster's name server: only the steady scenario")
     parser.add_argument("--keep", action="store_true", help="keep logs and data after success")

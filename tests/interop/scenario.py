@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -17,6 +16,8 @@ from operator_calls import ask_consumers, send_one
 from programs import Program
 from security import OPEN, Access
 
+from chaos.apache.load import read_events
+from chaos.checkers.streams import Limit, Stream, effects
 from dledger_py.admin import Admin
 from dledger_py.client.errors import ClientError
 from dledger_py.cluster.errors import ClusterError
@@ -47,6 +48,8 @@ class Result:
     """None where the program itself has judged."""
     duration_s: float
     problems: tuple[str, ...]
+    consumer_pause_s: float | None = None
+    """After the leader was killed, where that is measured."""
 
 
 @define
@@ -62,21 +65,15 @@ class Running:
     _ready_or_over: trio.Event = field(factory=trio.Event, init=False)
 
     async def listen(self) -> None:
-        assert self.process.stdout is not None
-        rest = b""
-        async for chunk in self.process.stdout:
-            *lines, rest = (rest + chunk).split(b"\n")
-            for text in lines:
-                try:
-                    line = json.loads(text)
-                except ValueError:
-                    continue  # a client's own chatter
-                if line.get("event") == "ready":
-                    self.is_ready = True
-                    self._ready_or_over.set()
-                self.hear(line)
+        await read_events(self.process, self._record)
         self._all_heard.set()
         self._ready_or_over.set()
+
+    def _record(self, line: dict[str, object]) -> None:
+        if line.get("event") == "ready":
+            self.is_ready = True
+            self._ready_or_over.set()
+        self.hear(line)
 
     async def wait_ready(self) -> None:
         with trio.move_on_after(READY_TIMEOUT_S):
@@ -121,6 +118,10 @@ class Scenario:
     converses: bool = False
     """One asks and another replies, instead of one sending and another consuming."""
     history: History = field(factory=History)
+    pause_limit: Limit | None = None
+    """The longest pauses that `disturb` may cause."""
+    _stream: Stream = field(factory=lambda: Stream(client="", ordered=False), init=False)
+    _disturbed_at_s: float | None = field(default=None, init=False)
     _news: trio.Event = field(factory=trio.Event, init=False)
 
     async def run(self) -> Result:
@@ -134,13 +135,25 @@ class Scenario:
         except (ScenarioFailed, ClusterError, ClientError) as error:
             found.append(str(error))
         found += self._problems(failures_allowed=self.disturb is not None)
+        consumer_pause_s = self._consumer_pause_s()
+        if self.pause_limit is not None:
+            found += self.pause_limit.exceeded(
+                send_pause_s=self.history.longest_pause_s, consumer_pause_s=consumer_pause_s or 0.0
+            )
         return Result(
             client=self.program.name,
             scenario=self.name,
             history=self.history,
             duration_s=time.monotonic() - began,
             problems=tuple(found),
+            consumer_pause_s=consumer_pause_s,
         )
+
+    def _consumer_pause_s(self) -> float | None:
+        """None for transactions and requests, whose deliveries follow other rules."""
+        if self._disturbed_at_s is None or not self._stream.acknowledged:
+            return None
+        return effects(self._stream, [self._disturbed_at_s])[0].consumer_pause_s
 
     def _problems(self, *, failures_allowed: bool) -> list[str]:
         self.history.deduplicated = self.program.gives_ids
@@ -149,6 +162,9 @@ class Scenario:
 
     async def _play(self) -> None:
         topic = f"interop-{self.program.name}-{self.name}"
+        if self.disturb is not None:
+            await self._play_disturbed(topic, self.disturb)
+            return
         if not self.program.creates_topics:
             await self.access.admin(self.namesrv).update_topic(topic, cluster="DefaultCluster")
         async with self._started("producer", topic) as producer:
@@ -156,15 +172,34 @@ class Scenario:
             await self._wait_route(topic)
             async with self._started("consumer", topic) as consumer:
                 await consumer.wait_ready()
-                if self.disturb is not None:
-                    await self._wait(lambda: len(self.history.acked) >= self.count // 3, producer)
-                    await self.disturb()
-                await producer.wait_end(self.limit_s + END_TIMEOUT_S)
-                with trio.move_on_after(CONSUME_TIMEOUT_S):
-                    await self._wait(lambda: not self.history.missing, consumer)
-                assert consumer.process.stdin is not None
-                await consumer.process.stdin.aclose()
-                await consumer.wait_end(END_TIMEOUT_S)
+                await self._finish(producer, consumer)
+
+    async def _play_disturbed(self, topic: str, disturb: Callable[[], Awaitable[object]]) -> None:
+        """The consumer starts first, so that its start is not part of its pause."""
+        await self.access.admin(self.namesrv).update_topic(topic, cluster="DefaultCluster")
+        await self._wait_route(topic)
+        history = self.history
+        async with self._started("consumer", topic) as consumer:
+            await consumer.wait_ready()
+            async with self._started("producer", topic) as producer:
+                await producer.wait_ready()
+                await self._wait(
+                    lambda: len(history.acked) >= self.count // 3 and bool(history.received),
+                    producer,
+                )
+                if len(history.acked) >= self.count:
+                    raise consumer.failed("it consumed nothing while the producer was sending")
+                self._disturbed_at_s = time.monotonic()
+                await disturb()
+                await self._finish(producer, consumer)
+
+    async def _finish(self, producer: Running, consumer: Running) -> None:
+        await producer.wait_end(self.limit_s + END_TIMEOUT_S)
+        with trio.move_on_after(CONSUME_TIMEOUT_S):
+            await self._wait(lambda: not self.history.missing, consumer)
+        assert consumer.process.stdin is not None
+        await consumer.process.stdin.aclose()
+        await consumer.wait_end(END_TIMEOUT_S)
 
     async def _converse(self) -> list[str]:
         """Requests and replies; then a tool asks the replier through every member."""
@@ -249,7 +284,9 @@ class Scenario:
             raise failure
 
     def _hear(self, line: dict[str, object]) -> None:
-        self.history.take(line, time.monotonic())
+        now_s = time.monotonic()
+        self.history.take(line, now_s)
+        self._stream.record(line, now_s)
         self._news.set()
 
     async def _wait(self, condition: Callable[[], bool], program: Running) -> None:

@@ -21,6 +21,7 @@ from dledger_py.admin import Admin
 from dledger_py.client.connection import Connection, open_connection, parse_address
 from dledger_py.client.credentials import Credentials
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.cluster.security import shared_settings
 from dledger_py.remoting.commands.access import (
     AclInfo,
     CreateAcl,
@@ -128,7 +129,14 @@ def environment(user: Credentials | None, ca: Path | None) -> Mapping[str, str]:
 
 @asynccontextmanager
 async def open_cluster(
-    folder: Path, program: Program, *, groups: int, secure: bool, settings: Mapping[str, str] = {}
+    folder: Path,
+    program: Program,
+    *,
+    groups: int,
+    secure: bool,
+    stable_address: bool = False,
+    write_only_names: bool = False,
+    settings: Mapping[str, str] = {},
 ) -> AsyncIterator[tuple[LocalCluster, Access]]:
     """A cluster with leaders. If `secure`, it is as strict as `program` can bear."""
     if secure:
@@ -137,6 +145,9 @@ async def open_cluster(
     else:
         cluster, access = LocalCluster(folder, groups=groups), OPEN
     cluster.settings = {**cluster.settings, **settings}
+    cluster.stable_address = stable_address
+    if write_only_names:
+        cluster.namesrv_settings = {**shared_settings(cluster.settings), "write_only_names": "true"}
     async with cluster.running():
         await cluster.wait_leaders()
         await cluster.wait_preferred()
