@@ -16,7 +16,6 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -37,6 +36,7 @@ RECOVERY_SENDS: Final = 25
 RECOVERY_TIMEOUT_S: Final = 150.0
 """More than a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s) together."""
 
+START_TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.1
 UNLIMITED: Final = 10**6
 """As the programs' message count and as their deadline in seconds: the load stops them."""
@@ -60,7 +60,7 @@ class Load:
         counts = [len(stream.acknowledged) + RECOVERY_SENDS for stream in self.streams]
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S
         for stream, count in zip(self.streams, counts, strict=True):
-            if not await _wait(stream, partial(_has_delivered, stream, count), deadline):
+            if not await _wait_delivered(stream, count, deadline) and not stream.errors:
                 what = "sends" if len(stream.acknowledged) < count else "deliveries"
                 stream.errors.append(f"{what} did not resume")
         return not any(stream.errors for stream in self.streams)
@@ -96,13 +96,17 @@ async def open_load(
         async with trio.open_nursery() as producers:
             for stream in streams:
                 for role, nursery in (("consumer", consumers), ("producer", producers)):
-                    await nursery.start(_run, stream, role, namesrv, folder, prefix)
+                    ready = trio.Event()
+                    nursery.start_soon(_run, stream, role, namesrv, folder, prefix, ready)
+                    # JVMs that start together slow each other down until their requests time out.
+                    with trio.move_on_after(START_TIMEOUT_S):
+                        await ready.wait()
             await load.wait_recovered()
             yield load
             producers.cancel_scope.cancel()
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S
         for stream in streams:
-            await _wait(stream, partial(_has_delivered, stream, len(stream.acknowledged)), deadline)
+            await _wait_delivered(stream, len(stream.acknowledged), deadline)
         consumers.cancel_scope.cancel()
 
 
@@ -122,7 +126,7 @@ async def _run(
     namesrv: str,
     parent: Path,
     prefix: Sequence[str],
-    task_status: trio.TaskStatus[None],
+    ready: trio.Event,
 ) -> None:
     """Run one program until this task is cancelled."""
     folder = parent / f"{stream.name}-{role}"
@@ -144,11 +148,17 @@ async def _run(
         process = await trio.lowlevel.open_process(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr
         )
-    task_status.started()
+
+    def record(line: dict[str, object]) -> None:
+        if line.get("event") == "ready":
+            ready.set()
+        stream.record(line, trio.current_time())
+
     try:
-        await read_events(process, lambda line: stream.record(line, trio.current_time()))
+        await read_events(process, record)
         code = await process.wait()
         stream.errors.append(f"the {role} exited with code {code}; its logs are in {folder}")
+        ready.set()
     finally:
         process.kill()
         with trio.CancelScope(shield=True):
@@ -167,14 +177,9 @@ async def read_events(process: trio.Process, record: Callable[[dict[str, object]
                     record(json.loads(text))
 
 
-def _has_delivered(stream: Stream, count: int) -> bool:
-    """Whether the first `count` acknowledged messages exist and were delivered."""
-    first = islice(stream.acknowledged, count)
-    return len(stream.acknowledged) >= count and all(key in stream.delivered for key in first)
-
-
-async def _wait(stream: Stream, condition: Callable[[], bool], deadline: float) -> bool:
-    while not condition():
+async def _wait_delivered(stream: Stream, count: int, deadline: float) -> bool:
+    """Wait until the first `count` acknowledged messages exist and were delivered."""
+    while sum(key in stream.delivered for key in islice(stream.acknowledged, count)) < count:
         if stream.errors or trio.current_time() > deadline:
             return False
         await trio.sleep(POLL_S)

@@ -46,8 +46,10 @@ def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
     for stream, its_effects in measured:
         pauses = (f"{one.send_pause_s:.2f}/{one.consumer_pause_s:.2f}" for one in its_effects)
         lines.append(f"  {stream.name:15} {' '.join(pauses)}")
-    for stream in load.streams:
-        errors = Counter(error[:ERROR_CHARACTERS] for _at_s, error in stream.failed)
+    for stream, _effects in measured:
+        errors = Counter(
+            text[:ERROR_CHARACTERS] for at_s, text in stream.failed if at_s >= faults_s[0]
+        )
         lines += [
             f"  {stream.name}, most frequent error: {text!r}" for text, _ in errors.most_common(1)
         ]

@@ -77,7 +77,7 @@ CHECK_LIMIT_S = 120
 until that lock is over, after 60 s; its next look may be 20 s later."""
 
 FAILOVER_LIMIT_S = 150
-"""Without a stable address, a client needs up to 30 s to ask for the new leader, and sends on afterwards."""
+"""Without a stable address, a client needs up to 30 s to find the new leader."""
 
 PAUSE_MARGIN_S = 3.0
 """Added to the limits of `make chaos`: these programs sleep for 0.5 s after a failed send, and
