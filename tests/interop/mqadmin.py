@@ -36,6 +36,8 @@ class Step:
     """A subcommand with its arguments, and patterns that its output must have, each on a line.
 
     Words in braces are known from the cluster, or are named groups of patterns before.
+    `routed` is the address with id 0 in routes, and `listed` the last one that mqadmin finds in a
+    cluster. Both are the stable address if there is one, or else the leader and a follower.
     `AS USER SECRET` is no subcommand: it sets the credentials for those that follow.
     """
 
@@ -43,10 +45,14 @@ class Step:
     expected: tuple[str, ...]
     eventually: bool = False
     """Whether to ask again until it is so, as others have to do something first."""
+    needs_leader: bool = False
+    """Whether the output is only as expected if `routed` leads to the leader."""
 
 
-def step(command: str, *expected: str, eventually: bool = False) -> Step:
-    return Step(command, expected, eventually)
+def step(
+    command: str, *expected: str, eventually: bool = False, needs_leader: bool = False
+) -> Step:
+    return Step(command, expected, eventually, needs_leader)
 
 
 # The topic `orders` has MESSAGES messages, three in each queue, and the group `shop` consumes them.
@@ -54,16 +60,17 @@ STEPS = (
     # Cluster and brokers.
     step(
         "clusterList",
-        r"^DefaultCluster +broker-a +0 +{leader} +V5_\S+ .* true$",
-        r"^DefaultCluster +broker-a +\d+ +{follower} +V5_\S+ .* true$",
+        r"^DefaultCluster +broker-a +0 +{routed} +V5_\S+ .* true$",
+        r"^DefaultCluster +broker-a +\d+ +{listed} +V5_\S+ .* true$",
     ),
     step("clusterList -m", r"^DefaultCluster +broker-a( +\d+){{4}} *$"),
     step("brokerStatus -b {leader}", r"^brokerVersionDesc +: V5_", r"^raftRole +: leader$"),
-    step("brokerStatus -c DefaultCluster", r"^{follower} +raftRole +: follower$"),
+    step("brokerStatus -b {follower}", r"^raftRole +: follower$"),
+    step("brokerStatus -c DefaultCluster", r"^{listed} +brokerName +: broker-a$"),
     step("getBrokerConfig -b {leader}", r"^brokerName += +broker-a$"),
     step(
         "updateBrokerConfig -c DefaultCluster -k maxMessageSize -v 1000000",
-        r"^update broker config success, {leader}",
+        r"^update broker config success, {routed}",
     ),
     step(
         "getBrokerConfig -b {follower}", r"^maxMessageSize += +1000000$", r"^brokerRole += +SLAVE"
@@ -78,18 +85,18 @@ STEPS = (
     step("getNamesrvConfig", r"^orderMessageEnable += +true$"),
     step("updateNamesrvConfig -k orderMessageEnable -v false", r"^orderMessageEnable : false$"),
     # Topics.
-    step("updateTopic -c DefaultCluster -t bills -r 2 -w 2", r"^create topic to {leader} success"),
+    step("updateTopic -c DefaultCluster -t bills -r 2 -w 2", r"^create topic to {routed} success"),
     step("updateTopic -b {follower} -t bills -r 4 -w 4", r"^create topic to {follower} success"),
     step("topicList", r"^orders$", r"^bills$", r"^%RETRY%shop$", eventually=True),
     step("topicList -c", r"^DefaultCluster +orders +shop *$", eventually=True),
-    step("topicRoute -t bills", r'0:"{leader}"', r'"readQueueNums":4', eventually=True),
+    step("topicRoute -t bills", r'0:"{routed}"', r'"readQueueNums":4', eventually=True),
     step("topicClusterList -t orders", r"^DefaultCluster$"),
     step("topicStatus -t orders", r"^broker-a +3 +0 +3 +20"),
-    step("updateTopicPerm -b {leader} -t bills -p 4", r"update topic perm from 6 to 4 .* success"),
+    step("updateTopicPerm -b {routed} -t bills -p 4", r"update topic perm from 6 to 4 .* success"),
     step("topicRoute -t bills", r'"perm":4', eventually=True),
     step(
         "updateTopicList -c DefaultCluster -f {folder}/topics.json",
-        r"^submit batch of topic config to {leader} success",
+        r"^submit batch of topic config to {routed} success",
     ),
     step("topicRoute -t listed-2", r'"perm":4', eventually=True),
     step("allocateMQ -t orders -i 10.0.0.1,10.0.0.2", r'"10\.0\.0\.2":\[.*"queueId":'),
@@ -136,15 +143,15 @@ STEPS = (
     step("consumeMessage -t orders -b broker-a -i 0 -o 1 -c 1", r"^MSGID: \S+ .*queueOffset=1,"),
     step("queryCq -t orders -q 1 -i 1 -c 1 -g shop", r"^max: 3, min: 0$", r"tagsCode=\d+"),
     # Groups.
-    step("updateSubGroup -c DefaultCluster -g audit", r"^create subscription group to {leader}"),
+    step("updateSubGroup -c DefaultCluster -g audit", r"^create subscription group to {routed}"),
     step(
         "updateSubGroup -c DefaultCluster -g audit"
         ' -p {{"type":"EXPONENTIAL","exponentialRetryPolicy":{{"initial":1000}}}}',
-        r"^create subscription group to {leader}",
+        r"^create subscription group to {routed}",
     ),
     step(
         "updateSubGroupList -c DefaultCluster -f {folder}/groups.json",
-        r"^submit batch of subscription group config to {leader} success",
+        r"^submit batch of subscription group config to {routed} success",
     ),
     step("getConsumerConfig -g listed", r"^retryMaxTimes += +3$"),
     step("getConsumerConfig -g audit", r"^groupRetryPolicy += .*EXPONENTIAL"),
@@ -156,7 +163,7 @@ STEPS = (
         r"^MessageModel: CLUSTERING$",
     ),
     step("producerConnection -g CLIENT_INNER_PRODUCER -t orders", r" JAVA "),
-    step("producer -b {leader}", r"CLIENT_INNER_PRODUCER"),
+    step("producer -b {routed}", r"CLIENT_INNER_PRODUCER"),
     step("consumerStatus -g shop", r"^\S+ +\S+ +V5_"),
     step(
         "consumerProgress -g shop",
@@ -165,10 +172,10 @@ STEPS = (
         eventually=True,
     ),
     step("consumerProgress", r"^shop +1 +V5_\S+ .* 0$"),
-    step("brokerConsumeStats -b {leader}", r"^orders +shop +broker-a +0 +3 +3 +0 "),
+    step("brokerConsumeStats -b {routed}", r"^orders +shop +broker-a +0 +3 +3 +0 "),
     step("statsAll -t orders", r"^orders +shop +0 +\d\S+ +\d\S+ +12 +12 *$", eventually=True),
     step("cloneGroupOffset -s shop -d audit -t orders -o true", r"^clone group offset success"),
-    step("brokerConsumeStats -b {leader}", r"^orders +audit +broker-a +3 +3 +3 +0 "),
+    step("brokerConsumeStats -b {routed}", r"^orders +audit +broker-a +3 +3 +3 +0 "),
     # Resets: the consumer is online, and gets all of it again.
     step(
         "resetOffsetByTime -g shop -t orders -s 0",
@@ -180,10 +187,10 @@ STEPS = (
         "resetOffsetByTime -g audit -t orders -s -1 -q 1 -b {leader} -o 2",
         r"^reset consumer offset to 2$",
     ),
-    step("brokerConsumeStats -b {leader}", r"^orders +audit +broker-a +1 +3 +2 +1 "),
+    step("brokerConsumeStats -b {routed}", r"^orders +audit +broker-a +1 +3 +2 +1 "),
     step(
         "setConsumeMode -c DefaultCluster -t orders -g audit -m POP -q 8",
-        r"^set consume mode to {leader} success",
+        r"^set consume mode to {routed} success",
         r"consume mode\[POP\] popShareQueueNum\[8\]$",
     ),
     step("setConsumeMode -b {follower} -t orders -g audit -m PULL", r"to {follower} success"),
@@ -203,16 +210,23 @@ STEPS = (
     # Replication and cleaning up.
     step(
         "haStatus -c DefaultCluster",
-        r"^#MasterAddr\s+{leader}$",
+        r"^#MasterAddr\s+{routed}$",
         r"^#SlaveNum\s+2$",
         r"^#InSyncSlaveNum\s+2$",
         r"^{follower} .* OK ",
+        eventually=True,
+        needs_leader=True,
+    ),
+    step(
+        "haStatus -b {leader}",
+        r"^#MasterAddr\s+{leader}$",
+        r"^#InSyncSlaveNum\s+2$",
         eventually=True,
     ),
     step("haStatus -b {follower}", r"^#MasterAddr\s+{leader}$", r"^#CommitLogMaxOffset\s+[1-9]"),
     step(
         "getBrokerEpoch -c DefaultCluster",
-        r"^#brokerAddr\s+{follower}$",
+        r"^#brokerAddr\s+{listed}$",
         r"^#Epoch: EpochEntry\{{epoch=1, startOffset=0, endOffset=[1-9]",
     ),
     step("cleanExpiredCQ -c DefaultCluster", r"^success"),
@@ -287,7 +301,12 @@ class MQAdminRun:
         leader = await self.cluster.wait_leader()
         members = self.cluster.members
         follower = next(node for node in members if node != leader)
+        admin = self.access.admin(self.cluster.namesrv_address)
+        (group,) = (await admin.cluster_routes()).broker_addr_table.values()
+        routed = group.broker_addrs[0]
         self.known = {
+            "routed": routed,
+            "listed": members[follower].address if group.member_addrs is None else routed,
             "namesrv": self.cluster.namesrv_address,
             "leader": members[leader].address,
             "follower": members[follower].address,

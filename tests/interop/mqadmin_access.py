@@ -27,8 +27,8 @@ def _without(text: str) -> str:
 
 
 SENT, REFUSED = r" SEND_OK ", r"CODE: 16 "
-EVERYWHERE = (r" to {leader} success", r" to {follower} success", _without("CODE"))
-"""With -c, mqadmin sends a change to each member, and stops at the first refusal."""
+EVERYWHERE = (r" to {routed} success", r" to {listed} success", _without("CODE"))
+"""With -c, mqadmin sends a change to each address it finds, and stops at the first refusal."""
 
 ACCESS_STEPS = (
     step("createUser -c DefaultCluster -u alice -p first-secret", *EVERYWHERE),

@@ -30,11 +30,15 @@ CONSUMED = ("CR_SUCCESS", 0)
 
 
 async def ask_consumers(access: Access, namesrv: str, topic: str, group: str) -> list[str]:
-    """What is wrong with the answers of the group's consumers, asked through every member."""
-    route = await access.admin(namesrv).topic_route(topic)
+    """What is wrong with the answers of the group's consumers, asked through every member and
+    the stable address."""
+    admin = access.admin(namesrv)
+    route = await admin.topic_route(topic)
+    members = (await admin.cluster_info()).broker_addr_table
     found: list[str] = []
     for broker in route.broker_datas:
-        addresses = [address for _, address in sorted(broker.broker_addrs.items())]
+        routed, own = broker.broker_addrs, members[broker.broker_name].broker_addrs
+        addresses = list(dict.fromkeys((routed[0], *routed.values(), *own.values())))
         async with access.open_connection(addresses[0]) as leader:
             msg_id = await _send(leader, topic)
         for address in addresses:
