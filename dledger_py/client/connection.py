@@ -11,10 +11,10 @@ Invariants:
 * One task checks all deadlines, every `SWEEP_S`; a cancel scope per call would cost as much as the
   call. So a call may end up to `SWEEP_S` after its deadline.
 * A cancelled call leaves the connection usable: its answer is dropped when it comes.
-* If a call times out after `SILENT_S` or more, and nothing has come from the server for half of
-  that time, the connection is aborted. So calls that may take longer (held pulls) do not wait for a
-  dead server, requests that have not arrived by then do not arrive later, and the next attempt at a
-  stable address can reach another member.
+* If a call times out after `SILENT_S` or more, and nothing has come from the server since it was
+  made or within `ALIVE_S`, the connection is aborted. So calls that may take longer (held pulls) do
+  not wait for a dead server, requests that have not arrived by then do not arrive later, and the
+  next attempt at a stable address can reach another member.
 * The end of the connection fails every pending call with `ConnectionLost`: indefinite.
   `Unreachable` (never connected) and `ClientClosed` (nothing written) are definite.
 * Bytes that are not the protocol end the connection at once: `GarbageReceived`.
@@ -83,6 +83,10 @@ CALL_TIMEOUT_S = 3.0
 SILENT_S = 2.0
 """How long a call must have waited before its timeout counts against the connection. Java closes
 the socket whenever a synchronous call times out; this is milder."""
+
+ALIVE_S = 1.0
+"""How long a response to another call shows that the server is alive. A busy server that stops has
+usually sent a last response just after the call that then times out."""
 
 SWEEP_S = 0.05
 """How often deadlines are checked: calls end late by at most this, at the cost of 20 wake-ups a
@@ -445,12 +449,14 @@ class Connection:
             await anyio.sleep(SWEEP_S)
             now = self._now()
             late = [opaque for opaque, call in self._pending.items() if call.due <= now]
-            overdue = False
+            silent = False
             for opaque in late:
                 call = self._pending.pop(opaque)
                 call.fail(CallTimedOut(f"{self.address} did not answer in time"))
-                overdue |= call.asked_at <= now - SILENT_S
-            if overdue and (silent_s := now - self._heard_at) > SILENT_S / 2:
+                is_quiet = self._heard_at < max(call.asked_at, now - ALIVE_S)
+                silent |= is_quiet and call.asked_at <= now - SILENT_S
+            if silent:
+                silent_s = now - self._heard_at
                 why = f"{self.address} has been silent for {silent_s:.1f} s"
                 self.abort(lambda: ConnectionLost(why))  # noqa: B023 - left at once
                 everything.cancel()
