@@ -21,6 +21,7 @@ failed write, a damaged log, a command that this release does not understand) en
     ├─ feature level        raises the group's feature level once all members know it, if it leads
     ├─ preferred leader     hands leadership to the preferred member, if that is another one
     ├─ client sharing       copies the other members' clients, if the group has a stable address
+    ├─ lost pulls           restarts consumers that have reconnected to a stable address
     ├─ shared listeners     accepts connections at a stable address on this machine, if it leads
     ├─ monitor              looks for events: members, disk, certificates, stuck consumers
     └─ handover             hands leadership over before a planned stop
@@ -174,6 +175,7 @@ class Broker:
             children.append(Child("preferred leader", lambda: self.preferred_leader))
         if config.stable_address:
             children.append(Child("client sharing", lambda: self.sharing))
+            children.append(Child("lost pulls", lambda: context.lost_pulls))
         if listeners_of(context):
             children.append(Child("shared listeners", lambda: SharedListeners(context)))
         children.append(Child("monitor", lambda: self.monitor))

@@ -20,6 +20,7 @@ from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
+from dledger_py.broker.consume.lost_pulls import LostPulls
 from dledger_py.broker.consume.offset_commits import OffsetCommits
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.pop.batch import PopBatch
@@ -114,6 +115,7 @@ class BrokerContext:
         self.client_table = ClientTable()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls()
+        self.lost_pulls = LostPulls(self.client_table)
         self.held_pops = HeldPops(environment=environment)
 
         # Access control and TLS.

@@ -25,7 +25,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.router import Connection, Refused
 from dledger_py.remoting.server import AddressUnavailable
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
-from dledger_py.remoting.wire.frame import ONE_WAY, Frame
+from dledger_py.remoting.wire.frame import Frame
 
 log = structlog.get_logger()
 
@@ -33,11 +33,11 @@ STEP_S: Final = 0.25
 """The length of the first two steps. Together they are shorter than any client's retry delay."""
 
 OPEN_REQUESTS_S: Final = 1.0  # the longest that the third step takes
-LOOK_S: Final = 0.01
+LOOK_S: Final = 0.02  # for connections that become idle without a response
 
 ISOLATED_S: Final = (2, 6, 15, 30)
 """After so many seconds without contact to its group, a member closes its connections. It repeats
-that for load balancers that notice late, but not for ever: it may be the only member that is left."""
+that for load balancers that notice late, but not for ever: it may be the last member left."""
 
 GO_AWAY_VERSION: Final = 477
 """Java 5.3.2. Earlier clients do not reconnect reliably, so RocketMQ does not send it to them."""
@@ -109,17 +109,16 @@ class Listening:
         server.use_routes(evolve(broker.routes, admit=self._admit_while_draining, bulk=None))
         broker.long_polls.end_all()  # a last answer instead of a broken connection
         broker.held_pops.end_all()
-        await self._wait_for_clients(step_s)
+        with trio.move_on_after(step_s):
+            await server.wait_no_connections()
         server.closes_after_responses = True
-        await self._wait_for_clients(step_s)
-        with trio.move_on_after(OPEN_REQUESTS_S):
-            while server.close_idle():
-                await trio.sleep(LOOK_S)
-
-    async def _wait_for_clients(self, timeout_s: float) -> None:
-        with trio.move_on_after(timeout_s):
-            while self.broker.server.statistics().connections:
-                await trio.sleep(LOOK_S)
+        with trio.move_on_after(step_s):
+            await server.wait_no_connections()
+        for _ in range(round(OPEN_REQUESTS_S / LOOK_S)):
+            server.close_idle()
+            with trio.move_on_after(LOOK_S):
+                await server.wait_no_connections()
+                return
 
     def _admit_while_draining(self, connection: Connection, frame: Frame) -> None:
         broker = self.broker
@@ -133,6 +132,4 @@ class Listening:
 
 
 def _follows_go_away(frame: Frame) -> bool:
-    return (
-        frame.language == "JAVA" and frame.version >= GO_AWAY_VERSION and not frame.flag & ONE_WAY
-    )
+    return frame.language == "JAVA" and frame.version >= GO_AWAY_VERSION and not frame.is_one_way

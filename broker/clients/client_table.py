@@ -394,7 +394,7 @@ class ClientTable:
         self._forget_disconnected(group.name)
         size = _SUBSCRIPTION_BYTES + size_of(group.subscriptions.values())
         kept = ConsumerGroup(
-            group.name, message_model=group.message_model, subscriptions=group.subscriptions
+            group.name, group.consume_type, group.message_model, subscriptions=group.subscriptions
         )
         (client,) = group.clients.values()
         self._disconnected[group.name] = _Disconnected(kept, client.beat_ms, size)

@@ -28,6 +28,7 @@ from dledger_py.broker.clients.heartbeat_limits import body_size_error, heartbea
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import Identity
 from dledger_py.broker.clients.sharing import ClientSharing
+from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
 from dledger_py.broker.consume.request_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.owners import PopOwners
@@ -175,6 +176,8 @@ class Heartbeats:
     @handles(GetConsumerIds)
     def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Answer[Any]:
         """The ids of the consumers of the group; clients share its queues out by this list."""
+        if self.broker.lost_pulls.is_left_out(context.connection, request.consumer_group):
+            return Answer(body=encode_body(ConsumerIds(consumer_id_list=(OTHER_CONSUMER,))))
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise Refused(f"no consumer for this group, {request.consumer_group}")

@@ -45,6 +45,7 @@ class Offsets:
         """Store the offset that the group goes on from. Answered once that is durable at a
         quorum."""
         broker = self.broker
+        broker.lost_pulls.offset_committed(context, request.consumer_group, request.topic)
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         if request.consumer_group not in broker.state.groups:
@@ -72,6 +73,7 @@ class Offsets:
     ) -> Answer[OffsetReply] | DeferredResponse[OffsetReply]:
         """The offset that the group goes on from, never older than a commit that was answered
         before."""
+        self.broker.lost_pulls.offset_queried(context, request.consumer_group, request.topic)
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
         return self._linearized(context, lambda: self._committed(request))

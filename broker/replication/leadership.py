@@ -145,7 +145,7 @@ class Leadership:
         self._count_handovers(+1)
         try:
             with trio.move_on_after(SETTLE_S):
-                while ledger.has_pending_proposals:
+                while ledger.has_pending_proposals:  # noqa: ASYNC110 - no event on the hot path
                     await trio.sleep(SETTLE_LOOK_S)
             await ledger.transfer_leadership(successor)
         finally:

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 import structlog
+import trio
 
 from dledger_py.actors.incarnation import FailStop
 from dledger_py.remoting.fair_queue import FairQueue
@@ -43,7 +44,7 @@ STOPPED: Final = "server stopped"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 """SO_LINGER. A connection is reset when the server stops or is killed, because Java's client before
-5.x fails the requests that it waits for only then. After an orderly end it waits for its timeout."""
+5.x fails the requests that it waits for only then. Otherwise it waits for its timeout."""
 _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
 
@@ -84,6 +85,7 @@ class ConnectionTable(ABC):
         self._unauthenticated = PendingConnections[InboundConnection]()
         self._log_limit = LogLimit()
         self._queue: FairQueue[InboundConnection] = FairQueue()
+        self._waiting_for_none = trio.lowlevel.ParkingLot()
         self._tick = 0
         self._accepted = self._turned_away = 0
 
@@ -221,11 +223,15 @@ class ConnectionTable(ABC):
 
     # --- closing -------------------------------------------------------------------------------
 
-    def close_idle(self) -> int:
-        """Close the connections that have no open request. Returns how many others there are."""
+    async def wait_no_connections(self) -> None:
+        """Wait until all connections are closed."""
+        if self._connections:
+            await self._waiting_for_none.park()
+
+    def close_idle(self) -> None:
+        """Close the connections that have no open request."""
         for connection in list(self._connections.values()):
             self._close_if_idle(connection)
-        return len(self._connections)
 
     def _close_if_idle(self, connection: InboundConnection) -> None:
         if connection.closed or connection.unanswered or connection.held_bytes():
@@ -310,3 +316,5 @@ class ConnectionTable(ABC):
         connection.socket.close()
         connection_budget().release(connection.slot)
         self._accept_again()
+        if not self._connections:
+            self._waiting_for_none.unpark_all()
