@@ -330,4 +330,4 @@ class Leadership:
 
 
 def _is_outcome_unknown(answer: Answer[Any]) -> bool:
-    return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN.encode() in answer.rendered
+    return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (answer.remark or "")

@@ -11,7 +11,7 @@ from attrs import define, field
 
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.actors import Child, Supervisor
-from dledger_py.broker.errors import DiskLow, NoLeader, TooBusy
+from dledger_py.broker.errors import DiskLow, NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.replication import leadership as module
 from dledger_py.broker.replication.leadership import Leadership
 from dledger_py.client.connection import open_connection
@@ -54,10 +54,13 @@ class Gate:
         self.view = RoleView(role=role, term=self.view.term + 1, leader=leader, ready=ready)
         self.leadership.role_changed()
 
-    def relay(self, body: bytes = b"x", *, one_way: bool = False, **fields: str) -> None:
+    def relay(
+        self, body: bytes = b"x", *, one_way: bool = False, repeatable: bool = False, **fields: str
+    ) -> None:
         self._opaque += 1
         data = encode_request(FORWARD, self._opaque, {"a": "1"} | fields, body, one_way=one_way)
-        self.leadership.relay(RequestContext(self.client, Framer().feed(data)[0]))
+        context = RequestContext(self.client, Framer().feed(data)[0])
+        self.leadership.relay(context, repeatable=repeatable)
 
     async def wait_idle(self) -> None:
         with trio.fail_after(PATIENCE_S):
@@ -135,6 +138,28 @@ async def test_a_leader_that_certainly_did_nothing_is_asked_again() -> None:
 
     assert 0 == answer.code
     assert 3 == len(leader.requests)
+
+
+@pytest.mark.parametrize(
+    ("repeatable", "later_codes", "code", "requests"),
+    [(True, (0,), 0, 2), (True, (14, 0), 0, 3), (True, (16,), 1, 2), (False, (0,), 1, 1)],
+)
+async def test_only_a_repeatable_request_is_repeated_when_its_outcome_is_unknown(
+    repeatable, later_codes, code, requests
+) -> None:
+    later = answering(*later_codes)
+
+    def answer(peer, frame: Frame) -> bytes | None:
+        if len(leader.requests) > 1:
+            return later(peer, frame)
+        return encode_response(frame, OutcomeUnknown.code, {}, b"", OutcomeUnknown().remark)
+
+    async with server() as leader:
+        leader.handlers[FORWARD] = answer
+        async with gate(leader) as made:
+            response = await made.answer(repeatable=repeatable)
+
+    assert (code, requests) == (response.code, len(leader.requests))
 
 
 async def test_a_refusal_that_another_leader_would_not_lift_is_final() -> None:

@@ -1,0 +1,371 @@
+"""Real brokers with a stable address. The tests play a load balancer that picks any member."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from dledger_py.broker import listening
+from dledger_py.broker.config import BrokerConfig, GroupSettings
+from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
+from dledger_py.client.connection import Connection
+from dledger_py.client.errors import ResponseError
+from dledger_py.monitoring.endpoint import Endpoint
+from dledger_py.remoting.commands.clients import (
+    ConsumerIds,
+    GetConsumerIds,
+    Heartbeat,
+    UnregisterClient,
+)
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    HeartbeatData,
+    ProducerData,
+    encode_heartbeat,
+    tag_subscription,
+)
+from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
+from dledger_py.remoting.commands.operations import TransferLeadership
+from dledger_py.remoting.commands.pulling import MAY_SUSPEND, PullMessage
+from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
+from dledger_py.remoting.commands.shared_clients import CallSharedClient
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
+from dledger_py.remoting.wire.message import parse_offset_message_id
+from dledger_py.remoting.wire.schema import Request, encode
+from tests.broker.running_brokers import PATIENCE_S, BrokerGroup, Member, brokers, dial, send
+
+STABLE = "192.0.2.1:10901"  # no test connects to it
+MEMBERS = {"n0": "10.0.0.1:10911", "n1": "10.0.0.2:10911", "n2": "10.0.0.3:10911"}
+CONSUMER_IDS = GetConsumerIds(consumer_group="shop")
+QUEUE = {"consumer_group": "shop", "topic": "orders", "queue_id": 0}
+PULL = PullMessage(**QUEUE, queue_offset=0, max_msg_nums=1, sys_flag=0)
+HELD_PULL = PullMessage(
+    **QUEUE, queue_offset=1, max_msg_nums=1, sys_flag=MAY_SUSPEND, suspend_timeout_millis=20_000
+)
+
+
+@pytest.fixture(autouse=True)
+def short_steps(monkeypatch) -> None:
+    monkeypatch.setattr(listening, "STEP_S", 0.01)
+
+
+@asynccontextmanager
+async def stable_group(folder: Path, size: int = 3, **settings) -> AsyncIterator[BrokerGroup]:
+    """It has one message in queue 0 of the topic orders."""
+    async with brokers(
+        folder, size, **{"stable_address": STABLE, "drain_ms": 0} | settings
+    ) as group:
+        await group.start()
+        async with dial(await group.wait_leader()) as producer:
+            await send(producer, "orders")
+        await group.wait_followers()
+        yield group
+
+
+def heartbeat_of(client_id: str) -> bytes:
+    subscription = tag_subscription("orders", "*")
+    consumer = ConsumerData(group_name="shop", subscription_data_set=(subscription,))
+    return encode_heartbeat(
+        HeartbeatData(
+            client_id=client_id,
+            consumer_data_set=(consumer,),
+            producer_data_set=(ProducerData(group_name="pg"),),
+        )
+    )
+
+
+def listed(member: Member) -> list[str]:
+    group = member.broker.context.client_table.consumer_group("shop")
+    return sorted(group.clients) if group else []
+
+
+class RawClient:
+    """Sends frames in another client's language, and sees everything that the broker sends."""
+
+    def __init__(self, stream: trio.SocketStream, language: str, version: int = 317) -> None:
+        self.stream, self.language, self.version = stream, language, version
+        self._framer, self._frames = Framer(), []
+
+    async def send(self, request: Request, body: bytes = b"") -> None:
+        frame = encode_request(request.code, 1, encode(request), body)
+        header = frame[8 : len(frame) - len(body)].replace(b"PYTHON", self.language.encode())
+        header = header.replace(b'"version":479', b'"version":%d' % self.version)
+        lengths = (4 + len(header) + len(body)).to_bytes(4) + len(header).to_bytes(4)
+        await self.stream.send_all(lengths + header + body)
+
+    async def receive(self) -> Frame:
+        while not self._frames:
+            received = await self.stream.receive_some()
+            assert received, "the connection has ended without a reset"
+            self._frames += self._framer.feed(received)
+        return self._frames.pop(0)
+
+    async def call(self, request: Request, body: bytes = b"") -> Frame:
+        await self.send(request, body)
+        while not (frame := await self.receive()).is_response:
+            pass
+        return frame
+
+
+@asynccontextmanager
+async def raw_client(member: Member, language: str, version: int = 317) -> AsyncIterator[RawClient]:
+    async with await trio.open_tcp_stream(*member.address) as stream:
+        yield RawClient(stream, language, version)
+
+
+# --- the setting ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("address", "reason"),
+    [
+        ("mq.example", "host:port"),
+        ("0.0.0.0:10901", "clients cannot connect"),
+        ("mq.example:0", "clients cannot connect"),
+        ("http://mq.example:10901", "stable_address"),
+        (MEMBERS["n1"], "is the address of a member"),
+    ],
+)
+def test_an_unusable_stable_address_is_refused(address, reason) -> None:
+    with pytest.raises(ValueError, match=reason):
+        BrokerConfig(members=MEMBERS, stable_address=address)
+
+
+def test_each_of_several_groups_needs_its_own_stable_address() -> None:
+    def groups(*stable_addresses: str) -> tuple[GroupSettings, ...]:
+        return tuple(
+            GroupSettings(
+                broker_name=f"broker-{number}",
+                members={"n0": f"10.0.0.1:{10911 + 100 * number}"},
+                stable_address=address,
+            )
+            for number, address in enumerate(stable_addresses)
+        )
+
+    config = BrokerConfig(groups=groups("mq:1", "mq:2"))
+
+    assert ["mq:1", "mq:2"] == [group.routed_address for group in config.by_group()]
+    with pytest.raises(ValueError, match="give each group its own port"):
+        BrokerConfig(groups=groups("mq:1", "MQ:1"))
+    with pytest.raises(ValueError, match="set it in each of the groups"):
+        BrokerConfig(groups=groups("", ""), stable_address="mq:1")
+
+
+# --- probes --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("path", "status"),
+    [
+        ("/leader/broker-a", 200),
+        ("/leader/%E4%BA%8C", 503),
+        ("/leader", 503),
+        ("/leader/broker-c", 404),
+    ],
+)
+async def test_the_leader_probe_names_one_group_or_means_all(path, status) -> None:
+    endpoint = Endpoint(groups={"broker-a": lambda: True, "二": lambda: False})
+
+    assert status == (await endpoint.answer(path))[0]
+    assert 503 == (await Endpoint().answer(path))[0]
+
+
+async def test_a_stopping_leader_fails_its_probes_and_serves_while_it_drains(tmp_path) -> None:
+    async with stable_group(tmp_path, drain_ms=400) as group:
+        leader = await group.wait_leader()
+        monitors = {node: member.broker.monitor for node, member in group.members.items()}
+        assert [leader.node] == [node for node in monitors if monitors[node].serves_as_leader()]
+
+        async with dial(leader) as producer:
+            leader.scope.cancel()
+            await group.wait_until(lambda: leader.broker.context.stopping)
+            probes = monitors[leader.node].serves_as_leader(), monitors[leader.node].why_not_ready()
+            stored = await send(producer, "orders")
+
+    assert (False, [f"{leader.node} of broker-a starts or stops"]) == probes
+    assert ("192.0.2.1", 10901) == parse_offset_message_id(stored.header.msg_id)[:2]
+
+
+# --- shared clients ------------------------------------------------------------------------------
+
+
+async def test_consumers_at_different_members_see_each_other_come_and_go(tmp_path) -> None:
+    notified = trio.Event()
+
+    def on_request(connection: Connection, frame: Frame) -> None:
+        if frame.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
+            notified.set()
+
+    async with stable_group(tmp_path) as group:
+        first, second, third = members = group.members.values()
+        async with dial(first, on_request=on_request) as stays, dial(third) as puller:
+            await stays.call(Heartbeat(), heartbeat_of("c1"))
+            async with dial(second) as leaves:
+                await leaves.call(Heartbeat(), heartbeat_of("c2"))
+                await group.wait_until(lambda: all(listed(m) == ["c1", "c2"] for m in members))
+                await stays.call(CONSUMER_IDS)  # all earlier notifications have arrived after this
+                notified = trio.Event()
+            await notified.wait()
+            ids = decode_body(ConsumerIds, (await stays.call(CONSUMER_IDS)).body)
+            pulled = await puller.call(PULL)
+
+    assert ("c1",) == ids.consumer_id_list
+    assert pulled.body
+
+
+async def test_consumers_outlast_their_member_until_they_unregister_elsewhere(tmp_path) -> None:
+    async with stable_group(tmp_path) as group:
+        leader = await group.wait_leader()
+        gone, restarted = await group.wait_followers()
+        async with dial(gone) as consumer:
+            await consumer.call(Heartbeat(), heartbeat_of("c1"))
+            await group.wait_until(lambda: listed(leader))
+            await group.stop(gone.node)
+        await group.stop(restarted.node)
+        await group.start(restarted.node)
+        restarted = group.members[restarted.node]
+        await group.wait_until(lambda: listed(restarted) == ["c1"])
+
+        async with dial(restarted) as consumer:
+            pulled = await consumer.call(PULL)
+            await consumer.call(UnregisterClient(client_id="c1", consumer_group="shop"))
+        await group.wait_until(lambda: not listed(leader) and not listed(restarted))
+
+    assert pulled.body
+
+
+async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
+    checks: list[Frame] = []
+
+    def on_request(connection: Connection, frame: Frame) -> None:
+        if frame.code == RequestCode.CHECK_TRANSACTION_STATE:
+            checks.append(frame)
+        elif frame.code == RequestCode.GET_CONSUMER_RUNNING_INFO:
+            connection.answer_nowait(frame, 0, {}, b"running")
+
+    half = {props.UNIQ_KEY: "id-1", props.PRODUCER_GROUP: "pg", "TRAN_MSG": "true"}
+    async with stable_group(tmp_path, transaction_timeout_ms=1) as group:
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        async with dial(follower, on_request=on_request) as client, dial(leader) as tool:
+            await client.call(Heartbeat(), heartbeat_of("c1"))
+            await group.wait_until(lambda: leader.broker.context.client_table.producers("pg"))
+            await send(client, "orders", properties=props.encode(half), sys_flag=4)
+            await group.wait_until(lambda: checks)
+            info = await tool.call(GetConsumerRunningInfo(consumer_group="shop", client_id="c1"))
+            with pytest.raises(ResponseError, match="is not one for clients"):
+                await tool.call(CallSharedClient(connection="", client_code=10, client_fields="{}"))
+
+    assert "id-1" == checks[0].fields["transactionId"]
+    assert b"running" == info.body
+
+
+async def test_a_consumer_pulls_again_after_a_load_balancer_cut_its_connection(tmp_path) -> None:
+    async with stable_group(tmp_path, 1) as group:
+        member = await group.wait_leader()
+        async with dial(member) as consumer:
+            await consumer.call(Heartbeat(), heartbeat_of("c1"))
+        await group.wait_until(lambda: not listed(member))
+        async with dial(member) as consumer:
+            assert (await consumer.call(PULL)).body
+
+
+# --- lost pulls ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("language", "has_queried", "restarts"),
+    [("GO", False, True), ("CPP", False, True), ("GO", True, False), ("JAVA", False, False)],
+)
+async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
+    tmp_path, language, has_queried, restarts
+) -> None:
+    async with stable_group(tmp_path, 1) as group:
+        member = await group.wait_leader()
+        async with dial(member) as other, raw_client(member, language) as client:
+            await other.call(Heartbeat(), heartbeat_of("c1"))
+            if has_queried:
+                await client.call(QueryConsumerOffset(**QUEUE))
+            await client.call(UpdateConsumerOffset(**QUEUE, commit_offset=1))
+            lists = [decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body)]
+            while restarts and lists[-1].consumer_id_list != (OTHER_CONSUMER,):
+                await client.receive()  # a slow machine needs a later attempt
+                lists.append(decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body))
+            of_other = decode_body(ConsumerIds, (await other.call(CONSUMER_IDS)).body)
+            await client.call(QueryConsumerOffset(**QUEUE))
+            while lists[-1].consumer_id_list != ("c1",):
+                lists.append(decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body))
+
+    assert restarts == (len(lists) > 1)
+    assert ("c1",) == of_other.consumer_id_list
+
+
+# --- planned stops -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("language", "version", "code"),
+    [
+        ("JAVA", 477, ResponseCode.GO_AWAY),
+        ("JAVA", 475, ResponseCode.SERVICE_NOT_AVAILABLE),
+        ("GO", 479, ResponseCode.SERVICE_NOT_AVAILABLE),
+    ],
+)
+async def test_a_stopping_member_refuses_the_next_pull_and_then_resets_the_connection(
+    tmp_path, monkeypatch, language, version, code
+) -> None:
+    monkeypatch.setattr(listening, "STEP_S", PATIENCE_S)
+    async with stable_group(tmp_path, 1) as group:
+        member = await group.wait_leader()
+        async with raw_client(member, language, version) as client:
+            await client.call(Heartbeat(), heartbeat_of("c1"))
+            await client.send(HELD_PULL)
+            await client.call(CONSUMER_IDS)  # so the pull is held
+            member.scope.cancel()
+            ended = await client.receive()
+            refused = await client.call(HELD_PULL)
+
+            member.broker.context.server.closes_after_responses = True
+            last = await client.call(HELD_PULL)
+            with pytest.raises(trio.BrokenResourceError):
+                await client.receive()
+
+    assert (ResponseCode.PULL_NOT_FOUND, code, code) == (ended.code, refused.code, last.code)
+
+
+async def test_a_member_without_contact_to_its_group_sends_its_clients_away(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr(listening, "ISOLATED_S", (1,))
+    async with brokers(tmp_path, 3, stable_address=STABLE, drain_ms=0, join_wait_ms=0) as group:
+        group.ledger_settings["election_timeout_ms"] = 200
+        await group.start("n0")
+        async with raw_client(group.members["n0"], "GO") as client:
+            with pytest.raises(trio.BrokenResourceError):
+                await client.receive()
+        async with raw_client(group.members["n0"], "GO") as client:
+            assert ResponseCode.SUCCESS == (await client.call(Heartbeat(), heartbeat_of("c1"))).code
+
+
+async def test_no_send_fails_while_leadership_is_handed_over(tmp_path) -> None:
+    offsets: list[int] = []
+
+    async def keep_sending(producer: Connection) -> None:
+        while not handed_over.is_set():
+            offsets.append((await send(producer, "orders")).header.queue_offset)
+
+    handed_over = trio.Event()
+    async with stable_group(tmp_path) as group:
+        leader, (successor, _) = await group.wait_leader(), await group.wait_followers()
+        async with dial(leader) as producer, trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(keep_sending, producer)
+            await producer.call(TransferLeadership(transferee_id=successor.node))
+            handed_over.set()
+
+    assert list(range(1, len(offsets) + 1)) == sorted(offsets)
+    assert len(offsets) >= 8

@@ -1,0 +1,45 @@
+"""A local cluster serves its stable address, whichever member leads."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from dledger_py.client.connection import open_connection
+from dledger_py.client.errors import ConnectionLost
+from dledger_py.cluster.local import LocalCluster
+from dledger_py.cluster.state import known_stable_ports
+from dledger_py.ledger.config import split_address
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import parse_offset_message_id
+from tests.broker.running_brokers import send
+
+pytestmark = pytest.mark.e2e
+
+DEADLINE_S = 180
+
+
+async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
+    tmp_path: Path,
+) -> None:
+    first, second = (props.encode({props.UNIQ_KEY: key}) for key in ("first", "second"))
+    with trio.fail_after(DEADLINE_S):
+        async with LocalCluster(tmp_path, stable_address=True).running() as cluster:
+            await cluster.wait_leader()
+            host, port = split_address(cluster.layout.stable_addresses["broker-a"], of="the test")
+            async with open_connection(host, port) as connection:
+                before = await send(connection, "Orders", properties=first)
+                route = await cluster.admin().topic_route("Orders")
+                killed = await cluster.kill_leader()
+                with pytest.raises(ConnectionLost):
+                    await connection.call(GetFeatureLevel())
+            async with open_connection(host, port - 2) as vip_channel:  # during the election
+                after = await send(vip_channel, "Orders", properties=second)
+            successor = await cluster.wait_leader()
+
+    assert [{0: f"{host}:{port}"}] == [group.broker_addrs for group in route.broker_datas]
+    assert (0, 1) == (before.header.queue_offset, after.header.queue_offset)
+    assert (host, port) == parse_offset_message_id(after.header.msg_id)[:2]
+    assert killed != successor
+    assert {"broker-a": port} == known_stable_ports(tmp_path)
