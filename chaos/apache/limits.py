@@ -31,8 +31,9 @@ ROUTE_REFRESH_S: Final = 30.0
 REBALANCE_S: Final = 20.0
 """An orderly consumer renews its queue locks at this interval. They may expire in a long pause."""
 
-SEND_TIMEOUT_S: Final = 3.0
-PULL_TIMEOUT_S: Final = 30.0
+LOST_SEND_S: Final = 3.0
+LOST_PULL_S: Final = 30.0
+"""How long a client waits for a request on a broken connection, unless it fails fast."""
 
 
 @frozen(kw_only=True)
@@ -71,9 +72,13 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
     """The limit for one client. An `ordered` producer cannot move a message to another queue."""
     behaviour, allowance = BEHAVIOURS[client], ALLOWANCES[fault]
     send_s, consumer_s = 0.0, behaviour.pull_retry_s
-    if not behaviour.fails_fast:
-        send_s += SEND_TIMEOUT_S
-        consumer_s += PULL_TIMEOUT_S
+    # A member that stops responds to every request before it closes a connection. But a consumer
+    # without a retry delay has sent its next pull by then.
+    drained = fault == "stop" and setup.stable_address
+    if not behaviour.fails_fast and not drained:
+        send_s += LOST_SEND_S
+    if not behaviour.fails_fast and not (drained and behaviour.pull_retry_s):
+        consumer_s += LOST_PULL_S
     if not setup.stable_address:
         consumer_s = max(consumer_s, ROUTE_REFRESH_S + behaviour.pull_retry_s)
         if ordered:
