@@ -148,7 +148,7 @@ def _forked_servers(exhaustive: bool) -> Iterator[None]:
     spawn_interpreter = ServerProcess._spawn
 
     def spawn(server: ServerProcess, ready_fd: int) -> Any:
-        if exhaustive or server.module not in SERVERS:
+        if exhaustive or server.module not in SERVERS or server.listeners:  # forks lack them
             return spawn_interpreter(server, ready_fd)
         key = (server.name == "n1", os.environ.get("DLEDGER_PURE", "0"))
         if key not in fork_servers:
