@@ -240,12 +240,13 @@ class FakeLeadership:
     others: dict[str, Frame | None] = field(factory=dict)
     """The other members, and what each answers."""
     asked: list[str] = field(factory=list)
+    on_handover: Any = None
 
     async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
         self.asked.append(member)
         return self.others[member]
 
-    def relay(self, context: RequestContext) -> DeferredResponse[Any]:
+    def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
         self.relayed.append(context.frame)
         return context.deferred()
 

@@ -207,10 +207,10 @@ class Member:
         broker = SimpleNamespace(
             config=SimpleNamespace(broker_name="broker-a", preferred_leader="n0"),
             view=lambda: self.view,
+            leadership=SimpleNamespace(hand_over=self._transfer),
             ledger=SimpleNamespace(
                 config=SimpleNamespace(election_timeout_ms=500, tick_ms=10),
                 statistics=figures,
-                transfer_leadership=self._transfer,
             ),
         )
         self.actor = PreferredLeader(
