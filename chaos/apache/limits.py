@@ -31,9 +31,12 @@ ROUTE_REFRESH_S: Final = 30.0
 REBALANCE_S: Final = 20.0
 """An orderly consumer renews its queue locks at this interval. They may expire in a long pause."""
 
-LOST_SEND_S: Final = 3.0
-LOST_PULL_S: Final = 30.0
+SEND_TIMEOUT_S: Final = 3.0
+PULL_TIMEOUT_S: Final = 30.0
 """How long a client waits for a request on a broken connection, unless it fails fast."""
+
+OFFSET_COMMIT_S: Final = 5.0
+"""A consumer without an open connection makes a new one when it next commits its offsets."""
 
 
 @frozen(kw_only=True)
@@ -44,10 +47,12 @@ class Behaviour:
     """Its delay after a pull has failed."""
     fails_fast: bool
     """Whether a broken connection fails the waiting requests. Otherwise they have to time out."""
+    restarts_pulls: bool = False
+    """Whether a member behind a stable address can make it replace the pulls that it has lost."""
 
 
 _JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True)
-_GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False)
+_GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False, restarts_pulls=True)
 BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
     "java": _JAVA,
     "java55": _JAVA,
@@ -76,9 +81,10 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
     # without a retry delay has sent its next pull by then.
     drained = fault == "stop" and setup.stable_address
     if not behaviour.fails_fast and not drained:
-        send_s += LOST_SEND_S
+        send_s += SEND_TIMEOUT_S
     if not behaviour.fails_fast and not (drained and behaviour.pull_retry_s):
-        consumer_s += LOST_PULL_S
+        restarted = behaviour.restarts_pulls and setup.stable_address
+        consumer_s += OFFSET_COMMIT_S if restarted else PULL_TIMEOUT_S
     if not setup.stable_address:
         consumer_s = max(consumer_s, ROUTE_REFRESH_S + behaviour.pull_retry_s)
         if ordered:
