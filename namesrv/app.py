@@ -82,6 +82,7 @@ class NameServer:
             host=self.host,
             tls=tls,
             authenticates=self.config.access.enforces and not public,
+            proxy_protocol_from=self.config.proxy_protocol_from,
         )
         self.monitor = Monitor(self.table, self.server, tls)
 

@@ -11,6 +11,7 @@ Invariants:
 
 import socket
 import time
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 from typing import Final
@@ -29,6 +30,8 @@ from dledger_py.grpc.tls import TlsAcceptor
 from dledger_py.remoting.log_limit import LogLimit
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
+from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
+from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
 from dledger_py.runtime import system
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.descriptors import Slot, connection_budget
@@ -68,7 +71,13 @@ class GrpcServer:
     _epoll: Poller
 
     def __init__(
-        self, service: Service, tls: TlsAcceptor, limits: GrpcLimits, *, authenticates: bool
+        self,
+        service: Service,
+        tls: TlsAcceptor,
+        limits: GrpcLimits,
+        *,
+        authenticates: bool,
+        proxy_protocol_from: Sequence[str] = (),
     ) -> None:
         """If it `authenticates`, a connection has the limits for unauthenticated ones until the
         service calls `mark_authenticated`."""
@@ -78,6 +87,7 @@ class GrpcServer:
         self._service = service
         self._tls = tls
         self._authenticates = authenticates
+        self._balancers = TrustedBalancers(proxy_protocol_from)
         self._transports: dict[Connection, _Transport] = {}
         self._by_descriptor: dict[int, Connection] = {}
         self._handshakes: PendingConnections[Connection] = PendingConnections()
@@ -194,7 +204,10 @@ class GrpcServer:
             try:
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                early = await self._read_proxy_header(connection, sock)
                 transport.socket = await self._tls.accept(sock) or sock
+                if early:
+                    connection.on_received(early, trio.current_time())
                 self._epoll.register(sock.fileno(), READABLE)
             except Exception as error:  # also whatever follows from a `_close` meanwhile
                 self._fail(connection, error)
@@ -204,6 +217,19 @@ class GrpcServer:
             connection.start()
             if transport.socket is not sock:  # epoll cannot know what came with the handshake
                 self._read(connection)
+
+    async def _read_proxy_header(self, connection: Connection, sock: socket.socket) -> bytes:
+        """Returns what was read of the client's own data: HTTP/2's preface starts with the same two
+        letters as a header. **Raises** ProxyHeaderError, OSError."""
+        if connection.remote[0] not in self._balancers:
+            return b""
+        reader = HeaderReader(sock)
+        if endpoints := (await reader.read()).endpoints:
+            connection.remote = endpoints.source
+            self._transports[connection].slot.peer = join_address(*endpoints.source)
+            self._handshakes.update_address(connection)
+            self._unauthenticated.update_address(connection)
+        return reader.taken
 
     # --- reading and writing ---------------------------------------------------------------------
 
@@ -307,6 +333,8 @@ class GrpcServer:
             self._close(connection, str(error), error.code)
         elif isinstance(error, TlsError):
             self._close(connection, f"TLS: {error}", ErrorCode.PROTOCOL_ERROR)
+        elif isinstance(error, ProxyHeaderError):
+            self._close(connection, str(error), ErrorCode.PROTOCOL_ERROR)
         elif isinstance(error, OSError):
             self._close(connection, "closed by peer", ErrorCode.NO_ERROR)
         elif connection in self._transports:

@@ -17,6 +17,12 @@ import trio
 
 from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.secret_files import create_secret_file
+from dledger_py.remoting.wire.proxy_header import (
+    RECOGNISED_BYTES,
+    UNEXPECTED_HEADER,
+    ProxyHeaderError,
+    starts_header,
+)
 from dledger_py.runtime import system
 from dledger_py.runtime.client_tls import ClientTls, make_context
 from dledger_py.runtime.tls import TlsError, TlsFiles
@@ -40,12 +46,17 @@ class TlsAcceptor:
         self._thread = trio.CapacityLimiter(1)
 
     async def accept(self, sock: socket.socket) -> AcceptedTls | None:
-        """None for plain text. Has no deadline of its own. **Raises** TlsError, OSError."""
+        """None for plain text. Has no deadline of its own.
+
+        **Raises** TlsError, ProxyHeaderError, OSError.
+        """
         await trio.lowlevel.wait_readable(sock)
-        first = sock.recv(1, socket.MSG_PEEK)
+        first = sock.recv(RECOGNISED_BYTES, socket.MSG_PEEK)
         if not first:
             raise ConnectionAbortedError
-        if first != _TLS_FIRST_BYTE:
+        if starts_header(first):
+            raise ProxyHeaderError(UNEXPECTED_HEADER)
+        if not first.startswith(_TLS_FIRST_BYTE):
             if self._mode == "enforcing":
                 raise TlsError("plain text, and tls.mode is enforcing")
             return None

@@ -2,6 +2,9 @@
 
 Invariants: connections, the size of a request and the time of a connection are limited. At the
 limit the oldest connection is closed, so idle ones cannot keep a probe out.
+
+A PROXY protocol header is skipped, whoever sends it: some balancers add one to their HTTP health
+checks, and nothing here depends on the client's address.
 """
 
 import socket
@@ -14,6 +17,8 @@ import h11
 import structlog
 import trio
 from attrs import define, field
+
+from dledger_py.remoting.wire.proxy_header import ProxyHeaderError, parse_header
 
 log = structlog.get_logger()
 
@@ -60,6 +65,8 @@ class HttpServer:
         parser = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
         method = b""
         try:
+            if received := await _skip_proxy_header(stream):
+                parser.receive_data(received)
             while (request := parser.next_event()) is h11.NEED_DATA:
                 parser.receive_data(await stream.receive_some(REQUEST_BYTES_MAX))
             if not isinstance(request, h11.Request):
@@ -68,6 +75,8 @@ class HttpServer:
             status, body = await self._response(request)
         except h11.RemoteProtocolError as error:
             status, body = error.error_status_hint, [b"this port speaks HTTP/1.1 without TLS\n"]
+        except ProxyHeaderError as error:
+            status, body = 400, [f"{error}\n".encode()]
         headers = [
             ("Allow", "GET, HEAD"),
             ("Connection", "close"),
@@ -88,3 +97,13 @@ class HttpServer:
         except Exception:
             log.exception("metrics.failed")
             return 500, [b"the server's log says why, under metrics.failed\n"]
+
+
+async def _skip_proxy_header(stream: trio.SocketStream) -> bytes:
+    """Returns what has arrived of the request. **Raises** ProxyHeaderError."""
+    received = b""
+    while (header := parse_header(received)) is None:
+        if not (more := await stream.receive_some(REQUEST_BYTES_MAX)):
+            return b""
+        received += more
+    return received[header.size_bytes :]

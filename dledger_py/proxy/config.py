@@ -6,6 +6,7 @@ from typing import Final
 from attrs import Factory, frozen
 
 from dledger_py.access.settings import AccessSettings
+from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
@@ -44,6 +45,7 @@ class ProxyConfig:
     namesrv: tuple[str, ...] = setting(("127.0.0.1:9876",), doc="name servers of the cluster")
     data_dir: Path = setting(Path("data/proxy"), doc="folder of the self-signed certificate")
     memory_bytes: int = setting(0, doc=_MEMORY_DOC)
+    proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")
     access: AccessSettings = Factory(AccessSettings)
     tls: TlsSettings = Factory(TlsSettings)
@@ -55,6 +57,7 @@ class ProxyConfig:
         for address in self.namesrv:
             _split("namesrv", address)
         _check_memory(self.memory_bytes)
+        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # raises
         check_level("log_level", self.log_level)
 
     @property

@@ -100,7 +100,13 @@ async def _run(config: ProxyConfig, listener: socket.socket, tls: ClientTls | No
             nursery.start_soon(tls.files.watch, RealHost())
         with shield:
             async with open_service(config.namesrv, access=config.access, tls=tls) as service:
-                server = GrpcServer(service, acceptor, limits, authenticates=config.access.enforces)
+                server = GrpcServer(
+                    service,
+                    acceptor,
+                    limits,
+                    authenticates=config.access.enforces,
+                    proxy_protocol_from=config.proxy_protocol_from,
+                )
                 await server.run(listener, stop)
 
 

@@ -24,6 +24,8 @@ from dledger_py.remoting.listeners import open_listener
 from dledger_py.remoting.log_limit import LogLimit
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
+from dledger_py.remoting.proxy_protocol import TrustedBalancers
+from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.descriptors import connection_budget
 from dledger_py.runtime.host import Host, Socket
@@ -53,6 +55,7 @@ class ConnectionTable(ABC):
         *,
         tls: ClientTls | None,
         authenticates: bool,
+        proxy_protocol_from: Sequence[str] = (),
     ) -> None:
         self.limits = limits
         self.budget = budget
@@ -67,7 +70,10 @@ class ConnectionTable(ABC):
         # Those whose frames are read. The others are with `_handshakes`.
         self._established: dict[int, InboundConnection] = {}
         serves_tls = tls is not None and tls.settings.mode != "disabled"
-        self._handshakes = Handshakes(self, tls, host) if tls and serves_tls else None
+        self._handshakes: Handshakes | None = None
+        if serves_tls or proxy_protocol_from:
+            balancers = TrustedBalancers(proxy_protocol_from)
+            self._handshakes = Handshakes(self, tls if serves_tls else None, balancers, host)
         self._authenticates = authenticates
         self._unauthenticated = PendingConnections[InboundConnection]()
         self._log_limit = LogLimit()
@@ -87,6 +93,11 @@ class ConnectionTable(ABC):
         """Lift the limits for unauthenticated connections."""
         connection.unauthenticated = False
         self._unauthenticated.discard(connection)
+
+    def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None:
+        """Treat the connection as one of the client that a balancer has named."""
+        connection.set_endpoints(endpoints)
+        self._unauthenticated.update_address(connection)
 
     async def _open_listeners(self) -> None:
         for host, port in self._listen:
@@ -208,8 +219,7 @@ class ConnectionTable(ABC):
         now_s = self._host.monotonic_s()
         self._log_limit.advance(now_s)
         if self._handshakes is not None:
-            for connection in self._handshakes.unfinished.overdue(now_s):
-                self.close(connection, "no TLS handshake in time", broken=True)
+            self._handshakes.close_overdue(now_s)
         for connection in self._unauthenticated.overdue(now_s):
             self.close(connection, "not authenticated in time")
 

@@ -1,6 +1,7 @@
-"""Takes a connection from its first byte to its first frame, on a port that serves TLS.
+"""Takes a connection from its first byte to its first frame: the PROXY protocol, then TLS.
 
-The first byte decides: TLS begins with 0x16, a frame with 0, since it is shorter than 16 MiB.
+A trusted balancer may send its header first. After that, the first byte decides: TLS begins with
+0x16, a frame with 0, since it is shorter than 16 MiB.
 
 Invariants:
 - Handshakes are computed in a worker thread, one step at a time and without the interpreter's
@@ -9,9 +10,9 @@ Invariants:
   connection can be closed at any time.
 - Addresses take turns. Within one, handshakes that the server has answered come before new ones.
 - A silent connection is an unfinished handshake only where TLS is enforced: plain clients open
-  connections long before they use them.
+  connections long before they use them. An incomplete PROXY protocol header always counts as one.
 
-See also: `pending` (which connection is closed at the limit), `accepted_tls`.
+See also: `pending` (which connection is closed at the limit), `accepted_tls`, `proxy_protocol`.
 """
 
 import socket
@@ -25,6 +26,14 @@ from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.inbound import InboundConnection, ServerLimits
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.plain_refusal import PlainRefusal
+from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
+from dledger_py.remoting.wire.proxy_header import (
+    RECOGNISED_BYTES,
+    UNEXPECTED_HEADER,
+    Endpoints,
+    ProxyHeaderError,
+    starts_header,
+)
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.tls import TlsError
@@ -44,6 +53,7 @@ class Table(Protocol):
 
     def watch(self, connection: InboundConnection) -> None: ...
     def establish(self, connection: InboundConnection) -> None: ...
+    def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None: ...
     def close(
         self, connection: InboundConnection, reason: str, *, broken: bool = False
     ) -> None: ...
@@ -60,12 +70,17 @@ class _Handshake:
 class Handshakes:
     """The connections of a server that are not established yet."""
 
-    def __init__(self, table: Table, tls: ClientTls, host: Host) -> None:
+    def __init__(
+        self, table: Table, tls: ClientTls | None, balancers: TrustedBalancers, host: Host
+    ) -> None:
+        """`tls` is None on a port that does not serve it."""
         self.unfinished = PendingConnections[InboundConnection]()
         self._table = table
         self._tls = tls
         self._host = host
-        self._enforcing = tls.settings.mode == "enforcing"
+        self._enforcing = tls is not None and tls.settings.mode == "enforcing"
+        self._balancers = balancers
+        self._header_readers: dict[InboundConnection, HeaderReader] = {}
         self._handshakes: dict[InboundConnection, _Handshake] = {}
         self._refusals: dict[InboundConnection, PlainRefusal] = {}
         # The steps that wait for the thread, by address.
@@ -87,10 +102,25 @@ class Handshakes:
         """Take a connection that was just accepted."""
         if self._enforcing:
             self._limit(connection)
+        if connection.remote[0] in self._balancers:
+            assert isinstance(connection.socket, socket.socket), "simulations have no balancers"
+            self._header_readers[connection] = HeaderReader(connection.socket)
+        elif self._tls is None:
+            self._table.establish(connection)
+
+    def close_overdue(self, now_s: float) -> None:
+        """Close the connections that are late with their header or their handshake."""
+        for connection in self.unfinished.overdue(now_s):
+            reader = self._header_readers.get(connection)
+            awaited = (
+                "complete PROXY protocol header" if reader and reader.taken else "TLS handshake"
+            )
+            self._table.close(connection, f"no {awaited} in time", broken=True)
 
     def forget(self, connection: InboundConnection) -> None:
         """The connection is closed or established."""
         self.unfinished.discard(connection)
+        self._header_readers.pop(connection, None)
         self._handshakes.pop(connection, None)
         self._refusals.pop(connection, None)
         if steps := self._steps.get(connection.remote[0]):
@@ -101,7 +131,9 @@ class Handshakes:
     def on_ready(self, connection: InboundConnection) -> None:
         """Epoll has reported the connection's socket."""
         try:
-            if refusal := self._refusals.get(connection):
+            if reader := self._header_readers.get(connection):
+                self._read_header(connection, reader)
+            elif refusal := self._refusals.get(connection):
                 if not refusal.read():
                     self._fail(connection, None)
             elif (handshake := self._handshakes.get(connection)) is None:
@@ -114,16 +146,38 @@ class Handshakes:
                 self._receive(connection, handshake)
         except BlockingIOError:
             pass
+        except ProxyHeaderError as error:
+            self._table.close(connection, str(error), broken=True)
         except OSError as error:
             self._fail(connection, error)
 
+    def _read_header(self, connection: InboundConnection, reader: HeaderReader) -> None:
+        header = reader.read_nowait()
+        if header is None:
+            if reader.taken and connection not in self.unfinished:
+                self._limit(connection)
+            return
+        if reader.taken:  # neither a frame nor TLS starts as a header does
+            raise ProxyHeaderError("neither a PROXY protocol header nor a frame")
+        del self._header_readers[connection]
+        if not self._enforcing:
+            self.unfinished.discard(connection)
+        if header.endpoints is not None:
+            self._table.set_endpoints(connection, header.endpoints)
+            self.unfinished.update_address(connection)
+        if self._tls is None:
+            self._table.establish(connection)
+
     def _decide(self, connection: InboundConnection) -> None:
         sock = connection.socket
+        assert self._tls is not None
         assert isinstance(sock, socket.socket), "simulations have no TLS"
-        first = sock.recv(1, socket.MSG_PEEK)
+        first = sock.recv(RECOGNISED_BYTES, socket.MSG_PEEK)
         if not first:
             self._fail(connection, None)
-        elif first == _TLS_FIRST_BYTE:
+        elif starts_header(first):
+            raise ProxyHeaderError(UNEXPECTED_HEADER)
+        elif first.startswith(_TLS_FIRST_BYTE):
             if not self._enforcing:
                 self._limit(connection)
             self._handshakes[connection] = _Handshake(AcceptedTls(sock, self._tls.listening))

@@ -21,6 +21,7 @@ from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, REQUEST_BYTES
 from dledger_py.remoting.wire.frame import JSON, Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host, unpack_host
+from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.remoting.wire.schema import Request, encode
 from dledger_py.runtime.descriptors import Slot
 from dledger_py.runtime.host import Socket
@@ -53,7 +54,7 @@ class ServerLimits:
     idle_timeout_s: float = 120.0
     # Unfinished TLS handshakes: at a few ms each, the last is done before its deadline.
     handshakes_max: int = 1024
-    # As Netty's SslHandler.
+    # As Netty's SslHandler. It also limits the time for a PROXY protocol header.
     handshake_timeout_s: float = 10.0
     # Connections without a valid signature so far, on a server that authenticates. Every Java
     # client keeps a silent one to each name server that it does not use.
@@ -253,6 +254,12 @@ class InboundConnection:
             self._server.mark_authenticated(self)
 
     # --- what the server uses
+
+    def set_endpoints(self, endpoints: Endpoints) -> None:
+        """Use the addresses that a balancer has reported in place of those of the socket."""
+        self.remote, self.local = endpoints
+        self.packed_remote = pack_host(*self.remote)
+        self.slot.peer = self.peer
 
     def is_full(self) -> bool:
         allowed = self._server.allowed

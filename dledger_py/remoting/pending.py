@@ -27,6 +27,7 @@ class PendingConnections(Generic[PendingT]):
     def __init__(self) -> None:
         self.held_bytes = 0
         self._deadlines_s: dict[PendingT, float] = {}
+        self._addresses: dict[PendingT, str] = {}  # under which each is counted
         # With their bytes; the one that has made no progress for the longest time is first.
         self._by_address: dict[str, dict[PendingT, int]] = {}
         self._bytes_by_address: Counter[str] = Counter()
@@ -34,9 +35,13 @@ class PendingConnections(Generic[PendingT]):
     def __len__(self) -> int:
         return len(self._deadlines_s)
 
+    def __contains__(self, connection: PendingT) -> bool:
+        return connection in self._deadlines_s
+
     def add(self, connection: PendingT, deadline_s: float) -> None:
         address, size = connection.remote[0], connection.counted_bytes
         self._deadlines_s[connection] = deadline_s
+        self._addresses[connection] = address
         self._by_address.setdefault(address, {})[connection] = size
         self._bytes_by_address[address] += size
         self.held_bytes += size
@@ -44,7 +49,7 @@ class PendingConnections(Generic[PendingT]):
     def discard(self, connection: PendingT) -> None:
         if self._deadlines_s.pop(connection, None) is None:
             return
-        address = connection.remote[0]
+        address = self._addresses.pop(connection)
         size = self._by_address[address].pop(connection)
         self._bytes_by_address[address] -= size
         self.held_bytes -= size
@@ -56,6 +61,11 @@ class PendingConnections(Generic[PendingT]):
         deadline_s = self._deadlines_s[connection]
         self.discard(connection)
         self.add(connection, deadline_s)
+
+    def update_address(self, connection: PendingT) -> None:
+        """A balancer has named the client: if the connection is pending, it counts as theirs."""
+        if connection in self:
+            self.count(connection)
 
     def overdue(self, now_s: float) -> list[PendingT]:
         return [each for each, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]

@@ -24,6 +24,7 @@ from msgspec.json import encode as json_encode
 from dledger_py.remoting.wire import headers_binary, headers_json
 from dledger_py.remoting.wire.codes import OUR_VERSION
 from dledger_py.remoting.wire.headers import BINARY, JSON, Frame, FrameError
+from dledger_py.remoting.wire.proxy_header import UNEXPECTED_HEADER, starts_header
 
 __all__ = [
     "BINARY",
@@ -152,8 +153,8 @@ def _why_not(length: int, header_size: int) -> str:
     if length > FRAME_SIZE_MAX - 4:
         if length >> 24 == _TLS_HANDSHAKE:
             return "a TLS handshake, and tls.mode is disabled here"
-        if length == 0x50524F58:  # "PROX"
-            return "a PROXY protocol header, which is not served here"
+        if starts_header(length.to_bytes(4)):
+            return UNEXPECTED_HEADER
         return f"frame of {length + 4} bytes: at most {FRAME_SIZE_MAX} are allowed"
     return f"header of {header_size} bytes in a frame of {length} bytes after its length"
 

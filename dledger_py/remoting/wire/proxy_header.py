@@ -1,0 +1,147 @@
+"""The header of the PROXY protocol, in which a load balancer names the client of a connection.
+
+Version 1 is a line of text. Version 2 is binary: a signature of 12 bytes · u8 version and command ·
+u8 address family and transport · u16 length of the rest · addresses · ports · extensions (TLVs).
+The extensions are skipped, including the optional checksum.
+
+Source: "The PROXY protocol, versions 1 & 2" (HAProxy's doc/proxy-protocol.txt), section 2.
+See also: `dledger_py.remoting.proxy_protocol`, which reads the header from a socket.
+"""
+
+import re
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from struct import Struct as Layout
+from typing import Final, NamedTuple
+
+V1_SIGNATURE: Final = b"PROXY "
+V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
+
+V1_BYTES_MAX: Final = 107  # by the specification
+HEADER_BYTES_MAX: Final = 4096  # senders should stay within one TCP segment, extensions included
+
+RECOGNISED_BYTES: Final = 4
+"""These many bytes distinguish a header from a frame, from TLS and from HTTP."""
+
+UNEXPECTED_HEADER: Final = (
+    "a PROXY protocol header, which is accepted only from the addresses in proxy_protocol_from, and"
+    " only once, at the start of a connection"
+)
+
+_V1_LINE: Final = re.compile(
+    rb"PROXY TCP([46]) ([0-9a-fA-F:.]+) ([0-9a-fA-F:.]+) (0|[1-9]\d{0,4}) (0|[1-9]\d{0,4})"
+)
+_V2_START: Final = Layout(">12xBBH")
+_V2_LOCAL: Final = 0x20
+_V2_PROXY: Final = 0x21
+_V2_TCP_ADDRESSES: Final = {0x11: Layout(">4s4sHH"), 0x21: Layout(">16s16sHH")}
+_V2_FAMILY_MAX: Final = 3
+_V2_TRANSPORT_MAX: Final = 2
+
+
+class ProxyHeaderError(ValueError):
+    """The connection's header is malformed or not allowed (refused: the connection is closed)."""
+
+
+class Endpoints(NamedTuple):
+    """The two ends of the client's connection to the balancer, each as IP address and port."""
+
+    source: tuple[str, int]
+    destination: tuple[str, int]
+
+
+class ProxyHeader(NamedTuple):
+    """A complete header."""
+
+    size_bytes: int
+    endpoints: Endpoints | None
+    """None if it names no TCP client, as in the balancer's own health checks."""
+
+
+NO_HEADER: Final = ProxyHeader(0, None)
+
+
+def starts_header(data: bytes) -> bool:
+    """Whether these are the first bytes of a header, of which there are enough to be sure."""
+    return data[:RECOGNISED_BYTES] in (
+        V1_SIGNATURE[:RECOGNISED_BYTES],
+        V2_SIGNATURE[:RECOGNISED_BYTES],
+    )
+
+
+def parse_header(data: bytes) -> ProxyHeader | None:
+    """The header at the start of a stream: `NO_HEADER` if there is none, None if it is too early
+    to tell or the header is incomplete. **Raises** ProxyHeaderError."""
+    if data.startswith(V1_SIGNATURE):
+        return _parse_v1(data)
+    if data.startswith(V2_SIGNATURE):
+        return _parse_v2(data)
+    if V1_SIGNATURE.startswith(data) or V2_SIGNATURE.startswith(data):
+        return None
+    if starts_header(data):
+        raise _malformed("its signature is wrong")
+    return NO_HEADER
+
+
+def _parse_v1(data: bytes) -> ProxyHeader | None:
+    line, ending, _ = data[:V1_BYTES_MAX].partition(b"\r\n")
+    if not ending:
+        if len(data) < V1_BYTES_MAX:
+            return None
+        raise _malformed(f"its line does not end within {V1_BYTES_MAX} bytes")
+    size_bytes = len(line) + len(ending)
+    if line.split(b" ")[1] == b"UNKNOWN":
+        return ProxyHeader(size_bytes, None)
+    match = _V1_LINE.fullmatch(line)
+    if match is None:
+        raise _malformed("TCP4 or TCP6, two addresses and two ports are expected")
+    family, source, destination, source_port, destination_port = match.groups()
+    address_type = IPv4Address if family == b"4" else IPv6Address
+    try:
+        endpoints = Endpoints(
+            _endpoint(address_type(source.decode()), int(source_port)),
+            _endpoint(address_type(destination.decode()), int(destination_port)),
+        )
+    except ValueError as error:
+        raise _malformed(f"an address or a port is not valid for TCP{family.decode()}") from error
+    return ProxyHeader(size_bytes, endpoints)
+
+
+def _parse_v2(data: bytes) -> ProxyHeader | None:
+    if len(data) < _V2_START.size:
+        return None
+    command, protocol, length = _V2_START.unpack_from(data)
+    size_bytes = _V2_START.size + length
+    if command not in (_V2_LOCAL, _V2_PROXY):
+        raise _malformed(f"version and command are {command:#04x}, but must be 0x20 or 0x21")
+    if size_bytes > HEADER_BYTES_MAX:
+        raise _malformed(f"it is longer than {HEADER_BYTES_MAX} bytes")
+    if len(data) < size_bytes:
+        return None
+    if command == _V2_LOCAL:
+        return ProxyHeader(size_bytes, None)
+    if protocol >> 4 > _V2_FAMILY_MAX or protocol & 0xF > _V2_TRANSPORT_MAX:
+        raise _malformed(f"address family and transport {protocol:#04x} do not exist")
+    layout = _V2_TCP_ADDRESSES.get(protocol)
+    if layout is None:  # UDP, a Unix socket, or unspecified
+        return ProxyHeader(size_bytes, None)
+    if length < layout.size:
+        raise _malformed(f"it has {length} bytes for addresses that need {layout.size}")
+    source, destination, source_port, destination_port = layout.unpack_from(data, _V2_START.size)
+    endpoints = Endpoints(
+        _endpoint(ip_address(source), source_port),
+        _endpoint(ip_address(destination), destination_port),
+    )
+    return ProxyHeader(size_bytes, endpoints)
+
+
+def _endpoint(address: IPv4Address | IPv6Address, port: int) -> tuple[str, int]:
+    """A balancer that listens on IPv6 reports its IPv4 clients with mapped addresses."""
+    if port > 0xFFFF:
+        raise ValueError(f"port {port} does not exist")
+    mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+    return str(address if mapped is None else mapped), port
+
+
+def _malformed(problem: str) -> ProxyHeaderError:
+    """The text quotes no addresses, because the log is limited for each distinct reason."""
+    return ProxyHeaderError(f"a malformed PROXY protocol header: {problem}")

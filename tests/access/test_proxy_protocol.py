@@ -1,0 +1,166 @@
+"""Brokers, name servers and proxies treat a client behind a load balancer as that client."""
+
+import socket
+from contextlib import ExitStack
+
+import anyio
+import pytest
+from structlog.testing import capture_logs
+
+from dledger_py import native
+from dledger_py.access.refusals import FAILURES_MAX, Refusals
+from dledger_py.client.connection import open_connection
+from dledger_py.client.credentials import Credentials
+from dledger_py.client.errors import ResponseError
+from dledger_py.monitoring.endpoint import Endpoint
+from dledger_py.namesrv.app import NameServer
+from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.proxy import hosting
+from dledger_py.proxy.proto import definition_pb2 as pb
+from dledger_py.proxy.proto import service_pb2 as rpc
+from dledger_py.proxy.service import PATH
+from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.operations import GetConsumerConnections
+from dledger_py.remoting.commands.statistics import ConsumerConnections
+from dledger_py.remoting.wire.frame import Frame
+from dledger_py.remoting.wire.message import unpack_host
+from tests.broker.running_brokers import PATIENCE_S, brokers, send
+from tests.grpc.wire import HELLO, Running, request
+from tests.monitoring.scraping import exchange
+from tests.proxy.sites import message, open_site, signed, wait_registered
+from tests.remoting.proxy_headers import CLIENT, LOCAL, v1, v2
+
+TRUSTED = ("127.0.0.1",)
+SHOP = Credentials("shop", "secret of shop")
+NEIGHBOUR = ("192.0.2.8", 4711)
+STRANGER = ("198.51.100.1", 4711)
+IPV6_CLIENT = ("2001:db8::7", 4711)
+
+
+def through_balancer(address, header, credentials=SHOP):
+    async def dial(host, port):
+        stream = await anyio.connect_tcp(host, port)
+        await stream.send(header)
+        return stream
+
+    return open_connection(*address, dial=dial, credentials=credentials)
+
+
+async def add_shop(site):
+    await site.create_topic()
+    sources = "192.0.2.0/24 2001:db8::/64"
+    await site.add_user("shop", f"Allow Pub,Sub Topic:orders {sources}", "Allow Sub Group:shop")
+
+
+async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monkeypatch):
+    async with open_site(tmp_path, 3, secured=True, proxy_protocol_from=TRUSTED) as site:
+        await add_shop(site)
+        leader, (follower, _) = await site.group.wait_leader(), await site.group.wait_followers()
+        compiled = count_compiled_sends(monkeypatch)
+        for member in (leader, follower):
+            for header in (v2(), v1(IPV6_CLIENT, ("2001:db8::100", 10901))):
+                async with through_balancer(member.address, header) as shop:
+                    for _ in range(2):  # the first send of a connection is not compiled
+                        await send(shop, "orders")
+            for header in (v2(STRANGER), LOCAL):
+                async with through_balancer(member.address, header) as shop:
+                    with pytest.raises(ResponseError, match="Pub on 'Topic:orders'"):
+                        await send(shop, "orders")
+
+        born = [unpack_host(record.born_host) for record in await site.stored()]
+        assert 2 * [CLIENT, CLIENT, IPV6_CLIENT, IPV6_CLIENT] == born
+        assert any(compiled) or not native.compiled
+
+        async with through_balancer(leader.address, v2()) as shop:
+            data = HeartbeatData(
+                client_id="c", consumer_data_set=(ConsumerData(group_name="shop"),)
+            )
+            await shop.call(Heartbeat(), encode_heartbeat(data), timeout_s=PATIENCE_S)
+            listed = await site.ask(GetConsumerConnections(consumer_group="shop"))
+        (consumer,) = decode_body(listed.body, ConsumerConnections).connection_set
+        assert "192.0.2.7:4711" == consumer.client_addr
+
+
+def count_compiled_sends(monkeypatch):
+    counts = []
+    if native.compiled:
+        read_sends = native.compiled.read_sends
+
+        def counting(*arguments):
+            result = read_sends(*arguments)
+            counts.append(result[0])
+            return result
+
+        monkeypatch.setattr(native.compiled, "read_sends", counting)
+    return counts
+
+
+async def test_wrong_signatures_lock_out_only_their_own_client(tmp_path):
+    async with open_site(tmp_path, secured=True, proxy_protocol_from=TRUSTED) as site:
+        await add_shop(site)
+        (await site.broker()).guard._refusals = Refusals(lambda: 0)  # the minute never ends
+        address = (await site.group.wait_leader()).address
+        with capture_logs() as logs:
+            async with through_balancer(address, v2(), Credentials("shop", "wrong")) as guesser:
+                for _ in range(FAILURES_MAX):
+                    with pytest.raises(ResponseError):
+                        await send(guesser, "orders")
+        async with through_balancer(address, v2()) as locked:
+            with pytest.raises(ResponseError):
+                await send(locked, "orders")
+        async with through_balancer(address, v2(NEIGHBOUR)) as neighbour:
+            await send(neighbour, "orders")
+
+        assert {CLIENT[0]} == {line["source"] for line in logs if line["event"] == "access.refused"}
+
+
+async def test_the_grpc_port_of_a_broker_uses_the_address_of_the_client(tmp_path):
+    async with open_site(tmp_path, secured=True, proxy_protocol_from=TRUSTED) as site:
+        await add_shop(site)
+        config, listener = (
+            (await site.broker()).config.proxy_config(),
+            socket.create_server(("127.0.0.1", 0)),
+        )
+        site.nursery.start_soon(hosting.serve_in_broker, config, listener)
+        metadata = {"x-mq-client-id": "c"} | signed("shop", SHOP.secret_key)
+        sending = rpc.SendMessageRequest(messages=[message()]).SerializeToString()
+        with ExitStack() as sockets:
+            running = Running(listener.getsockname()[1], sockets)
+            for source, code in ((CLIENT, pb.OK), (STRANGER, pb.UNAUTHORIZED)):
+                client = await running.connect(v2(source) + HELLO)
+                await client.send(request(1, PATH + "SendMessage", sending, metadata))
+                await client.status(1)
+                assert code == rpc.SendMessageResponse.FromString(client.data[1][5:]).status.code
+
+        assert [CLIENT] == [unpack_host(record.born_host) for record in await site.stored()]
+
+
+async def test_a_name_server_knows_the_address_that_the_client_has_reached(tmp_path, nursery):
+    config = NamesrvConfig(
+        listen="127.0.0.1:0",
+        data_dir=tmp_path,
+        loopback_brokers_as="auto",
+        proxy_protocol_from=TRUSTED,
+    )
+    ((host, port),) = await nursery.start(NameServer(config).run)
+    async with brokers(tmp_path, 1, namesrv=(f"{host}:{port}",)) as group:
+        await group.start()
+        await wait_registered(group)
+        async with through_balancer((host, port), v2(), None) as names:
+            cluster = await names.call_frame(Frame(code=106), timeout_s=PATIENCE_S)
+
+        assert f'"192.0.2.100:{group.members["n0"].address[1]}"' in cluster.body.decode()
+
+
+async def test_probes_ignore_a_header(nursery):
+    listener = socket.create_server(("127.0.0.1", 0))
+    nursery.start_soon(Endpoint().serve, listener)
+    port, probe = listener.getsockname()[1], b"GET /livez HTTP/1.0\r\n\r\n"
+
+    for header in (LOCAL, v1(), v2()):
+        assert (200, "ok\n") == await exchange(port, header + probe)
+    status, text = await exchange(port, b"PROXY ?\r\n" + probe)
+    assert 400 == status
+    assert "malformed PROXY protocol header" in text
