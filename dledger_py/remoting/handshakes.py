@@ -243,10 +243,11 @@ class Handshakes:
     def _fail(self, connection: InboundConnection, error: OSError | None) -> None:
         if connection in self._refusals:
             self._table.close(connection, _PLAIN_REFUSED, broken=True)
-        elif connection in self._handshakes:
-            why = error if isinstance(error, TlsError) else "left in the handshake"
-            self._table.close(connection, f"TLS: {why}", broken=True)
-        else:  # as health checks end
+        elif isinstance(error, TlsError):
+            self._table.close(connection, f"TLS: {error}", broken=True)
+        elif connection in self._handshakes and connection.remote[0] not in self._balancers:
+            self._table.close(connection, "TLS: left in the handshake", broken=True)
+        else:  # as health checks end; those with TLS do not finish their handshake
             self._table.close(connection, "closed by peer")
 
 

@@ -2,6 +2,7 @@
 
 import socket
 from contextlib import ExitStack
+from uuid import uuid4
 
 import anyio
 import pytest
@@ -63,7 +64,7 @@ async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monke
             for header in (v2(), v1(IPV6_CLIENT, ("2001:db8::100", 10901))):
                 async with through_balancer(member.address, header) as shop:
                     for _ in range(2):  # the first send of a connection is not compiled
-                        await send(shop, "orders")
+                        await send(shop, "orders", properties=f"UNIQ_KEY\1{uuid4().hex}\2")
             for header in (v2(STRANGER), LOCAL):
                 async with through_balancer(member.address, header) as shop:
                     with pytest.raises(ResponseError, match="Pub on 'Topic:orders'"):
@@ -79,7 +80,7 @@ async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monke
             )
             await shop.call(Heartbeat(), encode_heartbeat(data), timeout_s=PATIENCE_S)
             listed = await site.ask(GetConsumerConnections(consumer_group="shop"))
-        (consumer,) = decode_body(listed.body, ConsumerConnections).connection_set
+        (consumer,) = decode_body(ConsumerConnections, listed.body).connection_set
         assert "192.0.2.7:4711" == consumer.client_addr
 
 

@@ -16,7 +16,14 @@ from dledger_py.remoting.wire.proxy_header import UNEXPECTED_HEADER
 from dledger_py.runtime.client_tls import ClientTls
 from tests.remoting.proxy_headers import BALANCER, CLIENT, CLOUD_EXTENSIONS, LOCAL, raw_v2, v1, v2
 from tests.remoting.test_server import ask, serving, until
-from tests.remoting.test_server_tls import OTHER_ADDRESS, HeldHost, encrypted, plain, reasons
+from tests.remoting.test_server_tls import (
+    OTHER_ADDRESS,
+    HeldHost,
+    encrypted,
+    plain,
+    reasons,
+    shaken_but_for_the_last_step,
+)
 from tests.runtime.test_client_tls import settings_in
 
 IDENTIFY = encode_request(DeleteTopic.code, 1, {"topic": "T"})  # its handler keeps the connection
@@ -201,3 +208,16 @@ async def test_health_checks_are_logged_only_at_the_debug_level(serve):
             await until(lambda: not served.connections())
 
         assert {"debug"} == {line["log_level"] for line in logs}
+
+
+@pytest.mark.parametrize("mode", ["enforcing"])
+async def test_an_abandoned_handshake_is_a_warning_unless_it_is_the_balancers_own(serve):
+    async with serve() as served:
+        with capture_logs() as logs:
+            for header in (LOCAL, v2()):
+                client = await starting_with(served, header)
+                await shaken_but_for_the_last_step(client)
+                await client.stream.aclose()
+            await until(lambda: not served.connections())
+
+        assert ["TLS: left in the handshake"] == reasons(logs)
