@@ -9,6 +9,7 @@ import getpass
 import os
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -23,7 +24,8 @@ from dledger_py.broker.settings.membership import same_host
 from dledger_py.ledger.config import split_address
 from dledger_py.monitoring.endpoint import open_name_waiter
 from dledger_py.proxy.config import DEFAULT_PORT
-from dledger_py.runtime.addresses import advertised_address_of
+from dledger_py.runtime.addresses import advertised_address_of, is_ip
+from dledger_py.runtime.certificates import lacks_host
 from dledger_py.runtime.holders import holder_of_lock
 from dledger_py.runtime.listening import (
     CannotListen,
@@ -80,6 +82,7 @@ def check_start(config: BrokerConfig) -> None:
         _report_registered(group)
         _report_families(group)
         _report_pair(group)
+        _report_certificate(group)
 
 
 def reason_against_proxy(config: BrokerConfig) -> str | None:
@@ -215,6 +218,23 @@ def _report_pair(config: BrokerConfig) -> None:
             advice="a group of two takes no messages while either member is down: with three, one"
             " may fail",
         )
+
+
+def _report_certificate(config: BrokerConfig) -> None:
+    """Warn if clients that verify host names would refuse this member at the stable address."""
+    if not config.stable_address or config.tls.mode == "disabled":
+        return
+    host, _ = split_address(config.stable_address, of="stable_address")
+    with suppress(OSError):  # loading the certificate reports it
+        if lacks_host(config.tls.certificate, host):
+            log.warning(
+                "tls.stable_address_not_in_certificate",
+                file=config.tls.certificate,
+                stable_address=config.stable_address,
+                advice="clients that verify host names cannot connect to the stable address: issue"
+                f" a certificate that also has {'IP' if is_ip(host) else 'DNS'}:{host} in its"
+                " subjectAltName",
+            )
 
 
 def _is_this_machine(address: str) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from ipaddress import ip_address
 from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
@@ -19,6 +20,7 @@ import structlog
 import trio
 from attrs import frozen
 
+from dledger_py.runtime.addresses import is_ip
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.signals import wait_reload
 
@@ -140,6 +142,24 @@ def check_dates(certificate: str) -> None:
         begins, ends = own.not_valid_before_utc, own.not_valid_after_utc
         if not begins <= datetime.now(UTC) <= ends:
             raise ValueError(f"certificate = {certificate!r} is valid only from {begins} to {ends}")
+
+
+def lacks_host(certificate: str, host: str) -> bool:
+    """Whether the subjectAltName of the file's first certificate is known not to cover this name or
+    IP address. **Blocks** on files. **Raises** OSError."""
+    from cryptography import x509
+
+    chain = _read(certificate)
+    try:
+        names = chain[0].extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return True
+    except (IndexError, ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return False
+    if is_ip(host):
+        return ip_address(host) not in names.get_values_for_type(x509.IPAddress)
+    matching = {host.lower(), f"*.{host.lower().partition('.')[2]}"}
+    return matching.isdisjoint(name.lower() for name in names.get_values_for_type(x509.DNSName))
 
 
 def _read(file: str) -> list[Certificate]:
