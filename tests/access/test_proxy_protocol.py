@@ -1,7 +1,7 @@
 """Brokers, name servers and proxies treat a client behind a load balancer as that client."""
 
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from uuid import uuid4
 
 import anyio
@@ -52,7 +52,7 @@ def through_balancer(address, header, credentials=SHOP):
 async def add_shop(site):
     await site.create_topic()
     sources = "192.0.2.0/24 2001:db8::/64"
-    await site.add_user("shop", f"Allow Pub,Sub Topic:orders {sources}", "Allow Sub Group:shop")
+    await site.add_user("shop", f"Allow Pub Topic:orders {sources}")
 
 
 async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monkeypatch):
@@ -74,14 +74,30 @@ async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monke
         assert 2 * [CLIENT, CLIENT, IPV6_CLIENT, IPV6_CLIENT] == born
         assert any(compiled) or not native.compiled
 
-        async with through_balancer(leader.address, v2()) as shop:
-            data = HeartbeatData(
-                client_id="c", consumer_data_set=(ConsumerData(group_name="shop"),)
-            )
-            await shop.call(Heartbeat(), encode_heartbeat(data), timeout_s=PATIENCE_S)
-            listed = await site.ask(GetConsumerConnections(consumer_group="shop"))
-        (consumer,) = decode_body(ConsumerConnections, listed.body).connection_set
-        assert "192.0.2.7:4711" == consumer.client_addr
+
+async def test_every_member_lists_a_consumer_with_its_own_address(tmp_path, reserved_port):
+    stable_address = f"127.0.0.1:{reserved_port}"
+    heartbeat = HeartbeatData(client_id="c", consumer_data_set=(ConsumerData(group_name="shop"),))
+    async with brokers(
+        tmp_path, 3, stable_address=stable_address, proxy_protocol_from=TRUSTED
+    ) as group:
+        await group.start()
+        follower, _ = await group.wait_followers()
+        async with through_balancer(follower.address, v2()) as shop:
+            await shop.call(Heartbeat(), encode_heartbeat(heartbeat), timeout_s=PATIENCE_S)
+            for member in group.members.values():
+                assert ["192.0.2.7:4711"] == await wait_listed(member, "shop")
+
+
+async def wait_listed(member, consumer_group):
+    """The addresses of the group's consumers, once the member knows one."""
+    request = GetConsumerConnections(consumer_group=consumer_group)
+    async with open_connection(*member.address) as admin:
+        while True:
+            with suppress(ResponseError):
+                listed = await admin.call(request, timeout_s=PATIENCE_S)
+                consumers = decode_body(ConsumerConnections, listed.body).connection_set
+                return [consumer.client_addr for consumer in consumers]
 
 
 def count_compiled_sends(monkeypatch):
