@@ -33,6 +33,7 @@ from dledger_py.broker.settings.stable_address import check_distinct, check_stab
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
+from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
@@ -258,6 +259,7 @@ class BrokerConfig:
         doc="how long a starting member catches up with its group before it answers clients, in ms;"
         " it does not wait without a majority",
     )
+    proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")
     ledger: LedgerSettings = Factory(LedgerSettings)
     access: AccessSettings = Factory(AccessSettings)
@@ -300,6 +302,7 @@ class BrokerConfig:
         delay_levels.parse_levels(self.delay_levels)  # raises
         for topic in self.deduplication_not_in:
             check_topic("deduplication_not_in", topic)
+        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # raises
         check_level("log_level", self.log_level)
 
     def _check_groups(self) -> None:
@@ -391,6 +394,7 @@ class BrokerConfig:
             namesrv=self.namesrv,
             data_dir=self.data_dir,
             memory_bytes=self.grpc.memory_bytes,
+            proxy_protocol_from=self.proxy_protocol_from,
             access=self.access,
             tls=self.tls,
         )

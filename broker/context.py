@@ -179,6 +179,7 @@ class BrokerContext:
             budget=self.environment.memory,
             tls=self.tls,
             authenticates=self.config.access.enforces,
+            proxy_protocol_from=self.config.proxy_protocol_from,
         )
 
     @property

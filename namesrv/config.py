@@ -9,6 +9,7 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.namesrv.loopback import check_shown_as
 from dledger_py.namesrv.records import RoutePolicy
+from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
@@ -37,6 +38,7 @@ class NamesrvConfig:
     write_only_names: bool = setting(
         False, doc="let Apache's producers retry at a follower if a group has no stable_address"
     )
+    proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")
     policy: RoutePolicy = Factory(RoutePolicy)
     access: AccessSettings = Factory(AccessSettings)
@@ -52,6 +54,7 @@ class NamesrvConfig:
                 f"expiry_scan_ms = {self.expiry_scan_ms}: 1 to {EXPIRY_SCAN_MS_MAX} are possible"
             )
         check_shown_as(self.loopback_brokers_as)
+        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # raises
         check_level("log_level", self.log_level)
 
     @property

@@ -20,10 +20,8 @@ Invariants:
 - Answers given between iterations (by a deadline, or another task) are sent by `flush`. A handler
   may call it; otherwise a task does a moment later.
 
-The PROXY protocol is not supported; its first bytes are recognised and refused.
-
 See also: `connections` (accepting and closing), `inbound` (the state of one connection),
-`handshakes` (TLS).
+`handshakes` (the PROXY protocol and TLS).
 """
 
 from collections import deque
@@ -83,6 +81,7 @@ class Server(ConnectionTable):
         budget: MemoryBudget | None = None,
         tls: ClientTls | None = None,
         authenticates: bool = False,
+        proxy_protocol_from: Sequence[str] = (),
     ) -> None:
         """Servers of one process share a `budget`. If it `authenticates`, a connection has the
         limits for unauthenticated ones until a handler calls its `mark_authenticated`."""
@@ -93,6 +92,7 @@ class Server(ConnectionTable):
             budget or MemoryBudget(),
             tls=tls,
             authenticates=authenticates,
+            proxy_protocol_from=proxy_protocol_from,
         )
         self._tls = tls
         self._share_bytes = self.budget.share_bytes
