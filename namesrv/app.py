@@ -70,7 +70,14 @@ class NameServer:
         handlers = [
             UserRegistrations(guard, users),
             Registrations(self.table, entries, clock),
-            Routes(self.table, entries, clock, clock(), self.config.loopback_brokers_as),
+            Routes(
+                self.table,
+                entries,
+                clock,
+                clock(),
+                self.config.loopback_brokers_as,
+                self.config.write_only_names,
+            ),
             entries,
             Operations(self.table),
             self._settings(),
