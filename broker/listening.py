@@ -5,7 +5,8 @@ wait for their timeout instead: 3 s for a send, 30 s for a pull. So a member tha
 its clients to have no request open, and only then closes their connections:
 
 1. It refuses pulls and pops, which makes consumers pause for their retry delay. Clients that know
-   GO_AWAY get that for every request, and repeat it on a new connection immediately.
+   GO_AWAY get that for every request, and repeat it on a new connection immediately. C++ has no
+   retry delay, so its pulls are held until the next step.
 2. It closes a connection directly after a response, when the next request is furthest away.
 3. It closes the other connections as soon as they have no open request.
 
@@ -107,11 +108,11 @@ class Listening:
         broker, server = self.broker, self.broker.server
         step_s = STEP_S if broker.config.stable_address else 0.0
         server.use_routes(evolve(broker.routes, admit=self._admit_while_draining, bulk=None))
-        broker.long_polls.end_all()  # a last answer instead of a broken connection
-        broker.held_pops.end_all()
+        self._end_held_requests()
         with trio.move_on_after(step_s):
             await server.wait_no_connections()
         server.closes_after_responses = True
+        self._end_held_requests()
         with trio.move_on_after(step_s):
             await server.wait_no_connections()
         for _ in range(round(OPEN_REQUESTS_S / LOOK_S)):
@@ -120,6 +121,11 @@ class Listening:
                 await server.wait_no_connections()
                 return
 
+    def _end_held_requests(self) -> None:
+        self.broker.long_polls.end_all()
+        self.broker.held_pops.end_all()
+        self.broker.flush()
+
     def _admit_while_draining(self, connection: Connection, frame: Frame) -> None:
         broker = self.broker
         if broker.routes.admit is not None:
@@ -127,7 +133,9 @@ class Listening:
         remark = f"member {broker.config.node} is closing this connection; try again"
         if broker.config.stable_address and _follows_go_away(frame):
             raise Refused(remark, code=ResponseCode.GO_AWAY)
-        if frame.code in _HELD:
+        if frame.code in _HELD and (
+            frame.language != "CPP" or broker.server.closes_after_responses
+        ):
             raise Refused(remark, code=ResponseCode.SERVICE_NOT_AVAILABLE)
 
 

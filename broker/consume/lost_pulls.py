@@ -1,10 +1,13 @@
-"""Restarts the pulls that a Go or C++ consumer has lost with its previous connection.
+"""Restarts the pulls that a Go consumer has lost with its previous connection.
 
-These clients do not fail an open request when its connection breaks. After a member has died they
-wait 30 s for each held pull, although they reach another member through the stable address within
-5 s, to commit their offsets. No request makes them pull again, but a rebalance does. So this member
+Go's client does not fail an open request when its connection breaks. After a member has died it
+waits 30 s for each held pull, although it reaches another member through the stable address within
+5 s, to commit its offsets. No request makes it pull again, but a rebalance does. So this member
 leaves the consumer out of its own consumer list for a moment: it gives up its queues, takes them
 again, and starts new pulls. The other consumers of the group see no change.
+
+The C++ client loses its pulls too, but must not be treated in this way: release 1.0.1 never pulls
+again from a queue that it gave up while a pull was lost.
 
 A consumer that takes a queue first queries its offset. A commit without such a query on the same
 connection therefore shows a consumer that took the queue on an earlier connection.
@@ -24,10 +27,8 @@ from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
 
-LANGUAGES: Final = frozenset({"GO", "CPP"})
-
 OTHER_CONSUMER: Final = "restarting-lost-pulls"
-"""The only id in the list of a consumer that is left out. C++ ignores an empty list."""
+"""The only id in the list of a consumer that is left out."""
 
 LEFT_OUT_S: Final = 0.1  # enough for a rebalance; a slower client gets another attempt
 RETAKE_S: Final = 0.4
@@ -87,7 +88,7 @@ class LostPulls(SupervisedTask):
     def _consumer(self, context: RequestContext, name: str, topic: str) -> _Consumer | None:
         """None unless the request comes directly from a push consumer that can lose pulls."""
         frame = context.frame
-        if self._nursery is None or frame.language not in LANGUAGES or FORWARDED_BY in frame.fields:
+        if self._nursery is None or frame.language != "GO" or FORWARDED_BY in frame.fields:
             return None
         group = self.client_table.subscriber(name)
         if (

@@ -279,7 +279,7 @@ async def test_a_consumer_pulls_again_after_a_load_balancer_cut_its_connection(t
 
 @pytest.mark.parametrize(
     ("language", "has_queried", "restarts"),
-    [("GO", False, True), ("CPP", False, True), ("GO", True, False), ("JAVA", False, False)],
+    [("GO", False, True), ("CPP", False, False), ("GO", True, False), ("JAVA", False, False)],
 )
 async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
     tmp_path, language, has_queried, restarts

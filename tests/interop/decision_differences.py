@@ -51,6 +51,8 @@ WITHOUT_RULE = {
     Code.CHANGE_MEMBERS: UPDATES,
     Code.REGISTER_USERS: UPDATES,
     Code.GET_USER_TABLE: UPDATES,
+    Code.GET_SHARED_CLIENTS: UPDATES,
+    Code.CALL_SHARED_CLIENT: UPDATES,
 }
 """Apache lets every user send these, or does not know them; and what we demand."""
 
