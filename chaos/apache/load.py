@@ -36,7 +36,7 @@ RECOVERY_SENDS: Final = 25
 RECOVERY_TIMEOUT_S: Final = 150.0
 """More than a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s) together."""
 
-START_TIMEOUT_S: Final = 30.0
+START_TIMEOUT_S: Final = 90.0
 POLL_S: Final = 0.1
 UNLIMITED: Final = 10**6
 """As the programs' message count and as their deadline in seconds: the load stops them."""

@@ -22,7 +22,9 @@ from dledger_py.admin import Admin
 from dledger_py.client.errors import ClientError
 from dledger_py.cluster.errors import ClusterError
 
-READY_TIMEOUT_S = 30.0
+READY_TIMEOUT_S = 90.0
+"""A JVM starts slowly while other clusters and JVMs share the machine."""
+
 ROUTE_TIMEOUT_S = 15.0
 END_TIMEOUT_S = 15.0
 CONSUME_TIMEOUT_S = 75.0
