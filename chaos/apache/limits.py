@@ -35,6 +35,9 @@ SEND_TIMEOUT_S: Final = 3.0
 PULL_TIMEOUT_S: Final = 30.0
 """How long a client waits for a request on a broken connection, unless it fails fast."""
 
+RELOCK_S: Final = 1.0
+"""An orderly consumer whose pulls are restarted must also lock its queues again."""
+
 OFFSET_COMMIT_S: Final = 5.0
 """A consumer without an open connection makes a new one when it next commits its offsets."""
 
@@ -85,6 +88,8 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
     if not behaviour.fails_fast and not (drained and behaviour.pull_retry_s):
         restarted = behaviour.restarts_pulls and setup.stable_address
         consumer_s += OFFSET_COMMIT_S if restarted else PULL_TIMEOUT_S
+        if restarted and ordered:
+            consumer_s += RELOCK_S
     if not setup.stable_address:
         consumer_s = max(consumer_s, ROUTE_REFRESH_S + behaviour.pull_retry_s)
         if ordered:

@@ -115,6 +115,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (BuildFailed, ClusterError) as error:
         print(f"interop: {error}", file=sys.stderr)
         return 2
+    except ExceptionGroup as group:
+        errors, unexpected = group.split(ClusterError)
+        if errors is None or unexpected is not None:
+            raise
+        print(f"interop: {errors.exceptions[0]}", file=sys.stderr)
+        return 2
     if options.secure:
         for program in programs:
             _say(f"{program.name}: access control enforcing; {program.transport.value}")
@@ -190,12 +196,9 @@ async def _client(program: Program, options: argparse.Namespace, folder: Path) -
                     await Refusals(program, access, folder / f"{program.name}-{REFUSED}").run()
                 )
 
-    try:
-        async with trio.open_nursery() as nursery:
-            for job in range(max(1, min(options.jobs, len(trials)))):
-                nursery.start_soon(work, job + 1)
-    except* ClusterError as errors:
-        raise errors.exceptions[0] from None
+    async with trio.open_nursery() as nursery:
+        for job in range(max(1, min(options.jobs, len(trials)))):
+            nursery.start_soon(work, job + 1)
     return [results[number] for number in sorted(results)] + _with_problems_said(last)
 
 
