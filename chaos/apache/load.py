@@ -36,6 +36,9 @@ RECOVERY_SENDS: Final = 25
 RECOVERY_TIMEOUT_S: Final = 150.0
 """More than a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s) together."""
 
+START_ATTEMPTS: Final = 4
+"""On a busy machine, the first request of a cold JVM can time out before the client has started."""
+
 START_TIMEOUT_S: Final = 90.0
 POLL_S: Final = 0.1
 UNLIMITED: Final = 10**6
@@ -144,21 +147,37 @@ async def _run(
         "log": folder / "client.log",
     }.items():
         command += [f"--{name}", str(value)]
-    with (folder / "stderr.log").open("wb") as stderr:
+    start_error: dict[str, object] = {}
+
+    def record(line: dict[str, object]) -> None:
+        nonlocal start_error
+        if line.get("event") == "ready":
+            ready.set()
+        if line.get("event") == "error" and not ready.is_set():
+            start_error = line
+        else:
+            stream.record(line, trio.current_time())
+
+    for _ in range(START_ATTEMPTS):
+        code = await _run_once(command, folder, record)
+        if ready.is_set():
+            break
+    else:
+        stream.record(start_error, trio.current_time())
+    stream.errors.append(f"the {role} exited with code {code}; its logs are in {folder}")
+    ready.set()
+
+
+async def _run_once(
+    command: Sequence[str], folder: Path, record: Callable[[dict[str, object]], None]
+) -> int:
+    with (folder / "stderr.log").open("ab") as stderr:
         process = await trio.lowlevel.open_process(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr
         )
-
-    def record(line: dict[str, object]) -> None:
-        if line.get("event") == "ready":
-            ready.set()
-        stream.record(line, trio.current_time())
-
     try:
         await read_events(process, record)
-        code = await process.wait()
-        stream.errors.append(f"the {role} exited with code {code}; its logs are in {folder}")
-        ready.set()
+        return await process.wait()
     finally:
         process.kill()
         with trio.CancelScope(shield=True):
