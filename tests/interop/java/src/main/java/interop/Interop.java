@@ -364,6 +364,9 @@ public final class Interop {
         facts.forEach((name, value) -> line.append(", \"").append(name).append("\": ")
             .append(value instanceof Number ? value : quoted(String.valueOf(value))));
         System.out.println(line.append('}'));
+        if (System.out.checkError()) { // the driver is gone, and Java ignores SIGPIPE
+            Runtime.getRuntime().halt(1);
+        }
     }
 
     private static String quoted(String text) {
