@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from dledger_py.remoting.router import Refused
-from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, ResponseCode
+from dledger_py.remoting.wire.codes import CLOSING, LASTING, OUTCOME_UNKNOWN, ResponseCode
 
 
 class NoLeader(Refused):
@@ -195,6 +195,13 @@ class NotOnline(Refused):
 
     def __init__(self, group: str) -> None:
         super().__init__(f"no consumer of group [{group}] is online")
+
+
+class ConnectionClosing(Refused):
+    """The member stops or is cut off from its group, and is about to close the connection."""
+
+    code = ResponseCode.SERVICE_NOT_AVAILABLE
+    fields: ClassVar[Mapping[str, str]] = {CLOSING: "true"}
 
 
 CLIENT_UNKNOWN = "__clientUnknown"

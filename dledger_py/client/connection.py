@@ -61,7 +61,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.other_protocols import spoken
 from dledger_py.client.tls import CA_HINT, handshake_failure, refuses_certificate, start_tls
 from dledger_py.remoting.wire import schema
-from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.codes import CLOSING, ResponseCode
 from dledger_py.remoting.wire.frame import (
     ONE_WAY,
     Frame,
@@ -151,6 +151,8 @@ class Connection:
     ) -> None:
         self.address = address
         self.local_host = str(stream.extra(SocketAttribute.local_address)[0])
+        self.is_closing = False
+        """Whether the server has announced that it closes this connection soon."""
         self._stream = stream
         self._on_request = on_request
         self._credentials = credentials
@@ -210,6 +212,7 @@ class Connection:
         data = encode_request(request.code, opaque, self._fields(request, body), body)
         frame = await self.exchange(opaque, data, timeout_s)
         if frame.code not in accept:
+            self.is_closing |= CLOSING in frame.fields
             raise self.refusal(frame)
         kind = schema.reply_type(type(request))
         try:

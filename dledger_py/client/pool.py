@@ -1,8 +1,9 @@
 """Open connections, one per address, shared by all parts of a client.
 
 The first caller that needs a connection opens it, and others that need it meanwhile wait for the
-same attempt. A connection that ended is dropped at once, so the next call opens a new one. The pool
-does not pause between attempts; callers decide when to try again (`retry`).
+same attempt. A connection that ended is dropped at once, so the next call opens a new one. One that
+the server is about to close gets no new calls, and stays open for its pending ones. The pool does
+not pause between attempts; callers decide when to try again (`retry`).
 """
 
 import ssl
@@ -54,9 +55,11 @@ class Pool:
         self._on_opened: list[Callable[[str], None]] = []
 
     def opened(self, address: str) -> Connection | None:
-        """The connection to *address*, if it is open now."""
+        """The connection to *address*, if it is open and the server is not about to close it."""
         connection = self._open.get(address)
-        return None if connection is None or connection.closed else connection
+        if connection is None or connection.closed or connection.is_closing:
+            return None
+        return connection
 
     def addresses(self) -> tuple[str, ...]:
         """Every address with an open connection."""

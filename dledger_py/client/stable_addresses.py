@@ -76,7 +76,8 @@ class StableConnections:
             except ClientError as error:
                 failures += 1
                 logger.debug("reconnecting to %s: %s", address, error)
-                await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
+                if failures > 1:  # a reply may already be on its way
+                    await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
 
 async def _probe_when_idle(connection: Connection) -> None:

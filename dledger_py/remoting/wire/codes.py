@@ -188,6 +188,10 @@ LASTING = "__lasting"
 """Field of a refusal that another leader would not change: a member that forwarded the request does
 not repeat it."""
 
+CLOSING = "__closing"
+"""Field of a refusal by a member that is about to close the connection: a client should send its
+next requests on a new one."""
+
 OUTCOME_UNKNOWN = "leadership changed while the request was under way: it may have been carried out"
 """The remark of the one SYSTEM_ERROR after which a proxy tries again."""
 

@@ -1,0 +1,139 @@
+"""What `dledger health` makes of a stable address, judged by the responses of the servers."""
+
+import pytest
+from attrs import evolve
+
+from dledger_py.admin.health import Severity, judge
+from dledger_py.admin.membership import identified, merged
+from dledger_py.admin.records import StableAddressState
+from dledger_py.admin.stable_addresses import addresses_of, describe_failure, wrong_destination
+from dledger_py.client.errors import TlsFailed
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
+from tests.admin.test_health import down, member, name_server
+
+VIP, OTHER = "vip:1", "other:1"
+NOTE, DEGRADED, UNAVAILABLE = Severity
+
+
+def members(*addresses):
+    return identified(
+        [
+            member(number, stableAddress=address, memberAddress=f"h:{number}")
+            for number, address in enumerate(addresses)
+        ]
+    )
+
+
+def showing(stable_address, address="ns1"):
+    shown = {"broker-a": stable_address} if stable_address else {}
+    return evolve(name_server(0, 1, 2, address=address), stable_addresses=shown)
+
+
+def works(address=VIP, **figures):
+    runtime = member(1, **figures).runtime
+    return StableAddressState(broker_name="broker-a", address=address, runtime=runtime)
+
+
+def refuses(address=VIP):
+    return StableAddressState(broker_name="broker-a", address=address, failure="refused")
+
+
+AGREEING = members(VIP, VIP, VIP)
+OUT_OF_REACH = [down(0), down(1), down(2)]
+CASES = {
+    "it works": ([showing(VIP)], AGREEING, [works()], []),
+    "it does not work": (
+        [showing(VIP)],
+        AGREEING,
+        [refuses()],
+        [(UNAVAILABLE, "the stable address vip:1 of broker-a does not work: refused")],
+    ),
+    "a name server does not show it": (
+        [showing(VIP), showing("", "ns2")],
+        AGREEING,
+        [works()],
+        [(DEGRADED, "name server ns2 does not give clients the stable address vip:1")],
+    ),
+    "a name server shows another": (
+        [showing(VIP), showing(OTHER, "ns2")],
+        AGREEING,
+        [works(), works(OTHER)],
+        [(DEGRADED, "name server ns2 gives clients the stable address other:1")],
+    ),
+    "it is being introduced": (
+        [showing("")],
+        members(VIP, "", ""),
+        [works()],
+        [(NOTE, "different stable addresses (vip:1 on n0; none on n1, n2)")],
+    ),
+    "it is being introduced before the load balancer runs": (
+        [showing("")],
+        members(VIP, "", ""),
+        [refuses()],
+        [(DEGRADED, "vip:1 of broker-a does not work"), (NOTE, "different stable addresses")],
+    ),
+    "a follower has a misspelt one": (
+        [showing(VIP)],
+        members(VIP, VIP, OTHER),
+        [works(), refuses(OTHER)],
+        [(DEGRADED, "other:1 of broker-a does not work"), (NOTE, "other:1 on n2")],
+    ),
+    "only the stable address is in reach": (
+        [showing(VIP)],
+        OUT_OF_REACH,
+        [works()],
+        [(DEGRADED, "none of its members can be reached from this machine: h:0, h:1, h:2")],
+    ),
+    "only the stable address is in reach, and there is no leader": (
+        [showing(VIP)],
+        OUT_OF_REACH,
+        [works(raftLeader="")],
+        [(UNAVAILABLE, "has no leader"), (DEGRADED, "Their state is unknown")],
+    ),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_each_situation_has_its_findings_and_severities(case):
+    name_servers, group, stable, expected = CASES[case]
+
+    findings = judge(name_servers, group, stable=stable).findings
+
+    assert [severity for severity, _ in expected] == [finding.severity for finding in findings]
+    for (_, text), finding in zip(expected, findings, strict=True):
+        assert text in finding.text
+
+
+def test_the_addresses_of_name_servers_and_of_members_are_tried_once_each():
+    assert (VIP, OTHER) == addresses_of(members(OTHER, VIP, ""), [showing(""), showing(VIP)])
+
+
+def test_a_broker_of_the_same_name_in_another_cluster_is_not_a_member():
+    stranger = member(1, memberAddress="staging:1", brokerName="broker-a").runtime
+
+    assert "n1 of broker-a at staging:1" in wrong_destination(stranger, AGREEING)
+    assert wrong_destination(AGREEING[1].runtime, AGREEING) is None
+
+
+def test_a_member_of_an_earlier_release_is_recognised_by_its_node():
+    earlier = member(1)
+    mixed = identified([AGREEING[0], earlier, AGREEING[2]])
+
+    assert wrong_destination(earlier.runtime, mixed) is None
+    assert wrong_destination(earlier.runtime, AGREEING) is not None
+
+
+def test_a_certificate_that_lacks_the_stable_name_is_explained():
+    error = TlsFailed("mq.test:10911", "its certificate is not accepted: Hostname mismatch")
+
+    assert describe_failure("mq.test:10911", error).endswith("member must be valid for mq.test")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_stable_address_is_not_merged_with_the_members_of_an_older_name_server(order):
+    older = BrokerData(broker_name="a", broker_addrs={0: "h:0", 2: "h:1"})
+    newer = evolve(older, broker_addrs={0: VIP}, member_addrs=older.broker_addrs)
+
+    found = merged(ClusterInfo(broker_addr_table={"a": group}) for group in [older, newer][::order])
+
+    assert newer == found.broker_addr_table["a"]
