@@ -70,7 +70,14 @@ class NameServer:
         handlers = [
             UserRegistrations(guard, users),
             Registrations(self.table, entries, clock),
-            Routes(self.table, entries, clock, clock(), self.config.loopback_brokers_as),
+            Routes(
+                self.table,
+                entries,
+                clock,
+                clock(),
+                self.config.loopback_brokers_as,
+                self.config.write_only_names,
+            ),
             entries,
             Operations(self.table),
             self._settings(),
@@ -82,6 +89,7 @@ class NameServer:
             host=self.host,
             tls=tls,
             authenticates=self.config.access.enforces and not public,
+            proxy_protocol_from=self.config.proxy_protocol_from,
         )
         self.monitor = Monitor(self.table, self.server, tls)
 
