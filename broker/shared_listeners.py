@@ -7,6 +7,7 @@ kernel's queue instead of being refused, and no byte takes a detour through a re
 See also: docs/decisions/stable-address.md.
 """
 
+from math import inf
 from typing import Final
 
 import trio
@@ -41,20 +42,21 @@ class SharedListeners(SupervisedTask):
     broker: BrokerContext
 
     async def work(self) -> None:
+        broker, leaderless_since = self.broker, inf
         while True:
+            now, has_leader = trio.current_time(), broker.view().leader is not None
+            leaderless_since = inf if has_leader else min(leaderless_since, now)
+            accept_at = now if broker.leadership.leads else leaderless_since + LEADERLESS_S
+            changed = broker.leadership.next_role_change()
             async with trio.open_nursery() as nursery:
-                for listener in listeners_of(self.broker):
-                    nursery.start_soon(self._accept_in_turn, listener)
-                await self.broker.leadership.wait_role_changed()
+                for listener in listeners_of(broker):
+                    nursery.start_soon(self._accept, listener, accept_at)
+                await changed.wait()
                 nursery.cancel_scope.cancel()
 
-    async def _accept_in_turn(self, listener: Socket) -> None:
-        """It is cancelled when the role changes."""
+    async def _accept(self, listener: Socket, accept_at: float) -> None:
         broker = self.broker
-        if not broker.leadership.leads:
-            if broker.view().leader is not None:
-                return
-            await trio.sleep(LEADERLESS_S)
+        await trio.sleep_until(accept_at)
         while True:
             await broker.environment.host.wait_readable(listener)
             if broker.stopping:

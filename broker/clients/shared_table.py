@@ -12,7 +12,6 @@ Invariants:
   load balancer cuts the connections of a member that does not respond.
 """
 
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from attrs import define, evolve, field
@@ -125,11 +124,10 @@ class SharedTable:
             self._put(evolve(entry, client=client, expires_ms=expires_ms))
         return [identity_of(entry.client) for entry in entries]
 
-    def expire(self, now_ms: int) -> Iterator[Identity]:
-        """Remove the entries whose time is over, and yield their identities."""
-        for identity in [key for key, entry in self._entries.items() if entry.expires_ms <= now_ms]:
-            del self._entries[identity]
-            yield identity
+    def expire(self, now_ms: int) -> list[Entry]:
+        """Remove the entries whose time is over, and return them."""
+        expired = [key for key, entry in self._entries.items() if entry.expires_ms <= now_ms]
+        return [self._entries.pop(identity) for identity in expired]
 
     def _put(self, entry: Entry) -> bool:
         identity = identity_of(entry.client)

@@ -207,10 +207,11 @@ class ClientSharing(SupervisedTask):
             self._wake_polls()
 
     def _expire(self) -> None:
-        for identity in self._table.expire(self.broker.monotonic_ms()):
+        for entry in self._table.expire(self.broker.monotonic_ms()):
+            identity = identity_of(entry.client)
             self._remove_remote(identity)
-        for local in self._locals.values():
-            local.identities = {key for key in local.identities if self._table.get(key)}
+            if (local := self._locals.get(entry.client.connection)) is not None:
+                local.identities.discard(identity)
 
     async def _follow(self, member: str, followed: set[str]) -> None:
         """Poll a member for as long as it belongs to the group."""
@@ -254,7 +255,7 @@ class ClientSharing(SupervisedTask):
     def _lose(self, member: str) -> None:
         for identity in self._table.lost(member, self.broker.monotonic_ms()):
             self._remotes[identity].use(None)
-        self._wake_polls()
+            self._wake_polls()
 
     def _merge(self, shared: SharedClient, member: str, link: MemberLink) -> None:
         broker, identity, now_ms = self.broker, identity_of(shared), self.broker.monotonic_ms()

@@ -170,9 +170,9 @@ class Leadership:
             else:
                 asking.deadline = min(asking.deadline, trio.current_time() + LAST_ANSWERS_S)
 
-    async def wait_role_changed(self) -> None:
-        """Wait until this member's role or the leader changes."""
-        await self._changed.wait()
+    def next_role_change(self) -> trio.Event:
+        """An event that is set when this member's role or the leader changes."""
+        return self._changed
 
     def statistics(self) -> LeadershipStatistics:
         return LeadershipStatistics(

@@ -50,7 +50,7 @@ PREFIX = "DLEDGER_"
 NOT_SETTINGS = frozenset(
     PREFIX + name
     for name in (
-        *("PURE", "READY_FD"),
+        *("PURE", "READY_FD", "LISTENER_FDS"),
         *("ACCESS_KEY", "SECRET_KEY", "CREDENTIALS_FILE", "TLS_CA", "TLS_CERTIFICATE", "TLS_KEY"),
     )
 )

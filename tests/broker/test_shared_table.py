@@ -64,8 +64,9 @@ def test_an_uncertain_client_expires_if_it_does_not_return() -> None:
     table.merge(report(CONNECTED), "n1", NOW_MS)
     table.lost("n1", NOW_MS)
 
-    assert [] == list(table.expire(NOW_MS + RETURN_MS - 1))
-    assert [IDENTITY] == list(table.expire(NOW_MS + RETURN_MS))
+    assert [] == table.expire(NOW_MS + RETURN_MS - 1)
+    assert ["c1"] == [entry.client.client_id for entry in table.expire(NOW_MS + RETURN_MS)]
+    assert table.get(IDENTITY) is None
 
 
 def test_the_end_of_an_abandoned_connection_does_not_remove_its_client() -> None:

@@ -13,7 +13,7 @@ from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
-from tests.broker.running_brokers import send
+from tests.broker.running_brokers import pull, send
 
 pytestmark = pytest.mark.e2e
 
@@ -36,10 +36,13 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
                     await connection.call(GetFeatureLevel())
             async with open_connection(host, port - 2) as vip_channel:  # during the election
                 after = await send(vip_channel, "Orders", properties=second)
-            successor = await cluster.wait_leader()
+            successor = await cluster.kill_leader()
+            async with open_connection(host, port) as connection:  # to the last member
+                pulled = await pull(connection, "Orders")
 
     assert [{0: f"{host}:{port}"}] == [group.broker_addrs for group in route.broker_datas]
     assert (0, 1) == (before.header.queue_offset, after.header.queue_offset)
     assert (host, port) == parse_offset_message_id(after.header.msg_id)[:2]
     assert killed != successor
+    assert pulled.body
     assert {"broker-a": port} == known_stable_ports(tmp_path)
