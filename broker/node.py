@@ -189,11 +189,26 @@ async def serve(config: BrokerConfig) -> None:
         return node
 
     async with trio.open_nursery() as nursery:
-        if listener is not None:
-            nursery.start_soon(endpoint.serve, listener)
-        await _start_proxy(config, nursery)
-        await live(make)
+        # A load balancer cuts the connections of a member that refuses its probes, and sends gRPC
+        # clients here until the probes have failed. So these ports stay open during a planned stop.
+        until_stopped = await nursery.start(_keep_shielded_nursery)
+        try:
+            if listener is not None:
+                until_stopped.start_soon(endpoint.serve, listener)
+            is_balanced = any(group.stable_address for group in config.by_group())
+            await _start_proxy(config, until_stopped if is_balanced else nursery)
+            await live(make)
+        finally:
+            until_stopped.cancel_scope.cancel()
         nursery.cancel_scope.cancel()
+
+
+async def _keep_shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """Provide a nursery whose tasks run until its own scope is cancelled."""
+    async with trio.open_nursery() as nursery:
+        nursery.cancel_scope.shield = True
+        task_status.started(nursery)
+        await trio.sleep_forever()
 
 
 async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:

@@ -91,7 +91,7 @@ class Endpoint:
     def _leadership(self, names: Collection[str]) -> tuple[int, Sequence[bytes]]:
         """200 if this process leads all of these broker groups."""
         if not self.groups:
-            return 503, [b"this server is not a broker, or has not started yet\n"]
+            return 503, [b"this port belongs to no running member of a broker group\n"]
         if any(name not in self.groups for name in names):
             return 404, [
                 f"the broker groups of this server are {', '.join(self.groups)}\n".encode()

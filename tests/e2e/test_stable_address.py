@@ -1,5 +1,7 @@
 """A local cluster serves its stable address, whichever member leads."""
 
+import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -46,3 +48,29 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
     assert killed != successor
     assert pulled.body
     assert {"broker-a": port} == known_stable_ports(tmp_path)
+
+
+async def test_a_stopping_member_responds_to_probes_until_it_has_drained(tmp_path: Path) -> None:
+    async def status_of(path: str) -> int:
+        address = split_address(cluster.layout.metrics["n0"], of="the test")
+        async with await trio.open_tcp_stream(*address) as stream:
+            await stream.send_all(f"GET {path} HTTP/1.1\r\nHost: n0\r\n\r\n".encode())
+            return int((await stream.receive_some()).split()[1])
+
+    cluster = LocalCluster(
+        tmp_path, nodes=1, stable_address=True, metrics=True, settings={"drain_ms": "45000"}
+    )
+    with trio.fail_after(DEADLINE_S):
+        async with cluster.running():
+            await cluster.wait_leader()
+            while await status_of("/leader") != 200:
+                pass
+            os.kill(cluster.members["n0"].pid, signal.SIGTERM)
+            while await status_of("/leader") != 503:
+                pass
+            statuses = [await status_of(path) for path in ("/readyz", "/livez")]
+            grpc_address = split_address(cluster.layout.member("n0").grpc_address, of="the test")
+            await (await trio.open_tcp_stream(*grpc_address)).aclose()
+            await cluster.kill("n0")
+
+    assert [503, 200] == statuses
