@@ -76,7 +76,7 @@ class StableConnections:
             except ClientError as error:
                 failures += 1
                 logger.debug("reconnecting to %s: %s", address, error)
-                if failures > 1:  # a reply may already be on its way
+                if failures > 1:  # a reply may be waiting for this client
                     await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
 
