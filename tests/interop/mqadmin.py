@@ -281,6 +281,9 @@ class MQAdminRun:
             (self.folder / name).write_text(text)
         try:
             await self._learn()
+            # Java's producer picks a new first queue when the route of a new topic arrives.
+            admin = self.access.admin(self.cluster.namesrv_address)
+            await admin.update_topic("orders", read_queues=4, write_queues=4)
             async with self._client("producer", {"count": MESSAGES}) as producer:
                 await producer.wait_end(WAIT_LIMIT_S)
             async with self._client("consumer", {"count": 10**6}), self._started():
