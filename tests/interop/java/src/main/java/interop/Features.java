@@ -422,7 +422,7 @@ final class Features {
         Message message = new Message(name, "x".getBytes(StandardCharsets.UTF_8));
         send(producer, message);
         List<MessageQueue> queues = producer.fetchPublishMessageQueues(name);
-        demand(queues.size() == 3, "queues: " + queues);
+        demand(queues.size() == 3 * namesPerGroup(queues), "queues: " + queues);
         String namesrv = program.option("namesrv");
         retrying(() -> client.getMQClientAPIImpl().deleteTopicInBroker(
             client.findBrokerAddressInPublish(queues.get(0).getBrokerName()), name, 5_000));
@@ -531,7 +531,8 @@ final class Features {
                 List<MessageExt> byKey = producer.queryMessage(
                     topic, message.getKeys().split(" ")[0], 64, begin, Long.MAX_VALUE).getMessageList();
                 demand(byKey.stream().anyMatch(each -> each.getMsgId().equals(id)), byKey.toString());
-                demand(failover || byKey.size() == 1, byKey.toString());
+                int copies = namesPerGroup(producer.fetchPublishMessageQueues(topic));
+                demand(failover || byKey.size() == copies, byKey.toString());
             });
         }
         List<MessageExt> all =
@@ -539,6 +540,11 @@ final class Features {
         Set<String> keys = new HashSet<>();
         all.forEach(each -> keys.add(each.getKeys()));
         demand(keys.size() == 40, "by the key of all: " + keys);
+    }
+
+    /** The client lists queues, and queries messages, once for each broker name of a route. */
+    private static int namesPerGroup(List<MessageQueue> queues) {
+        return queues.stream().anyMatch(queue -> queue.getBrokerName().endsWith("~write-only")) ? 2 : 1;
     }
 
     /** The group's policy, a second each time, says when a message comes again; by levels it is 10 s. */
