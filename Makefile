@@ -12,7 +12,7 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 # Tests start hundreds of processes; without cached bytecode each would compile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup dev cluster test test-all test-console test-integrations image test-container monitoring sanitize fuzz dist test-wheel check sim chaos interop interop-grpc clean
+.PHONY: help setup dev cluster test test-all test-console test-integrations image test-container monitoring sanitize fuzz dist test-wheel check sim chaos test-stable-clients interop interop-grpc clean
 .PHONY: pytest pytest-pure bench bench-dev bench-versus bench-client bench-console bench-scale bench-peers
 
 help:            ## this list
@@ -157,6 +157,9 @@ bench-peers: $(READY)  ## ours and others (RocketMQ, Kafka, RabbitMQ, NATS) in t
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \
 	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure)
+test-stable-clients: $(READY)  ## our client and mqadmin through a stable address (needs haproxy, and the builds of make interop)
+	$(BIN)/python -m pytest -n0 -o "pythonpath=. tests/interop" tests/e2e/check_stable_address_client.py tests/interop/mqadmin_round_robin.py
+
 interop: $(READY)  ## unmodified Apache clients against a cluster (needs go, node, mvn): GROUPS=… CLIENTS=… SCENARIOS=… CHECKS=… SECURE=1
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) $(INTEROP)
 

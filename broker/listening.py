@@ -23,6 +23,7 @@ from attrs import define, evolve
 
 from dledger_py.actors import FailStop, Inbox
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ConnectionClosing
 from dledger_py.remoting.router import Connection, Refused
 from dledger_py.remoting.server import AddressUnavailable
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
@@ -136,7 +137,7 @@ class Listening:
         if frame.code in _HELD and (
             frame.language != "CPP" or broker.server.closes_after_responses
         ):
-            raise Refused(remark, code=ResponseCode.SERVICE_NOT_AVAILABLE)
+            raise ConnectionClosing(remark)
 
 
 def _follows_go_away(frame: Frame) -> bool:

@@ -15,10 +15,12 @@ Source: docs/development/protocol/transactions-delays-pop.md; ReplyMessageProces
 
 from typing import Any, Final
 
+import trio
 from attrs import define
 
 from dledger_py.broker.admission import client_host, known_topic
 from dledger_py.broker.clients.client_calls import ClientCalls
+from dledger_py.broker.clients.client_table import Client
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ClientGone,
@@ -39,6 +41,13 @@ from dledger_py.remoting.wire.message import unpack_host
 
 _NOT_STORED: Final = "0"  # the message id; Java's clients fail on an answer without one
 
+RECONNECT_S: Final = 1.0
+"""How long a reply waits for a requester whose member is out of reach. A member that stops closes
+its idle connections within half a second, and the requester then reconnects to the stable address.
+"""
+
+LOOK_S: Final = 0.02
+
 
 @define(eq=False)
 class Replies:
@@ -58,7 +67,7 @@ class Replies:
                 f"the reply has no property {props.REPLY_TO_CLIENT}: no client waits for it"
             )
         with self.calls.holding(context.frame.size):
-            client = self.broker.client_table.producer(client_id)
+            client = await self._requester(client_id)
             if client is None:
                 answer: Answer[Any] | None = await self.calls.elsewhere(context)
                 if answer is None:
@@ -90,6 +99,16 @@ class Replies:
                 trace_on=True,
             )
         )
+
+    async def _requester(self, client_id: str) -> Client | None:
+        """The producer with this id. If its member has stopped, wait for its next connection."""
+        table = self.broker.client_table
+        for _ in range(round(RECONNECT_S / LOOK_S)):
+            client = table.producer(client_id)
+            if client is None or not client.connection.closed:
+                return client
+            await trio.sleep(LOOK_S)
+        return table.producer(client_id)
 
     def _admit(self, request: SendReplyMessage, context: RequestContext) -> None:
         """Raises: the refusal that a message like this would get in that topic."""

@@ -23,6 +23,7 @@ from attrs import define, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.remote_connections import MemberLink, RemoteConnection
 from dledger_py.broker.clients.shared_table import Identity, SharedTable, identity_of
@@ -284,6 +285,8 @@ class ClientSharing(SupervisedTask):
             self._remove_remote(identity)  # afterwards, so that the client never leaves its group
             self._remotes[identity] = connection
         notify_consumers(broker, heard.changed)
+        if shared.is_consumer and shared.presence is Presence.CONNECTED:
+            ensure_groups(broker, (shared.group,))  # a follower that got the heartbeat cannot
 
     def _remove_remote(self, identity: Identity) -> None:
         connection = self._remotes.pop(identity, None)
