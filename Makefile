@@ -12,8 +12,9 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 # Tests start hundreds of processes; without cached bytecode each would compile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup dev cluster test test-all test-console test-integrations image test-container monitoring sanitize fuzz dist test-wheel check sim chaos test-stable-clients interop interop-grpc clean
-.PHONY: pytest pytest-pure bench bench-dev bench-versus bench-client bench-console bench-scale bench-peers
+.PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
+.PHONY: monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus bench-forwarding bench-client
+.PHONY: bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 
 help:            ## this list
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -138,6 +139,9 @@ bench-scale: $(READY)  ## whether size costs anything: RUN=queues, connections, 
 
 bench-versus: $(READY)  ## this checkout beside another, in turn: WITH=../other, SIGNED=1 (needs cc, and its environment)
 	$(BIN)/python -m bench.versus $(WITH) $(if $(SIGNED),--signed)
+
+bench-forwarding: $(READY)  ## the processor time of sends that a follower forwards (needs cc)
+	$(BIN)/python -m bench.forwarding
 
 bench-client: $(READY)  ## the processor time a send costs the client, under Trio and asyncio
 	$(BIN)/python -m bench.client

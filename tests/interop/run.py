@@ -25,6 +25,7 @@ from pathlib import Path
 
 import decisions
 import trio
+import write_only_names
 from attrs import evolve
 from features import Check
 from grpc_clients import scenarios as grpc
@@ -63,9 +64,9 @@ TOLD = tuple(
 )
 CHECKED, KILLED, MQADMIN, PROXY = "features", "killed", "mqadmin", "proxy"
 REFUSED, USERS, DECISIONS = "refused", "mqadmin-users", "decisions"
-FIXTURE, OLDEST = "fixture", "oldest"
+FIXTURE, OLDEST, NAMES = "fixture", "oldest", write_only_names.SCENARIO
 OF_CLIENTS = (*TOLD, CHECKED, KILLED, REFUSED)
-SCENARIOS = (*OF_CLIENTS, OLDEST, MQADMIN, USERS, DECISIONS, PROXY, FIXTURE, *grpc.SCENARIOS)
+SCENARIOS = (*OF_CLIENTS, OLDEST, MQADMIN, USERS, DECISIONS, PROXY, FIXTURE, NAMES, *grpc.SCENARIOS)
 GRPC = "grpc"
 """Stands for all scenarios of the gRPC clients."""
 
@@ -150,6 +151,9 @@ async def _run(
         results += await _oldest(oldest, options, folder)
     if _proxy_wanted(options):
         results += await _proxy(options, folder)
+    if NAMES in options.scenarios and options.groups == 1 and not options.secure:
+        _say(f"{NAMES} …")
+        results += _with_problems_said(await write_only_names.run(programs, folder))
     if _fixture_wanted(options):
         results.append(await _fixture(folder))
     return results + await grpc.run(options, folder)
