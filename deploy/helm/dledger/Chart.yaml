@@ -1,0 +1,8 @@
+apiVersion: v2
+name: dledger
+description: A message broker that speaks RocketMQ's protocols and replicates its log with Raft
+type: application
+version: 0.4.0
+appVersion: 0.4.0
+# A member reads its number from the label apps.kubernetes.io/pod-index, which 1.28 introduced.
+kubeVersion: ">=1.28.0-0"

@@ -1,0 +1,202 @@
+{{/* The fields that every pod has. With them, a pod meets the restricted Pod Security Standard. */}}
+{{- define "dledger.podFields" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that every container has. */}}
+{{- define "dledger.containerFields" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* Which nodes a pod may run on. The argument is the values of broker or namesrv. */}}
+{{- define "dledger.placement" -}}
+{{- range $field, $value := pick . "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ dict $field $value | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/*
+A StatefulSet of brokers or name servers, with its headless Service and its disruption budget.
+The argument has root, server ("broker" or "namesrv"), app, headless, replicas, port, metricsPort,
+settings (the text of the settings file) and container (further fields of the container).
+*/}}
+{{- define "dledger.servers" -}}
+{{- $values := .root.Values }}
+{{- $server := get $values .server }}
+{{- $namespace := .root.Release.Namespace }}
+{{- $secrets := dict }}
+{{- if ne $values.access.mode "disabled" }}{{ $_ := set $secrets "access" $values.access.secretName }}{{ end }}
+{{- if ne $values.tls.mode "disabled" }}{{ $_ := set $secrets "tls" $values.tls.secretName }}{{ end }}
+{{- if and $values.tls.members.enabled (eq .server "broker") }}{{ $_ := set $secrets "members" $values.tls.members.secretName }}{{ end -}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: {{ .headless }}, namespace: {{ quote $namespace }}}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # Servers must find each other to become ready.
+  selector: {app: {{ .app }}}
+  ports: [{port: {{ .port }}}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: {{ .app }}, namespace: {{ quote $namespace }}}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: {{ .app }}}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: {{ .app }}, namespace: {{ quote $namespace }}}
+spec:
+  serviceName: {{ .headless }}
+  replicas: {{ .replicas }} # The brokers' settings list each pod.
+  podManagementPolicy: Parallel # The first pod does not become ready alone.
+  minReadySeconds: {{ $values.rollout.minReadySeconds }}
+  selector:
+    matchLabels: {app: {{ .app }}}
+  template:
+    metadata:
+      labels:
+        app: {{ .app }}
+        app.kubernetes.io/name: dledger
+        app.kubernetes.io/component: {{ .server }}
+      annotations:
+        {{- $own := dict "checksum/settings" (sha256sum .settings) }}
+        {{- if not $values.monitoring.podMonitor.enabled }}
+          {{- $own = merge $own (dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString .metricsPort)) }}
+        {{- end }}
+        {{- mergeOverwrite $own $server.podAnnotations | toYaml | nindent 8 }}
+    spec:
+      terminationGracePeriodSeconds: {{ add $values.rollout.drainSeconds 55 }}
+      {{- include "dledger.podFields" .root | nindent 6 }}
+      {{- with include "dledger.placement" $server | trim }}{{ nindent 6 . }}{{ end }}
+      {{- if $server.onePerNode }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: {{ .app }}}
+      {{- end }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor # Otherwise a tainted control plane counts as an empty node.
+          labelSelector:
+            matchLabels: {app: {{ .app }}}
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: {{ .app }}}
+      containers:
+        - name: {{ .server }}
+          {{- include "dledger.containerFields" .root | nindent 10 }}
+          {{- .container | nindent 10 }}
+          ports: [{name: metrics, containerPort: {{ .metricsPort }}}]
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 3
+            timeoutSeconds: 2
+            failureThreshold: 3 # This takes longer than an election.
+          resources:
+            {{- toYaml $server.resources | nindent 12 }}
+          volumeMounts:
+            - {name: settings, mountPath: /etc/dledger}
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+            {{- range $name, $_ := $secrets }}
+            - {name: {{ $name }}, mountPath: /run/dledger/{{ $name }}, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: settings
+          configMap: {name: settings}
+        - name: tmp
+          emptyDir: {}
+        {{- range $name, $secret := $secrets }}
+        - name: {{ $name }}
+          secret: {secretName: {{ quote $secret }}, defaultMode: 288} # 0440 in octal
+        {{- end }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $server.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $server.storage.size }}}
+{{- end }}
+
+{{/*
+A Service for clients. The argument has root, name, selector, external (null, or its port and
+annotations) and ports (a map from each port's name to the container's port, the main one under
+"main"). Ports keep their distance from the main one when external.port moves it.
+*/}}
+{{- define "dledger.clientService" -}}
+{{- $all := .root.Values.external }}
+{{- $type := ternary $all.type "None" (not (empty .external)) }}
+{{- $port := dig "port" 0 (.external | default dict) | int -}}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .name }}
+  namespace: {{ quote .root.Release.Namespace }}
+  {{- if ne $type "None" }}
+  {{- with mergeOverwrite (deepCopy $all.annotations) .external.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- end }}
+spec:
+  {{- if ne $type "None" }}
+  type: {{ $type }}
+  externalTrafficPolicy: {{ $all.trafficPolicy }}
+  {{- end }}
+  {{- if and (eq $type "LoadBalancer") $all.sourceRanges }}
+  loadBalancerSourceRanges: {{ toJson $all.sourceRanges }}
+  {{- end }}
+  selector:
+    {{- toYaml .selector | nindent 4 }}
+  ports:
+    {{- range $name, $target := .ports }}
+    {{- $moved := add $port (sub $target $.ports.main) }}
+    - name: {{ $name }}
+      port: {{ ternary $moved $target (and (eq $type "LoadBalancer") (gt $port 0)) }}
+      targetPort: {{ $target }}
+      {{- if and (eq $type "NodePort") (gt $port 0) }}
+      nodePort: {{ $moved }}
+      {{- end }}
+    {{- end }}
+{{- end }}

@@ -1,0 +1,66 @@
+{{/*
+A nested map as TOML lines with dotted keys. Helm's toToml can write integers as floats, which the
+servers refuse.
+*/}}
+{{- define "dledger.toml" -}}
+{{- range $key, $value := .table }}
+  {{- if kindIs "map" $value }}
+    {{- include "dledger.toml" (dict "table" $value "prefix" (print $.prefix $key ".")) }}
+  {{- else if not (kindIs "invalid" $value) }}
+    {{- printf "%s%s = %s\n" $.prefix $key (toRawJson $value) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The settings that brokers and name servers have in common. */}}
+{{- define "dledger.securitySettings" -}}
+{{- with .Values.external.proxyProtocolFrom }}
+proxy_protocol_from = {{ toJson . }}
+{{- end }}
+{{- if ne .Values.access.mode "disabled" }}
+access.mode = "{{ .Values.access.mode }}"
+access.key_file = "/run/dledger/access/cluster.key"
+{{- end }}
+{{- if ne .Values.tls.mode "disabled" }}
+tls.mode = "{{ .Values.tls.mode }}"
+tls.certificate = "/run/dledger/tls/tls.crt"
+tls.key = "/run/dledger/tls/tls.key"
+tls.ca = "/run/dledger/tls/ca.crt"
+tls.connect = {{ .Values.tls.connect }}
+tls.client_certificates = "{{ .Values.tls.clientCertificates }}"
+{{- end }}
+{{- end }}
+
+{{- define "dledger.namesrvSettings" -}}
+listen = "0.0.0.0:9876"
+data_dir = "/data/namesrv"
+metrics.listen = "0.0.0.0:5558"
+{{- include "dledger.securitySettings" . }}
+{{ include "dledger.toml" (dict "table" .Values.namesrv.settings "prefix" "") }}
+{{- end }}
+
+{{/* The settings file of one group. The argument has "root" and "group". */}}
+{{- define "dledger.brokerSettings" -}}
+{{- $values := .root.Values -}}
+cluster_name = {{ toRawJson $values.clusterName }}
+broker_name = "{{ .group.name }}"
+listen = "0.0.0.0:10911"
+data_dir = "/data/broker"
+namesrv = {{ include "dledger.nameServers" .root }}
+ledger.listen = "0.0.0.0:10912"
+metrics.listen = "0.0.0.0:5557"
+{{- include "dledger.securitySettings" .root }}
+{{- if $values.tls.members.enabled }}
+ledger.tls_certificate = "/run/dledger/members/tls.crt"
+ledger.tls_key = "/run/dledger/members/tls.key"
+ledger.tls_ca = "/run/dledger/members/ca.crt"
+{{- end }}
+{{- if .group.join }}
+ledger.join = true
+{{- end }}
+{{ include "dledger.toml" (dict "table" $values.broker.settings "prefix" "") }}
+[members]
+{{- range until (int .group.members) }}
+n{{ . }} = "{{ $.group.app }}-{{ . }}.{{ $.group.headless }}.{{ $.root.Release.Namespace }}.svc:10911"
+{{- end }}
+{{- end }}

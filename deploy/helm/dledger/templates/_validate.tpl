@@ -1,0 +1,86 @@
+{{/* Checks that involve several values or the installed objects. values.schema.json has the rest. */}}
+{{- define "dledger.validate" -}}
+{{- include "dledger.validateGroups" . }}
+{{- include "dledger.validateExternal" . }}
+{{- include "dledger.validateSettings" . }}
+{{- if and (eq .Values.tls.mode "enforcing") (not .Values.tls.connect) }}
+  {{- fail "tls.mode is enforcing and tls.connect is false, so the servers would refuse each other. Set tls.connect to true." }}
+{{- end }}
+{{- if and (eq .Values.tls.mode "disabled") (ne .Values.tls.clientCertificates "none") }}
+  {{- fail (printf "tls.clientCertificates is %s, but tls.mode is disabled. Set tls.mode to permissive or enforcing." .Values.tls.clientCertificates) }}
+{{- end }}
+{{- end }}
+
+{{- define "dledger.validateGroups" -}}
+{{- $taken := list "broker" "brokers" "namesrv" "namesrvs" "grpc" "console" }}
+{{- range include "dledger.groups" . | fromJsonArray }}
+  {{- if or (has .name $taken) (and (ne .name "broker-a") (has .headless $taken)) }}
+    {{- fail (printf "groups: the name %q is already used by another group or object of this chart. Choose another name." .name) }}
+  {{- end }}
+  {{- $taken = concat $taken (list .name .headless) }}
+  {{- $installed := lookup "apps/v1" "StatefulSet" $.Release.Namespace .app }}
+  {{- $replicas := dig "spec" "replicas" 0 $installed | int }}
+  {{- if and $replicas (ne $replicas (int .members)) (not .join) }}
+    {{- fail (printf "groups: %s has %d members, and the values ask for %d. The group's log decides who is a member: follow \"Change the members of a group\" in docs/operations/kubernetes.md." .name $replicas (int .members)) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "dledger.validateExternal" -}}
+{{- $external := .Values.external }}
+{{- $nodePorts := eq $external.type "NodePort" }}
+{{- $owners := dict }}
+{{- range $name := list "namesrv" "grpc" }}
+  {{- $service := get $external $name }}
+  {{- if and $nodePorts $service.enabled $service.port }}
+    {{- $key := printf "node port %d" (int $service.port) }}
+    {{- with get $owners $key }}{{ fail (printf "%s and external.%s both use %s. Give each its own port." . $name $key) }}{{ end }}
+    {{- $_ := set $owners $key (print "external." $name) }}
+  {{- end }}
+{{- end }}
+{{- range $group := .Values.groups }}
+  {{- $own := .external | default dict }}
+  {{- if eq $external.type "None" }}
+    {{- if $own }}
+      {{- fail (printf "groups: %s has an external address, but external.type is None. Set it to LoadBalancer or NodePort." .name) }}
+    {{- end }}
+  {{- else if not $own.host }}
+    {{- fail (printf "groups: %s needs external.host, because external.type is %s. Set it to the host at which clients reach the group's Service." .name $external.type) }}
+  {{- else if and $nodePorts (not $own.port) }}
+    {{- fail (printf "groups: %s needs external.port, because external.type is NodePort. Choose a free node port, such as 30911; the port two below it must be free too." .name) }}
+  {{- else }}
+    {{- $port := $own.port | default 10911 | int }}
+    {{- range list $port (sub $port 2) }}
+      {{- $key := ternary (printf "node port %d" .) (printf "port %d of %s" . $own.host) $nodePorts }}
+      {{- with get $owners $key }}
+        {{- fail (printf "%s and %s both use %s. Give each its own port; a group also uses the port two below its own." . $group.name $key) }}
+      {{- end }}
+      {{- $_ := set $owners $key $group.name }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Further settings must not repeat or contradict the ones that the chart writes. */}}
+{{- define "dledger.validateSettings" -}}
+{{- $fixed := "The chart's Services, probes and volumes depend on it." }}
+{{- $managed := dict
+  "(node|members|groups|broker_name|ledger\\.peers|ledger\\.join)" "Use groups instead."
+  "stable_address" "Use external.type and the group's external.host instead."
+  "drain_ms" "Use rollout.drainSeconds instead."
+  "cluster_name" "Use clusterName instead."
+  "namesrv" "Use namesrv.replicas instead."
+  "proxy_protocol_from" "Use external.proxyProtocolFrom instead."
+  "access" "Use the values under access instead."
+  "(tls|ledger\\.tls_\\w+)" "Use the values under tls instead."
+  "(listen|vip|data_dir|ledger\\.listen|(grpc|metrics)\\.(listen|enabled))" $fixed }}
+{{- range $server := list "broker" "namesrv" }}
+  {{- range $line := include "dledger.toml" (dict "table" (get $.Values $server).settings "prefix" "") | splitList "\n" }}
+    {{- range $pattern, $advice := $managed }}
+      {{- if regexMatch (printf "^%s[. ]" $pattern) $line }}
+        {{- fail (printf "%s.settings cannot set %s. %s" $server (splitList " " $line | first) $advice) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- end }}

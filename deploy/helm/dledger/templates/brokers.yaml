@@ -1,0 +1,64 @@
+{{- /*
+The stable address and the drain time are arguments and not part of the settings file. A container
+of release 0.3 that restarts during the upgrade reads the new file, and would refuse them.
+*/}}
+{{- define "dledger.brokerContainer" -}}
+args:
+  - broker
+  - --config=/etc/dledger/{{ .group.app }}.toml
+  - --set=node=n$(INDEX)
+  - --set=stable_address={{ .group.address }}
+  - --set=drain_ms={{ mul .root.Values.rollout.drainSeconds 1000 }}
+env:
+  - name: INDEX
+    valueFrom:
+      fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+{{- end }}
+
+{{- $groups := include "dledger.groups" . | fromJsonArray }}
+{{- range $groups }}
+{{- $context := dict "root" $ "group" . }}
+{{ include "dledger.clientService" (dict
+  "root" $
+  "name" .name
+  "selector" (dict "app" .app)
+  "ports" (dict "main" 10911 "vip" 10909)
+  "external" (pick . "port" "annotations")) }}
+{{ include "dledger.servers" (dict
+  "root" $
+  "server" "broker"
+  "app" .app
+  "headless" .headless
+  "replicas" .members
+  "port" 10911
+  "metricsPort" 5557
+  "settings" (include "dledger.brokerSettings" $context)
+  "container" (include "dledger.brokerContainer" $context)) }}
+{{- if $.Values.networkPolicy.enabled }}
+---
+# Members trust every peer that reaches port 10912, unless they use TLS.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: {{ .app }}, namespace: {{ quote $.Release.Namespace }}}
+spec:
+  podSelector:
+    matchLabels: {app: {{ .app }}}
+  ingress:
+    - ports: [{port: 10911}, {port: 10909}, {port: 8081}, {port: 5557}]
+    - ports: [{port: 10912}]
+      from:
+        - podSelector:
+            matchLabels: {app: {{ .app }}}
+{{- end }}
+{{- end }}
+
+{{- /* Any broker serves gRPC for all groups. Pods of release 0.3 have only the label "app". */}}
+{{- $selector := dict "app.kubernetes.io/name" "dledger" "app.kubernetes.io/component" "broker" }}
+{{- if eq (len $groups) 1 }}{{ $selector = dict "app" (first $groups).app }}{{ end }}
+{{- $external := .Values.external.grpc }}
+{{ include "dledger.clientService" (dict
+  "root" .
+  "name" "grpc"
+  "selector" $selector
+  "ports" (dict "main" 8081)
+  "external" (ternary $external nil $external.enabled)) }}

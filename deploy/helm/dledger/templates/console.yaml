@@ -1,0 +1,80 @@
+{{- if .Values.console.enabled }}
+{{- $console := .Values.console }}
+{{- $tls := and (ne .Values.tls.mode "disabled") .Values.tls.connect }}
+{{- $clientCertificate := and $tls (eq .Values.tls.clientCertificates "required") -}}
+apiVersion: v1
+kind: Service
+metadata: {name: console, namespace: {{ quote .Release.Namespace }}}
+spec:
+  selector: {app: console}
+  ports: [{name: main, port: 8180}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: console, namespace: {{ quote .Release.Namespace }}}
+spec:
+  replicas: 1 # The console keeps its sessions in memory.
+  selector:
+    matchLabels: {app: console}
+  template:
+    metadata:
+      labels:
+        app: console
+        app.kubernetes.io/name: dledger
+        app.kubernetes.io/component: console
+    spec:
+      {{- include "dledger.podFields" . | nindent 6 }}
+      {{- with include "dledger.placement" .Values.namesrv | trim }}{{ nindent 6 . }}{{ end }}
+      containers:
+        - name: console
+          {{- include "dledger.containerFields" . | nindent 10 }}
+          args:
+            - console
+            - --listen=0.0.0.0:8180
+            - --namesrvAddr={{ include "dledger.nameServers" . | fromJsonArray | join ";" }}
+            {{- range prepend $console.hostNames (printf "console.%s.svc" .Release.Namespace) }}
+            - --host-name={{ . }}
+            {{- end }}
+            {{- if $tls }}
+            - --tls-ca=/run/dledger/tls/ca.crt
+            {{- end }}
+            {{- if $console.tlsSecretName }}
+            - --certificate=/run/dledger/https/tls.crt
+            - --key=/run/dledger/https/tls.key
+            {{- end }}
+          {{- if $clientCertificate }}
+          env:
+            - {name: DLEDGER_TLS_CERTIFICATE, value: /run/dledger/tls/tls.crt}
+            - {name: DLEDGER_TLS_KEY, value: /run/dledger/tls/tls.key}
+          {{- end }}
+          ports: [{name: http, containerPort: 8180}]
+          readinessProbe:
+            tcpSocket: {port: http}
+            periodSeconds: 3
+          resources:
+            {{- toYaml $console.resources | nindent 12 }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            {{- if $tls }}
+            - {name: tls, mountPath: /run/dledger/tls, readOnly: true}
+            {{- end }}
+            {{- if $console.tlsSecretName }}
+            - {name: https, mountPath: /run/dledger/https, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: tmp
+          emptyDir: {}
+        {{- if $tls }}
+        - name: tls
+          secret:
+            secretName: {{ quote .Values.tls.secretName }}
+            defaultMode: 288 # 0440 in octal
+            {{- if not $clientCertificate }}
+            items: [{key: ca.crt, path: ca.crt}] # The console does not need the servers' key.
+            {{- end }}
+        {{- end }}
+        {{- with $console.tlsSecretName }}
+        - name: https
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
+        {{- end }}
+{{- end }}
