@@ -42,12 +42,15 @@ spec:
         limits: {memory: 256Mi}
       volumeMounts:
         - {name: settings, mountPath: /etc/dledger}
+        - {name: tmp, mountPath: /tmp}
         {{- range $name, $_ := $secrets }}
         - {name: {{ $name }}, mountPath: /run/dledger/{{ $name }}, readOnly: true}
         {{- end }}
   volumes:
     - name: settings
       configMap: {name: settings}
+    - name: tmp
+      emptyDir: {}
     {{- range $name, $secret := $secrets }}
     - name: {{ $name }}
       secret: {secretName: {{ quote $secret }}, defaultMode: 288, optional: true} # 0440 in octal

@@ -1,0 +1,130 @@
+"""The API server, the controllers and the scheduler accept the chart's objects. No pod runs."""
+
+import json
+from collections import Counter
+
+from tests.kubernetes.control_plane import WORKERS, condition_of, wait_until
+from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, objects_of
+
+EVERYTHING = {
+    "image": {"repository": "registry.example.test/dledger-py", "pullSecrets": ["registry"]},
+    "groups": [
+        {"name": "broker-a", "external": {"host": "a.example.test"}},
+        {"name": "broker-b", "members": 5, "external": {"host": "192.0.2.7", "port": 11011}},
+    ],
+    "broker": {
+        "nodeSelector": {"kubernetes.io/hostname": WORKERS[0]},
+        "tolerations": [{"key": "dedicated", "operator": "Exists"}],
+        "podAnnotations": {"owner": "shop"},
+    },
+    "namesrv": {"replicas": 3, "storage": {"className": "slow"}},
+    "access": {"mode": "enforcing"},
+    "tls": {"mode": "enforcing", "clientCertificates": "required", "members": {"enabled": True}},
+    "external": {
+        "type": "LoadBalancer",
+        "trafficPolicy": "Local",
+        "sourceRanges": ["192.0.2.0/24"],
+        "proxyProtocolFrom": ["10.0.8.0/24"],
+    },
+    "console": {"enabled": True, "hostNames": ["mq.example.test"], "tlsSecretName": "console"},
+    "monitoring": {name: {"enabled": True} for name in ("podMonitor", "rules", "dashboard")},
+}
+
+
+def install_monitoring_kinds(cluster):
+    """Define the Prometheus Operator's two kinds, without its schemas."""
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    for kind in ("PodMonitor", "PrometheusRule"):
+        plural = f"{kind.lower()}s"
+        definition = {
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": f"{plural}.monitoring.coreos.com"},
+            "spec": {
+                "group": "monitoring.coreos.com",
+                "scope": "Namespaced",
+                "names": {"kind": kind, "plural": plural},
+                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+            },
+        }
+        cluster.apply(json.dumps(definition))
+    cluster.run("kubectl", "wait", "--for=condition=Established", "crd", "--all")
+
+
+def wait_placement(cluster, namespace):
+    """The number of brokers on each node, once the scheduler has decided. None means pending."""
+
+    def is_decided(pod):
+        message = condition_of(pod, "PodScheduled").get("message", "")
+        return "nodeName" in pod["spec"] or "didn't match pod" in message
+
+    def placement():
+        pods = cluster.items(namespace, "pods")
+        brokers = [pods.get(f"broker-{number}") for number in range(3)]
+        if all(pod and is_decided(pod) for pod in brokers):
+            return Counter(pod["spec"].get("nodeName") for pod in brokers)
+        return None
+
+    return wait_until(placement, "the scheduler has decided on each broker")
+
+
+def identities(cluster, namespace):
+    """The objects that would lose data or their address if they were re-created."""
+    kinds = "statefulsets,services,persistentvolumeclaims"
+    found = cluster.run("kubectl", "get", kinds, f"--namespace={namespace}", "--output=json")
+    return {item["metadata"]["uid"] for item in json.loads(found.stdout)["items"]}
+
+
+def test_every_option_installs_and_upgrades_under_restricted_pod_security(cluster):
+    install_monitoring_kinds(cluster)
+    cluster.create_namespace("everything")
+
+    installed = cluster.helm("install", "everything", EVERYTHING)
+    wait_until(lambda: 12 == len(cluster.items("everything", "pods")), "all pods are admitted")
+    upgraded = cluster.helm(
+        "upgrade", "everything", {"clusterName": "Shop"} | EVERYTHING, "--no-hooks"
+    )
+
+    assert "warning" not in (installed.stderr + upgraded.stderr).lower()
+    assert "192.0.2.7:11011" in installed.stdout
+
+
+def test_the_previous_manifest_upgrades_in_place_and_then_to_a_helm_release(cluster):
+    cluster.apply(PREVIOUS_MANIFEST.read_text())
+    assert {None: 1, WORKERS[0]: 1, WORKERS[1]: 1} == wait_placement(cluster, "dledger")
+    before = identities(cluster, "dledger")
+
+    cluster.apply(MANIFEST.read_text())
+    cluster.helm("install", "dledger", {}, "--take-ownership", "--force-conflicts")
+
+    assert before < identities(cluster, "dledger")
+    assert (
+        objects_of(PREVIOUS_MANIFEST.read_text()).keys() < objects_of(MANIFEST.read_text()).keys()
+    )
+
+
+def test_three_brokers_are_scheduled_on_two_workers_and_a_tainted_control_plane(cluster):
+    cluster.create_namespace("two-workers")
+
+    cluster.helm("install", "two-workers", {})
+
+    placement = wait_placement(cluster, "two-workers")
+    assert (set(WORKERS), [1, 2]) == (set(placement), sorted(placement.values()))
+
+
+def test_members_that_must_not_share_a_node_stay_pending(cluster):
+    cluster.create_namespace("one-per-node")
+
+    cluster.helm("install", "one-per-node", {"broker": {"onePerNode": True}})
+
+    assert {None: 1, WORKERS[0]: 1, WORKERS[1]: 1} == wait_placement(cluster, "one-per-node")
+
+
+def test_the_number_of_members_cannot_change_by_accident(cluster):
+    cluster.create_namespace("scaled")
+    cluster.helm("install", "scaled", {})
+
+    values = {"groups": [{"name": "broker-a", "members": 1}]}
+    refused = cluster.helm("upgrade", "scaled", values, check=False)
+
+    assert "broker-a has 3 members, and the values ask for 1" in refused.stderr

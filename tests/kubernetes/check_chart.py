@@ -1,0 +1,154 @@
+"""What helm renders from the chart, and which values it refuses."""
+
+import subprocess
+
+import pytest
+import yaml
+
+from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.runtime.settings import load
+from tests.docs.pages import read
+from tests.kubernetes.manifest import (
+    CHART,
+    MANIFEST,
+    ROOT,
+    broker_config_of,
+    generate,
+    helm_template,
+    objects_of,
+)
+
+
+def render(values):
+    done = helm_template(values)
+    assert 0 == done.returncode, done.stderr
+    return objects_of(done.stdout)
+
+
+def group(name="broker-a", **external):
+    return {"name": name, "external": external}
+
+
+def test_the_plain_manifest_is_current():
+    assert generate() == MANIFEST.read_text(), "Run `make manifest`."
+
+
+def test_the_chart_passes_the_linter():
+    subprocess.run(["helm", "lint", "--strict", CHART], check=True)
+
+
+@pytest.mark.parametrize("example", list(read("docs/operations/kubernetes.md").blocks("yaml")))
+def test_the_values_in_the_manual_give_valid_settings(example, tmp_path):
+    objects = render(yaml.safe_load(example))
+
+    assert "broker-a" == broker_config_of(objects, "broker", tmp_path).broker_name
+
+
+def test_further_settings_keep_their_types(tmp_path):
+    settings = {
+        "retention_bytes": 1 << 40,
+        "auto_create_topics": False,
+        "deduplication_not_in": ["A", "B"],
+        "ledger": {"election_timeout_ms": 2000},
+        "metrics.names_max": 10,
+    }
+    values = {"clusterName": "Shop & more", "broker": {"settings": settings}}
+
+    config = broker_config_of(render(values), "broker", tmp_path)
+
+    assert (1 << 40, False) == (config.retention_bytes, config.auto_create_topics)
+    assert ("Shop & more", ("A", "B")) == (config.cluster_name, config.deduplication_not_in)
+    assert (2000, 10) == (config.ledger.election_timeout_ms, config.metrics.names_max)
+
+
+def test_adding_a_group_does_not_restart_the_other_servers():
+    before, after = render({}), render({"groups": [{"name": "broker-b"}, {"name": "broker-a"}]})
+
+    for name in ("broker", "namesrv"):
+        assert before["StatefulSet", name] == after["StatefulSet", name]
+
+
+def test_a_load_balancer_opens_the_stable_port_and_the_one_two_below(tmp_path):
+    networks = ["10.0.8.0/24"]
+    values = {
+        "groups": [group(host="fd00::7", port=7002, annotations={"own": "1"})],
+        "external": {
+            "type": "LoadBalancer",
+            "annotations": {"shared": "1"},
+            "proxyProtocolFrom": networks,
+            "grpc": {"enabled": False},
+        },
+    }
+
+    objects = render(values)
+
+    service = objects["Service", "broker-a"]
+    ports = {port["port"]: port["targetPort"] for port in service["spec"]["ports"]}
+    assert {7002: 10911, 7000: 10909} == ports
+    assert {"own": "1", "shared": "1"} == service["metadata"]["annotations"]
+    assert "LoadBalancer" == objects["Service", "namesrv"]["spec"]["type"]
+    assert "type" not in objects["Service", "grpc"]["spec"]
+    broker = broker_config_of(objects, "broker", tmp_path)
+    assert "[fd00::7]:7002" == broker.stable_address
+    (tmp_path / "namesrv.toml").write_text(objects["ConfigMap", "settings"]["data"]["namesrv.toml"])
+    name_server = load(NamesrvConfig, tmp_path / "namesrv.toml")
+    assert networks == list(broker.proxy_protocol_from) == list(name_server.proxy_protocol_from)
+
+
+def test_a_packaged_chart_contains_the_alerts_and_the_dashboard(tmp_path):
+    subprocess.run(["helm", "package", CHART, "--destination", tmp_path], check=True)
+    (package,) = tmp_path.glob("*.tgz")
+    enabled = "--set=monitoring.rules.enabled=true,monitoring.dashboard.enabled=true"
+
+    objects = objects_of(subprocess.check_output(["helm", "template", package, enabled]))
+
+    alerts = yaml.safe_load((ROOT / "deploy/prometheus/alerts.yml").read_text())
+    assert alerts == objects["PrometheusRule", "dledger"]["spec"]
+    dashboard = (ROOT / "deploy/grafana/dledger.json").read_text()
+    assert dashboard == objects["ConfigMap", "dashboard"]["data"]["dledger.json"]
+
+
+NODE_PORTS = {"type": "NodePort"}
+BAD_VALUES = [
+    ({"brokers": {}}, "'brokers' not allowed"),
+    ({"groups": []}, "/groups"),
+    ({"groups": [{"name": "Broker_A"}]}, "Broker_A"),
+    ({"groups": [{"name": "broker-a", "members": 0}]}, "/groups/0/members"),
+    ({"groups": [{"name": "east"}, {"name": "east"}]}, '"east" is already used'),
+    ({"groups": [{"name": "east-members"}, {"name": "east"}]}, '"east" is already used'),
+    ({"groups": [{"name": "namesrv"}]}, '"namesrv" is already used'),
+    ({"access": {"mode": "on"}}, "'disabled', 'permissive', 'enforcing'"),
+    ({"broker": {"storage": {"size": "20GB"}}}, "20GB"),
+    ({"broker": {"settings": {"ledger": {"listen": ":1"}}}}, "cannot set ledger.listen"),
+    ({"broker": {"settings": {"drain_ms": 1}}}, "Use rollout.drainSeconds"),
+    ({"namesrv": {"settings": {"tls": {"mode": "x"}}}}, "namesrv.settings cannot set tls.mode"),
+    ({"tls": {"mode": "enforcing", "connect": False}}, "Set tls.connect to true"),
+    ({"tls": {"clientCertificates": "required"}}, "tls.mode is disabled"),
+    ({"external": {"type": "LoadBalancer"}}, "broker-a needs external.host"),
+    ({"external": {"proxyProtocolFrom": ["balancer"]}}, "/external/proxyProtocolFrom/0"),
+    ({"groups": [group(host="mq")]}, "external.type is None"),
+    ({"groups": [group(host="mq:10911")], "external": NODE_PORTS}, "/groups/0/external/host"),
+    ({"groups": [group(host="mq")], "external": NODE_PORTS}, "broker-a needs external.port"),
+    (
+        {
+            "groups": [group(host="mq", port=30911), group("east", host="mq2", port=30913)],
+            "external": NODE_PORTS,
+        },
+        "broker-a and east both use node port 30911",
+    ),
+    (
+        {
+            "groups": [group(host="mq"), group("east", host="mq")],
+            "external": {"type": "LoadBalancer"},
+        },
+        "broker-a and east both use port 10911 of mq",
+    ),
+]
+
+
+@pytest.mark.parametrize(("values", "message"), BAD_VALUES, ids=[case[1] for case in BAD_VALUES])
+def test_bad_values_are_refused_with_an_explanation(values, message):
+    done = helm_template(values)
+
+    assert 0 != done.returncode
+    assert message in done.stderr

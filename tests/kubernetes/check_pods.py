@@ -1,0 +1,299 @@
+"""The chart's pods run as processes, while a client uses them through kube-proxy's Services."""
+
+import itertools
+import json
+import select
+import signal
+import subprocess
+import sys
+import tomllib
+from contextlib import closing, contextmanager
+
+import pytest
+import trustme
+
+from tests.kubernetes.control_plane import WAIT_S, wait_until
+from tests.kubernetes.kubelet import EXTERNAL_HOST, open_kubelet
+from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, ROOT
+from tests.kubernetes.sandbox import NODE_ADDRESS, SERVICE_NETWORK, Sandbox, write_hosts
+
+PAUSE_MAX_S = 10
+"""A client that had to wait for its next route refresh would pause for up to 30 s."""
+
+
+class Traffic:
+    """The program `traffic.py`, running in a sandbox."""
+
+    def __init__(self, process):
+        self.process = process
+
+    def wait_progress(self):
+        """Wait until messages that are sent after this call have been consumed."""
+        while select.select([self.process.stdout], [], [], 0)[0]:
+            assert self.process.stdout.readline(), "the client has exited"
+        for _ in range(2):
+            assert select.select([self.process.stdout], [], [], WAIT_S)[0], "the client is stuck"
+            assert self.process.stdout.readline(), "the client has exited"
+
+
+@contextmanager
+def traffic_without_failures(client, name_server, groups, record):
+    """Send and consume during the block, and check that nothing failed, paused or was lost."""
+    client.run("dledger", "admin", "updateTopic", "-n", name_server, "-cDefaultCluster", "-tOrders")
+    program = client.command("python", ROOT / "tests/kubernetes/traffic.py", name_server, "Orders")
+    pipe = subprocess.PIPE
+    with subprocess.Popen(program, stdin=pipe, stdout=pipe, bufsize=0) as process:
+        try:
+            traffic = Traffic(process)
+            traffic.wait_progress()
+            yield traffic
+            traffic.wait_progress()
+            report = json.loads(process.communicate(timeout=WAIT_S)[0].splitlines()[-1])
+        finally:
+            process.kill()
+    record(report)
+    assert ([], [], groups) == (report["errors"], report["lost"], report["groups"])
+    assert max(report["send_pause_s"], report["consumer_pause_s"]) < PAUSE_MAX_S
+
+
+@pytest.fixture
+def record(request, capsys):
+    """Shows a client's report in pytest's output."""
+
+    def show(report):
+        with capsys.disabled():
+            print(f"\n{request.node.name}: {report}")
+
+    return show
+
+
+def client_in_cluster(kubelet):
+    """A client that reaches Services but no pod, so it depends on the stable address."""
+    return closing(Sandbox(kubelet.folder / "client", names=kubelet.names, reaches=SERVICE_NETWORK))
+
+
+def client_outside(kubelet):
+    """A client that reaches only the node, and resolves none of the cluster's names."""
+    names = kubelet.folder / "public-names"
+    write_hosts(names, {EXTERNAL_HOST: NODE_ADDRESS})
+    folder = kubelet.folder / "outside"
+    return closing(Sandbox(folder, names=names, network="192.0.2.0/24", reaches=NODE_ADDRESS))
+
+
+def wait_rolled_out(kubelet, *stateful_sets):
+    """Wait until every pod is up to date and ready."""
+    namespace = f"--namespace={kubelet.namespace}"
+    for name in stateful_sets:
+        command = ("kubectl", "rollout", "status", f"statefulset/{name}", f"--timeout={WAIT_S}s")
+        kubelet.cluster.run(*command, namespace)
+
+
+def as_server(kubelet, *arguments):
+    """Run `dledger` in the first broker's container, as `kubectl exec` would."""
+    return kubelet.pods["broker-0"].sandbox.run("dledger", *arguments)
+
+
+def health(kubelet):
+    """Wait until the cluster is healthy, and return its groups by name."""
+    options = ("--broker-config=/etc/dledger/broker.toml", "--wait=100", "--json")
+    groups = json.loads(as_server(kubelet, "health", *options))["groups"]
+    return {group["brokerName"]: group for group in groups}
+
+
+def kill_leader(kubelet, traffic, group, stateful_set):
+    pod = kubelet.pods[f"{stateful_set}-{health(kubelet)[group]['leader'][1:]}"]
+    restarts = pod.restarts
+    pod.process.kill()
+    traffic.wait_progress()
+    wait_until(lambda: pod.restarts > restarts, f"{pod.name} is restarted")
+    health(kubelet)
+
+
+def assert_replaced_one_at_a_time(history, pods):
+    """Each pod stopped only after the one before it was ready again. Returns the pauses."""
+    events = [event for event in history if event[0] in pods]
+    expected = [(pod, change) for pod in reversed(pods) for change in ("stopping", "ready")]
+    assert expected == [(pod, change) for pod, change, _ in events]
+    return [stop[2] - ready[2] for ready, stop in itertools.pairwise(events) if ready[1] == "ready"]
+
+
+def helm_test(kubelet):
+    kubelet.cluster.run("helm", "test", "dledger", f"--namespace={kubelet.namespace}")
+    return kubelet.pods["health-test"].log.read_text()
+
+
+BROKERS = ["broker-0", "broker-1", "broker-2"]
+
+
+def test_the_default_values_survive_a_killed_leader_and_an_upgrade(cluster, tmp_path, record):
+    cluster.create_namespace("defaults")
+    with (
+        open_kubelet(cluster, "defaults", tmp_path) as kubelet,
+        client_in_cluster(kubelet) as client,
+    ):
+        cluster.helm("install", "defaults", {}, "--wait")
+        assert "3 of 3 voters" in helm_test(kubelet)
+        name_server = "namesrv.defaults.svc:9876"
+
+        with traffic_without_failures(client, name_server, ["broker-a"], record) as traffic:
+            kill_leader(kubelet, traffic, "broker-a", "broker")
+            wait_rolled_out(kubelet, "broker")
+            kubelet.history.clear()
+            values = {
+                "broker": {"settings": {"retention_bytes": 10 << 30}},
+                "namesrv": {"settings": {"expiry_scan_ms": 4000}},
+            }
+            cluster.helm("upgrade", "defaults", values, "--wait")
+
+        pauses_s = assert_replaced_one_at_a_time(kubelet.history, BROKERS)
+        record({"ready_before_the_next_stop_s": pauses_s})
+        assert_replaced_one_at_a_time(kubelet.history, ["namesrv-0", "namesrv-1"])
+        config = as_server(
+            kubelet, "admin", "getBrokerConfig", "-n", name_server, "-cDefaultCluster"
+        )
+        assert str(10 << 30) in config
+        for port in (10911, 10909):
+            status = ("admin", "brokerStatus", "-n", name_server, f"-bbroker-a.defaults.svc:{port}")
+            assert "dledgerVersion" in client.run("dledger", *status)
+
+
+def test_an_upgrade_needs_a_healthy_group_and_can_add_a_member(cluster, tmp_path):
+    quick = {"rollout": {"healthWaitSeconds": 10, "drainSeconds": 1, "minReadySeconds": 0}}
+    grown = quick | {"groups": [{"name": "broker-a", "members": 4, "join": True}]}
+    cluster.create_namespace("growing")
+    with open_kubelet(cluster, "growing", tmp_path) as kubelet:
+        cluster.helm("install", "growing", quick, "--wait")
+        kubelet.pods["broker-1"].process.send_signal(signal.SIGSTOP)
+
+        refused = cluster.helm("upgrade", "growing", grown, check=False)
+
+        assert "pre-upgrade hooks failed" in refused.stderr
+        assert "n1 of broker-a" in kubelet.pods["health-pre-upgrade"].log.read_text()
+        assert "broker-3" not in cluster.items("growing", "pods")
+
+        kubelet.pods["broker-1"].process.send_signal(signal.SIGCONT)
+        health(kubelet)
+        cluster.helm("upgrade", "growing", grown)
+        wait_until(lambda: "broker-3" in kubelet.pods, "the new member starts")
+        new_member = ("-bbroker-a", "-mn3", "-abroker-3.brokers.growing.svc:10912")
+        as_server(kubelet, "admin", "addMember", "-n", "namesrv.growing.svc:9876", *new_member)
+        wait_rolled_out(kubelet, "broker")
+
+        assert "4 of 4 voters" in helm_test(kubelet)
+
+
+def test_a_group_of_the_previous_manifest_keeps_its_messages(cluster, tmp_path):
+    def in_namespace(path):
+        text = path.read_text().replace(".dledger.svc", ".previous.svc")
+        for spelling in ("namespace: dledger", 'namespace: "dledger"'):
+            text = text.replace(spelling, "namespace: previous")
+        return text.replace("{name: dledger}", "{name: previous}")
+
+    name_server = ("-n", "namesrv.previous.svc:9876")
+    with (
+        open_kubelet(cluster, "previous", tmp_path) as kubelet,
+        client_in_cluster(kubelet) as client,
+    ):
+        cluster.apply(in_namespace(PREVIOUS_MANIFEST))
+        wait_rolled_out(kubelet, "broker", "namesrv")
+        as_server(kubelet, "send", *name_server, "Orders", "sent before the upgrade")
+        kubelet.history.clear()
+
+        cluster.apply(in_namespace(MANIFEST))
+        wait_rolled_out(kubelet, "broker", "namesrv")
+
+        assert_replaced_one_at_a_time(kubelet.history, BROKERS)
+        assert ["broker-a"] == list(health(kubelet))
+        consume = ("consume", *name_server, "Orders", "-gbilling", "-c1", "--from=first")
+        assert "sent before the upgrade" in client.run("dledger", *consume)
+
+
+SECURE = {
+    "groups": [
+        {"name": "broker-a", "external": {"host": EXTERNAL_HOST, "port": 30911}},
+        {"name": "broker-b", "external": {"host": EXTERNAL_HOST, "port": 31011}},
+    ],
+    "access": {"mode": "enforcing"},
+    "tls": {"mode": "enforcing", "members": {"enabled": True}},
+    "external": {"type": "NodePort", "namesrv": {"port": 30876}, "grpc": {"port": 30081}},
+    "console": {"enabled": True},
+    "rollout": {"minReadySeconds": 2},
+}
+
+
+def create_secrets(cluster, namespace, folder):
+    """Create the Secrets for `SECURE`, for the hosts in the chart's notes. Returns the CA."""
+
+    def create(name, files):
+        secret = {"metadata": {"name": name}, "stringData": files}
+        cluster.request("POST", f"namespaces/{namespace}/secrets", secret)
+
+    def create_certificate(name, hosts):
+        authority = trustme.CA()
+        issued = authority.issue_cert(*hosts)
+        files = {
+            "tls.crt": issued.cert_chain_pems[0],
+            "tls.key": issued.private_key_pem,
+            "ca.crt": authority.cert_pem,
+        }
+        create(name, {file: blob.bytes().decode() for file, blob in files.items()})
+        return authority.cert_pem.bytes()
+
+    subprocess.run(
+        [sys.executable, "-m", "dledger_py", "access", "keygen", folder / "key"], check=True
+    )
+    create("dledger-cluster-key", {"cluster.key": (folder / "key").read_text()})
+    create_certificate("dledger-members-tls", ["n0", "n1", "n2"])
+    notes = cluster.helm("install", namespace, SECURE, "--dry-run=client").stdout
+    hosts = notes.partition("of gRPC:\n\n")[2].partition("\n\n")[0].split()
+    return create_certificate("dledger-tls", hosts)
+
+
+def test_two_secured_groups_serve_a_client_outside_the_cluster(cluster, tmp_path, record):
+    cluster.create_namespace("secure")
+    authority = create_secrets(cluster, "secure", tmp_path)
+    name_server = f"{EXTERNAL_HOST}:30876"
+    with open_kubelet(cluster, "secure", tmp_path) as kubelet, client_outside(kubelet) as client:
+        cluster.helm("install", "secure", SECURE, "--wait")
+        assert 2 == helm_test(kubelet).count("3 of 3 voters")
+        as_server(
+            kubelet,
+            *(
+                "access",
+                "init",
+                "-n",
+                "namesrv-0.namesrvs.secure.svc:9876",
+                "--save=/tmp/admin.toml",
+            ),
+            *("--key-file=/run/dledger/access/cluster.key", "--tls-ca=/run/dledger/tls/ca.crt"),
+        )
+        keys = tomllib.loads(kubelet.pods["broker-0"].sandbox.run("cat", "/tmp/admin.toml"))
+        client.mount_files("/etc/client", {"ca.crt": authority})
+        client.environment["DLEDGER_TLS_CA"] = "/etc/client/ca.crt"
+        with pytest.raises(AssertionError, match="access key"):
+            client.run("dledger", "send", "-n", name_server, "Orders", "unsigned")
+        client.environment |= {f"DLEDGER_{name.upper()}": value for name, value in keys.items()}
+
+        groups = ["broker-a", "broker-b"]
+        with traffic_without_failures(client, name_server, groups, record) as traffic:
+            kill_leader(kubelet, traffic, "broker-b", "broker-b")
+            wait_rolled_out(kubelet, "broker-b")
+            kubelet.history.clear()
+            values = SECURE | {"broker": {"settings": {"retention_hours": 24}}}
+            cluster.helm("upgrade", "secure", values, "--wait")
+
+        assert_replaced_one_at_a_time(kubelet.history, BROKERS)
+        assert_replaced_one_at_a_time(kubelet.history, [f"broker-b-{n}" for n in range(3)])
+        assert "h2" == client.run("python", "-c", GRPC_HANDSHAKE, EXTERNAL_HOST, 30081).strip()
+        page = ("python", "-c", HTTP_GET, "http://console.secure.svc:8180/")
+        assert "Secret key" in kubelet.pods["broker-0"].sandbox.run(*page)
+
+
+GRPC_HANDSHAKE = """
+import os, socket, ssl, sys
+context = ssl.create_default_context(cafile=os.environ["DLEDGER_TLS_CA"])
+context.set_alpn_protocols(["h2"])
+connection = socket.create_connection(sys.argv[1:])
+print(context.wrap_socket(connection, server_hostname=sys.argv[1]).selected_alpn_protocol())
+"""
+HTTP_GET = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode())"

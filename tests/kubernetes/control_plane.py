@@ -1,0 +1,195 @@
+"""Kubernetes' own control plane and kube-proxy, on the loopback address of this network namespace.
+
+The nodes and the persistent volumes are only objects. `kubelet.py` runs the pods.
+"""
+
+import json
+import os
+import secrets
+import ssl
+import subprocess
+import threading
+import time
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPSConnection
+
+import trustme
+
+from tests.kubernetes.manifest import CHART
+from tests.kubernetes.sandbox import NODE_ADDRESS, POD_NETWORK, SERVICE_NETWORK
+
+API_PORT = 6443  # No other process has a port in this network namespace.
+WAIT_S = 300
+POLL_S = 0.2
+WORKERS = ("worker-1", "worker-2")
+VOLUMES = 60  # This is enough for the claims of all checks.
+CONTROLLERS = (
+    *("statefulset", "deployment", "replicaset", "endpointslice", "serviceaccount", "disruption"),
+    *("persistentvolume-binder", "garbagecollector"),
+)
+
+
+def wait_until(condition, what):
+    """Poll until `condition` returns something true, and return that."""
+    deadline = time.monotonic() + WAIT_S
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"waited {WAIT_S} s until {what}"
+        threading.Event().wait(POLL_S)
+    return result
+
+
+def condition_of(pod, kind):
+    """One of the conditions in a pod's status; empty if it has none of this kind."""
+    conditions = pod["status"].get("conditions", [])
+    return next((condition for condition in conditions if condition["type"] == kind), {})
+
+
+class ControlPlane:
+    """A client of the API server: directly, with kubectl and with helm."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.token = secrets.token_hex()
+        self.kubeconfig = folder / "kubeconfig"
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(folder / "ca.pem")
+        certificate = authority.issue_cert("127.0.0.1")
+        certificate.private_key_pem.write_to_path(folder / "server.key")
+        certificate.cert_chain_pems[0].write_to_path(folder / "server.pem")
+        self._tls = ssl.create_default_context(cafile=folder / "ca.pem")
+        (folder / "tokens.csv").write_text(f"{self.token},admin,admin,system:masters\n")
+        server = {"server": f"https://127.0.0.1:{API_PORT}", "certificate-authority": "ca.pem"}
+        config = {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{"name": "test", "cluster": server}],
+            "users": [{"name": "admin", "user": {"token": self.token}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+            "current-context": "test",
+        }
+        self.kubeconfig.touch(mode=0o600)
+        self.kubeconfig.write_text(json.dumps(config))
+
+    def request(self, method, path, body=None):
+        """The response to a request below /api/v1, or None if the object is missing or replaced."""
+        kind = "strategic-merge-patch+json" if method == "PATCH" else "json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": f"application/{kind}"}
+        connection = HTTPSConnection("127.0.0.1", API_PORT, context=self._tls, timeout=WAIT_S)
+        try:
+            connection.request(method, f"/api/v1/{path}", body and json.dumps(body), headers)
+            response = connection.getresponse()
+            text = response.read()
+        finally:
+            connection.close()
+        if response.status in (404, 409):
+            return None
+        assert response.status < 300, text
+        return json.loads(text)
+
+    def items(self, namespace, resource):
+        """The objects of one kind in a namespace, by name."""
+        found = self.request("GET", f"namespaces/{namespace}/{resource}")["items"]
+        return {item["metadata"]["name"]: item for item in found}
+
+    def run(self, *command, stdin="", check=True):
+        """Run kubectl or helm against this API server."""
+        environment = {"PATH": os.environ["PATH"], "HOME": str(self.folder)}
+        done = subprocess.run(
+            [*command, f"--kubeconfig={self.kubeconfig}"],
+            input=stdin,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=2 * WAIT_S,
+        )
+        assert not (check and done.returncode), done.stdout + done.stderr
+        return done
+
+    def apply(self, text, *options):
+        return self.run("kubectl", "apply", "--filename=-", *options, stdin=text)
+
+    def helm(self, verb, namespace, values, *options, check=True):
+        """Install or upgrade the release `dledger`."""
+        command = ("helm", verb, "dledger", CHART, f"--namespace={namespace}", "--values=-")
+        return self.run(*command, *options, stdin=json.dumps(values), check=check)
+
+    def create_namespace(self, name, pod_security="restricted"):
+        """Create a namespace that enforces a Pod Security Standard."""
+        labels = {f"pod-security.kubernetes.io/{use}": pod_security for use in ("enforce", "warn")}
+        self.request("POST", "namespaces", {"metadata": {"name": name, "labels": labels}})
+        wait_until(lambda: self.items(name, "serviceaccounts"), f"{name} has a service account")
+
+    def _is_ready(self):
+        return self.run("kubectl", "get", "--raw=/readyz", check=False).returncode == 0
+
+    def _add_node(self, name, taints):
+        resources = {"cpu": "64", "memory": "256Gi", "pods": "110"}
+        node = {
+            "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
+            "spec": {"taints": taints},
+            "status": {
+                "capacity": resources,
+                "addresses": [{"type": "InternalIP", "address": NODE_ADDRESS}],
+                "conditions": [{"type": "Ready", "status": "True"}],
+            },
+        }
+        self.request("POST", "nodes", node)
+
+    def _add_volume(self, name):
+        spec = {
+            "capacity": {"storage": "20Gi"},
+            "accessModes": ["ReadWriteOnce"],
+            "hostPath": {"path": str(self.folder / "volumes" / name)},
+        }
+        self.request("POST", "persistentvolumes", {"metadata": {"name": name}, "spec": spec})
+
+
+@contextmanager
+def open_control_plane(folder):
+    """A cluster with a tainted control plane node and two workers. Its logs are in `folder`."""
+    cluster = ControlPlane(folder)
+    with ExitStack() as stack:
+
+        def start(*command):
+            log = stack.enter_context((folder / f"{command[0]}.log").open("w"))
+            process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+
+        start("etcd", "--data-dir=etcd")
+        start(
+            "kube-apiserver",
+            *("--etcd-servers=http://127.0.0.1:2379", "--token-auth-file=tokens.csv"),
+            *("--bind-address=127.0.0.1", f"--secure-port={API_PORT}"),
+            *(f"--advertise-address={NODE_ADDRESS}", "--endpoint-reconciler-type=none"),
+            *("--tls-cert-file=server.pem", "--tls-private-key-file=server.key"),
+            "--service-account-issuer=test",
+            "--service-account-key-file=server.key",
+            "--service-account-signing-key-file=server.key",
+            f"--service-cluster-ip-range={SERVICE_NETWORK}",
+            # The controller that would remove these taints needs heartbeats from real nodes.
+            "--disable-admission-plugins=TaintNodesByCondition",
+        )
+        wait_until(cluster._is_ready, f"the API server is ready; its log is in {folder}")
+        taint = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}
+        cluster._add_node("control-plane", [taint])
+        for name in WORKERS:
+            cluster._add_node(name, [])
+        for number in range(VOLUMES):
+            cluster._add_volume(f"volume-{number}")
+        alone = ("--kubeconfig=kubeconfig", "--leader-elect=false", "--secure-port=0")
+        start("kube-scheduler", *alone)
+        start(
+            "kube-controller-manager",
+            *alone,
+            f"--controllers={','.join(CONTROLLERS)}",
+            "--flex-volume-plugin-dir=plugins",
+        )
+        start(
+            "kube-proxy",
+            *("--kubeconfig=kubeconfig", "--proxy-mode=nftables", f"--cluster-cidr={POD_NETWORK}"),
+            f"--hostname-override={WORKERS[0]}",
+            # The size of the connection table is a setting of the whole machine.
+            *("--conntrack-max-per-core=0", "--oom-score-adj=0"),
+        )
+        yield cluster

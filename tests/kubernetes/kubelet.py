@@ -1,0 +1,220 @@
+"""A substitute for the kubelet and the cluster's DNS, which runs one namespace's pods in sandboxes.
+
+It follows each pod's arguments, environment, volumes, readiness probe, preStop hook and restart
+policy, and reports the pod's status to the API server. Kubernetes' own controllers therefore drive
+rolling updates and endpoints. It ignores images, resources, liveness probes and NetworkPolicies.
+"""
+
+import base64
+import re
+import socket
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+
+from tests.kubernetes.control_plane import POLL_S
+from tests.kubernetes.sandbox import NODE_ADDRESS, Sandbox, write_hosts
+
+EXTERNAL_HOST = "mq.example.test"
+"""This name resolves to the node, for pods and for clients outside the cluster."""
+
+RESTART_DELAY_S = 1
+THREADS_MAX = 64  # Each pod has a thread.
+
+
+class Kubelet:
+    """Starts the pods that the scheduler has placed, and publishes their names."""
+
+    def __init__(self, cluster, namespace, folder):
+        self.cluster = cluster
+        self.namespace = namespace
+        self.folder = folder
+        self.names = folder / "names"
+        self.pods = {}
+        """The newest `RunningPod` of each name."""
+        self.history = []
+        """Pairs of a pod's name and "ready" or "stopping", with the time of each, in order."""
+        self.closed = threading.Event()
+
+    def run(self, threads):
+        started = {}
+        while not self.closed.wait(POLL_S):
+            pods = self.cluster.items(self.namespace, "pods")
+            self._publish_names(pods)
+            for name, pod in pods.items():
+                uid = pod["metadata"]["uid"]
+                if uid not in started and pod["spec"].get("nodeName"):
+                    self.pods[name] = RunningPod(self, pod)
+                    started[uid] = threads.submit(self.pods[name].run)
+                if uid in started and "deletionTimestamp" in pod["metadata"]:
+                    self.pods[name].deleted.set()
+            for future in started.values():
+                if future.done():
+                    future.result()
+
+    def _publish_names(self, pods):
+        addresses = {EXTERNAL_HOST: NODE_ADDRESS}
+        domain = f"{self.namespace}.svc"
+        for name, service in self.cluster.items(self.namespace, "services").items():
+            if service["spec"]["clusterIP"] != "None":
+                addresses[f"{name}.{domain}"] = service["spec"]["clusterIP"]
+                continue
+            for pod_name, pod in pods.items():
+                if pod["spec"].get("subdomain") == name and "podIP" in pod["status"]:
+                    addresses[f"{pod_name}.{name}.{domain}"] = pod["status"]["podIP"]
+        write_hosts(self.names, addresses)
+
+
+class RunningPod:
+    """A pod with one container. Its output is appended to `<name>.log` in the kubelet's folder."""
+
+    def __init__(self, kubelet, pod):
+        self.kubelet = kubelet
+        self.name, self.uid = pod["metadata"]["name"], pod["metadata"]["uid"]
+        self.spec = pod["spec"]
+        (self.container,) = self.spec["containers"]
+        self.log = kubelet.folder / f"{self.name}.log"
+        self.sandbox = Sandbox(kubelet.folder / self.uid, names=kubelet.names)
+        self.deleted = threading.Event()
+        self.process = None
+        self.restarts = 0
+        for variable in self.container.get("env", []):
+            self.sandbox.environment[variable["name"]] = _value_of(variable, pod)
+
+    def run(self):
+        self._report("Pending", ready=False)
+        while not self._is_ending():
+            exit_code = self._run_container()
+            if self.spec["restartPolicy"] == "Never":
+                self._report("Failed" if exit_code else "Succeeded", ready=False)
+                break
+            self._report("Running", ready=False)
+            self.restarts += not self.deleted.wait(RESTART_DELAY_S)
+        while not self._is_ending():
+            self.deleted.wait(POLL_S)
+        self.sandbox.close()
+        if self.deleted.is_set():
+            options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}}
+            self._request("DELETE", f"pods/{self.name}", options)
+
+    def _is_ending(self):
+        return self.deleted.is_set() or self.kubelet.closed.is_set()
+
+    def _run_container(self):
+        self._mount_volumes()
+        variables = self.sandbox.environment
+        arguments = [
+            re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], argument)
+            for argument in self.container["args"]
+        ]
+        command = self.sandbox.command("dledger", *arguments)
+        with (
+            self.log.open("a") as log,
+            subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as process,
+        ):
+            self.process = process
+            try:
+                self._report("Running", ready=False)
+                self._probe_while_running()
+                if self.deleted.is_set():
+                    self._stop()
+            finally:
+                process.kill()
+        return process.returncode
+
+    def _probe_while_running(self):
+        probe = self.container.get("readinessProbe")
+        ready, failures, due = False, 0, time.monotonic()
+        while self.process.poll() is None and not self._is_ending():
+            if probe and time.monotonic() >= due:
+                due = time.monotonic() + probe["periodSeconds"]
+                failures = 0 if self._passes(probe) else failures + 1
+                if not ready and not failures:
+                    ready = True
+                    self.kubelet.history.append((self.name, "ready", time.monotonic()))
+                    self._report("Running", ready=True)
+                elif ready and failures >= probe["failureThreshold"]:
+                    ready = False
+                    self._report("Running", ready=False)
+            self.deleted.wait(POLL_S)
+
+    def _passes(self, probe):
+        ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
+        action = probe.get("httpGet") or probe["tcpSocket"]
+        address = (self.sandbox.address, ports[action["port"]])
+        try:
+            if "tcpSocket" in probe:
+                socket.create_connection(address, probe["timeoutSeconds"]).close()
+                return True
+            with closing(HTTPConnection(*address, timeout=probe["timeoutSeconds"])) as connection:
+                connection.request("GET", action["path"])
+                with connection.getresponse() as response:
+                    return response.status == 200
+        except OSError:
+            return False
+
+    def _stop(self):
+        self.kubelet.history.append((self.name, "stopping", time.monotonic()))
+        if hook := self.container.get("lifecycle", {}).get("preStop"):
+            self.sandbox.run(*hook["exec"]["command"])
+        self.process.terminate()
+        self.process.wait(self.spec["terminationGracePeriodSeconds"])
+
+    def _mount_volumes(self):
+        volumes = {volume["name"]: volume for volume in self.spec["volumes"]}
+        for mount in self.container["volumeMounts"]:
+            volume, path = volumes[mount["name"]], mount["mountPath"]
+            if "configMap" in volume:
+                data = self._request("GET", f"configmaps/{volume['configMap']['name']}")["data"]
+                self.sandbox.mount_files(path, {name: text.encode() for name, text in data.items()})
+            elif "secret" in volume:
+                self.sandbox.mount_files(path, self._files_of_secret(volume["secret"]))
+            elif "emptyDir" in volume:
+                self.sandbox.mount_writable(path, self.sandbox.folder / volume["name"])
+            else:
+                name = volume["persistentVolumeClaim"]["claimName"]
+                bound = self._request("GET", f"persistentvolumeclaims/{name}")["spec"]["volumeName"]
+                spec = self.kubelet.cluster.request("GET", f"persistentvolumes/{bound}")["spec"]
+                self.sandbox.mount_writable(path, Path(spec["hostPath"]["path"]))
+
+    def _files_of_secret(self, source):
+        assert 0o440 == source["defaultMode"], "the sandbox mounts files with this mode only"
+        secret = self._request("GET", f"secrets/{source['secretName']}")
+        if secret is None and source.get("optional"):
+            return {}
+        items = source.get("items") or [{"key": key, "path": key} for key in secret["data"]]
+        return {item["path"]: base64.b64decode(secret["data"][item["key"]]) for item in items}
+
+    def _report(self, phase, *, ready):
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": now}
+        status = {"phase": phase, "podIP": self.sandbox.address, "conditions": [condition]}
+        self._request("PATCH", f"pods/{self.name}/status", {"status": status})
+
+    def _request(self, method, path, body=None):
+        path = f"namespaces/{self.kubelet.namespace}/{path}"
+        return self.kubelet.cluster.request(method, path, body)
+
+
+def _value_of(variable, pod):
+    if "value" in variable:
+        return variable["value"]
+    path = variable["valueFrom"]["fieldRef"]["fieldPath"]
+    return pod["metadata"]["labels"][re.fullmatch(r"metadata\.labels\['(.+)'\]", path)[1]]
+
+
+@contextmanager
+def open_kubelet(cluster, namespace, folder):
+    """Run the pods of a namespace, and kill them when the block ends."""
+    kubelet = Kubelet(cluster, namespace, folder)
+    with ThreadPoolExecutor(THREADS_MAX) as threads:
+        running = threads.submit(kubelet.run, threads)
+        try:
+            yield kubelet
+        finally:
+            kubelet.closed.set()
+            running.result()

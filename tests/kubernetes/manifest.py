@@ -1,0 +1,77 @@
+"""`make manifest`: generates the plain Kubernetes manifest from the Helm chart."""
+
+import hashlib
+import json
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import yaml
+
+from dledger_py.broker.config import BrokerConfig
+from dledger_py.runtime.settings import load
+
+ROOT = Path(__file__).parents[2]
+CHART = ROOT / "deploy/helm/dledger"
+MANIFEST = ROOT / "deploy/kubernetes/dledger.yaml"
+PREVIOUS_MANIFEST = Path(__file__).with_name("manifest-0.3.yaml")
+
+HEADER = """\
+# One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
+# `make manifest` generates this file from deploy/helm/dledger (digest {digest}).
+apiVersion: v1
+kind: Namespace
+metadata: {{name: dledger}}
+"""
+
+
+def chart_digest():
+    """A digest of the chart's sources, with which a test finds a stale manifest without helm."""
+    paths = [*CHART.glob("*.yaml"), *CHART.glob("templates/*.yaml"), *CHART.glob("templates/*.tpl")]
+    text = "".join(path.read_text() for path in sorted(paths))
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def helm_template(values, *options):
+    """The result of `helm template` with these values, whether it succeeded or not."""
+    command = ["helm", "template", "dledger", CHART, "--namespace=dledger", "--values=-", *options]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
+
+
+def generate():
+    """The text of the manifest."""
+    rendered = helm_template({}, "--no-hooks")
+    if rendered.returncode:
+        raise RuntimeError(rendered.stderr)
+    lines = [line.rstrip() for line in rendered.stdout.splitlines()]
+    kept = [line + "\n" for line in lines if line and not line.startswith("# Source:")]
+    return HEADER.format(digest=chart_digest()) + "".join(kept)
+
+
+def objects_of(text):
+    """The objects of a manifest, by kind and name."""
+    documents = filter(None, yaml.safe_load_all(text))
+    return {(document["kind"], document["metadata"]["name"]): document for document in documents}
+
+
+def settings_files_of(objects):
+    """The parsed settings files of a manifest, by name."""
+    files = objects["ConfigMap", "settings"]["data"]
+    return {name: tomllib.loads(text) for name, text in files.items()}
+
+
+def broker_config_of(objects, stateful_set, folder):
+    """The configuration that the first pod of a StatefulSet gets from its file and arguments."""
+    (container,) = objects["StatefulSet", stateful_set]["spec"]["template"]["spec"]["containers"]
+    _, config, *overrides = [argument.replace("$(INDEX)", "0") for argument in container["args"]]
+    path = folder / config.removeprefix("--config=/etc/dledger/")
+    path.write_text(objects["ConfigMap", "settings"]["data"][path.name])
+    return load(BrokerConfig, path, overrides=[text.removeprefix("--set=") for text in overrides])
+
+
+if __name__ == "__main__":
+    if not shutil.which("helm"):
+        sys.exit("helm is not on the PATH. conda-forge has it as kubernetes-helm.")
+    MANIFEST.write_text(generate())

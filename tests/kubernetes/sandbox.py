@@ -1,0 +1,114 @@
+"""A substitute for a container: a process in its own network namespace and read-only root.
+
+It runs as the image's user, and sees this checkout in place of the image. The network namespace of
+the checks acts as the node, and routes between the sandboxes.
+"""
+
+import itertools
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.kubernetes.manifest import ROOT
+
+NODE_ADDRESS = "10.0.0.1"
+POD_NETWORK = "10.244.0.0/16"
+SERVICE_NETWORK = "10.96.0.0/16"
+USER = 10001
+
+_SYSTEM_FOLDERS = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ssl", "/etc/alternatives")
+_numbers = itertools.count(1)
+
+
+def _shell(script):
+    subprocess.run(["sh", "-ec", script], check=True)
+
+
+def set_up_node():
+    """Prepare the namespaces that `python -m tests.kubernetes` has created."""
+    assert os.getpid() == 1, "These checks change the network. Run `make test-kubernetes`."
+    _shell(f"""
+        mount -t tmpfs tmpfs /run
+        ip link set lo up
+        ip address add {NODE_ADDRESS}/32 dev lo
+        echo 1 > /proc/sys/net/ipv4/ip_forward
+    """)
+
+
+def write_hosts(folder, addresses):
+    """Atomically replace the names that sandboxes with this `names` folder can resolve."""
+    folder.mkdir(exist_ok=True)
+    lines = [f"{address} {name}\n" for name, address in addresses.items()]
+    (folder / "new").write_text("127.0.0.1 localhost\n" + "".join(lines))
+    (folder / "new").replace(folder / "hosts")
+
+
+class Sandbox:
+    """A network namespace with a new address, from which only the network `reaches` is routed."""
+
+    def __init__(self, folder, *, names, network=POD_NETWORK, reaches="default"):
+        number = next(_numbers)
+        self.folder = folder
+        self.address = f"{network.rpartition('.')[0]}.{number}"
+        self.mounts = {"/run/names": (names, "ro")}
+        self.environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
+        self._name = name = f"sandbox{number}"
+        (folder / "root").mkdir(parents=True)
+        _shell(f"""
+            ip netns add {name}
+            ip link add {name} type veth peer name eth0 netns {name}
+            ip address add {NODE_ADDRESS} peer {self.address} dev {name}
+            ip link set {name} up
+            ip -n {name} link set lo up
+            ip -n {name} address add {self.address} peer {NODE_ADDRESS} dev eth0
+            ip -n {name} link set eth0 up
+            ip -n {name} route replace {reaches} via {NODE_ADDRESS}
+        """)
+
+    def mount_files(self, path, files):
+        """Mount a map from names to bytes as Kubernetes mounts a Secret in a pod with `fsGroup`."""
+        source = self.folder / path.replace("/", "_")
+        source.mkdir(exist_ok=True)
+        for name, content in files.items():
+            (source / name).write_bytes(content)
+            os.chown(source / name, 0, USER)
+            (source / name).chmod(0o440)
+        self.mounts[path] = (source, "ro")
+
+    def mount_writable(self, path, source):
+        source.mkdir(parents=True, exist_ok=True)
+        os.chown(source, USER, USER)
+        self.mounts[path] = (source, "rw")
+
+    def command(self, *arguments):
+        """The command line that runs a program in this sandbox, with the same process id."""
+        visible = [*filter(os.path.exists, _SYSTEM_FOLDERS), sys.base_prefix, sys.prefix, ROOT]
+        mounts = self.mounts | {str(path): (path, "ro") for path in visible}
+        steps = [
+            ("cd", self.folder),
+            ("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "root"),
+            ("mkdir", "root/etc", "root/dev", "root/proc"),
+            ("ln", "-s", "/run/names/hosts", "root/etc/hosts"),
+            ("sh", "-c", "echo 'hosts: files' > root/etc/nsswitch.conf"),
+            ("mount", "--rbind", "/dev", "root/dev"),
+            ("mount", "--rbind", "/proc", "root/proc"),
+        ]
+        for path, (source, access) in sorted(mounts.items()):
+            steps.append(("mount", "--mkdir", "--bind", "-o", access, source, f"root{path}"))
+        steps.append(("mount", "-o", "remount,ro,bind", "root"))
+        variables = [f"{name}={value}" for name, value in self.environment.items()]
+        as_user = ("chroot", f"--userspec={USER}:{USER}", "--groups=", "root")
+        steps.append(("exec", *as_user, "env", "--ignore-environment", *variables, *arguments))
+        script = "\n".join(shlex.join(map(str, step)) for step in steps)
+        return ["nsenter", f"--net=/run/netns/{self._name}", "unshare", "-m", "sh", "-ec", script]
+
+    def run(self, *arguments):
+        """The output of a program, which must succeed."""
+        done = subprocess.run(self.command(*arguments), capture_output=True, text=True, timeout=120)
+        assert 0 == done.returncode, done.stdout + done.stderr
+        return done.stdout
+
+    def close(self):
+        _shell(f"ip link delete {self._name}; ip netns delete {self._name}")

@@ -1,0 +1,51 @@
+"""What can be checked of the plain Kubernetes manifest without helm or an API server."""
+
+import yaml
+
+import dledger_py
+from dledger_py.broker.config import BrokerConfig
+from tests.kubernetes.manifest import (
+    CHART,
+    MANIFEST,
+    PREVIOUS_MANIFEST,
+    broker_config_of,
+    chart_digest,
+    objects_of,
+    settings_files_of,
+)
+
+OBJECTS = objects_of(MANIFEST.read_text())
+
+
+def test_the_manifest_was_generated_from_the_current_chart():
+    assert f"(digest {chart_digest()})" in MANIFEST.read_text(), "Run `make manifest`."
+
+
+def test_the_chart_has_the_version_of_the_package():
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+
+    assert dledger_py.__version__ == chart["version"] == chart["appVersion"]
+
+
+def test_the_stable_address_is_a_service_for_the_ready_members(tmp_path):
+    config = broker_config_of(OBJECTS, "broker", tmp_path)
+    service = OBJECTS["Service", "broker-a"]["spec"]
+
+    assert "broker-a.dledger.svc:10911" == config.stable_address
+    listening = [(port, port) for _, port in config.listen_addresses()]
+    assert listening == [(port["port"], port["targetPort"]) for port in service["ports"]]
+    assert (
+        OBJECTS["StatefulSet", "broker"]["spec"]["selector"]["matchLabels"] == service["selector"]
+    )
+    assert "publishNotReadyAddresses" not in service
+
+
+def test_containers_of_the_previous_release_can_restart_with_the_new_settings_files():
+    expected = settings_files_of(objects_of(PREVIOUS_MANIFEST.read_text()))
+    defaults = BrokerConfig()
+    expected["broker.toml"] |= {
+        "cluster_name": defaults.cluster_name,
+        "broker_name": defaults.broker_name,
+    }
+
+    assert expected == settings_files_of(OBJECTS)
