@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 157a52471192).
+# `make manifest` generates this file from deploy/helm/dledger (digest 8ac25c198af4).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

@@ -5,13 +5,13 @@ import json
 import select
 import signal
 import subprocess
-import sys
 import tomllib
 from contextlib import closing, contextmanager
 
 import pytest
 import trustme
 
+from tests.dev.running import DLEDGER
 from tests.kubernetes.control_plane import WAIT_S, wait_until
 from tests.kubernetes.kubelet import EXTERNAL_HOST, open_kubelet
 from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, ROOT
@@ -194,8 +194,9 @@ def test_a_group_of_the_previous_manifest_keeps_its_messages(cluster, tmp_path):
         open_kubelet(cluster, "previous", tmp_path) as kubelet,
         client_in_cluster(kubelet) as client,
     ):
-        cluster.apply(in_namespace(PREVIOUS_MANIFEST))
-        wait_rolled_out(kubelet, "broker", "namesrv")
+        with cluster.third_worker():  # That manifest leaves a broker pending on two workers.
+            cluster.apply(in_namespace(PREVIOUS_MANIFEST))
+            wait_rolled_out(kubelet, "broker", "namesrv")
         as_server(kubelet, "send", *name_server, "Orders", "sent before the upgrade")
         kubelet.history.clear()
 
@@ -239,9 +240,7 @@ def create_secrets(cluster, namespace, folder):
         create(name, {file: blob.bytes().decode() for file, blob in files.items()})
         return authority.cert_pem.bytes()
 
-    subprocess.run(
-        [sys.executable, "-m", "dledger_py", "access", "keygen", folder / "key"], check=True
-    )
+    subprocess.run([*DLEDGER, "access", "keygen", folder / "key"], check=True)
     create("dledger-cluster-key", {"cluster.key": (folder / "key").read_text()})
     create_certificate("dledger-members-tls", ["n0", "n1", "n2"])
     notes = cluster.helm("install", namespace, SECURE, "--dry-run=client").stdout

@@ -119,6 +119,14 @@ class ControlPlane:
         self.request("POST", "namespaces", {"metadata": {"name": name, "labels": labels}})
         wait_until(lambda: self.items(name, "serviceaccounts"), f"{name} has a service account")
 
+    @contextmanager
+    def third_worker(self):
+        """A node that accepts pods during the block. The pods stay on it afterwards."""
+        self._add_node("worker-3", [])
+        yield
+        taint = {"key": "retired", "effect": "NoSchedule"}
+        self.request("PATCH", "nodes/worker-3", {"spec": {"taints": [taint]}})
+
     def _is_ready(self):
         return self.run("kubectl", "get", "--raw=/readyz", check=False).returncode == 0
 

@@ -82,6 +82,8 @@ class RunningPod:
         self.deleted = threading.Event()
         self.process = None
         self.restarts = 0
+        if self.container.get("securityContext", {}).get("readOnlyRootFilesystem"):
+            del self.sandbox.mounts["/tmp"]
         for variable in self.container.get("env", []):
             self.sandbox.environment[variable["name"]] = _value_of(variable, pod)
 

@@ -56,6 +56,7 @@ class Sandbox:
         self.environment = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
         self._name = name = f"sandbox{number}"
         (folder / "root").mkdir(parents=True)
+        self.mount_writable("/tmp", folder / "tmp")
         _shell(f"""
             ip netns add {name}
             ip link add {name} type veth peer name eth0 netns {name}

@@ -34,6 +34,9 @@ spec:
         - health
         - --broker-config=/etc/dledger/{{ (first $checked).app }}.toml
         - --wait={{ $.Values.rollout.healthWaitSeconds }}
+        {{- if eq $hook "pre-upgrade" }}
+        - --no-stable-address # The upgrade may be what corrects an unreachable external host.
+        {{- end }}
         {{- range $checked }}
         - --brokerName={{ .name }}
         {{- end }}
