@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 8ac25c198af4).
+# `make manifest` generates this file from deploy/helm/dledger (digest 568d303b7e9b).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

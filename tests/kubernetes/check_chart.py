@@ -115,6 +115,7 @@ BAD_VALUES = [
     ({"groups": [{"name": "east"}, {"name": "east"}]}, '"east" is already used'),
     ({"groups": [{"name": "east-members"}, {"name": "east"}]}, '"east" is already used'),
     ({"groups": [{"name": "namesrv"}]}, '"namesrv" is already used'),
+    ({"rollout": {"drainSeconds": 46}}, "/rollout/drainSeconds"),
     ({"access": {"mode": "on"}}, "'disabled', 'permissive', 'enforcing'"),
     ({"broker": {"storage": {"size": "20GB"}}}, "20GB"),
     ({"broker": {"settings": {"ledger": {"listen": ":1"}}}}, "cannot set ledger.listen"),

@@ -146,7 +146,7 @@ def test_the_default_values_survive_a_killed_leader_and_an_upgrade(cluster, tmp_
             cluster.helm("upgrade", "defaults", values, "--wait")
 
         pauses_s = assert_replaced_one_at_a_time(kubelet.history, BROKERS)
-        record({"ready_before_the_next_stop_s": pauses_s})
+        assert min(pauses_s) > 9, "minReadySeconds is 10, and Kubernetes counts whole seconds"
         assert_replaced_one_at_a_time(kubelet.history, ["namesrv-0", "namesrv-1"])
         config = as_server(
             kubelet, "admin", "getBrokerConfig", "-n", name_server, "-cDefaultCluster"

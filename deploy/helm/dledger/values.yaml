@@ -48,7 +48,7 @@ namesrv:
 
 rollout:
   # How long a stopping server keeps serving. Every node and load balancer must have removed the
-  # pod from its Service by then.
+  # pod from its Service by then. The maximum is 45.
   drainSeconds: 5
   # How long a replaced pod must be ready before the next one is stopped.
   minReadySeconds: 10

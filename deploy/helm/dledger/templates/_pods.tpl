@@ -90,7 +90,7 @@ spec:
         {{- end }}
         {{- mergeOverwrite $own $server.podAnnotations | toYaml | nindent 8 }}
     spec:
-      terminationGracePeriodSeconds: {{ add $values.rollout.drainSeconds 55 }}
+      terminationGracePeriodSeconds: 60
       {{- include "dledger.podFields" .root | nindent 6 }}
       {{- with include "dledger.placement" $server | trim }}{{ nindent 6 . }}{{ end }}
       {{- if $server.onePerNode }}
