@@ -13,8 +13,8 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
-.PHONY: monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus bench-forwarding bench-client
-.PHONY: bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
+.PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
+.PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 
 help:            ## this list
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -74,6 +74,12 @@ image:           ## the container image: IMAGE=… BASE=… (needs buildah)
 
 test-container: $(READY) image  ## that image, and clients in other network namespaces: BASE=… (needs root, ip, curl)
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest tests/dev/check_container.py
+
+manifest: $(READY)  ## generate deploy/kubernetes/dledger.yaml from the Helm chart (needs helm)
+	$(BIN)/python -m tests.kubernetes.manifest
+
+test-kubernetes: $(READY)  ## the Helm chart on a real control plane, with its pods as processes (needs root, nft, and conda-forge's helm, Kubernetes, etcd)
+	$(BIN)/python -m tests.kubernetes $(PYTEST_OPTIONS)
 
 monitoring: $(READY)  ## Prometheus scrapes a cluster, each alert is caused, dashboards are queried: DASHBOARD=… (needs prometheus)
 	$(BIN)/python -m tests.monitoring.live $(if $(DASHBOARD),--dashboard $(DASHBOARD))
