@@ -29,6 +29,8 @@ def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, 
     members = _members(broker, ledger)
     ids = {LEADER_ID if each.leads else n: each.address for n, each in enumerate(members, 1)}
     known_by = broker.registrar.statistics().known_by
+    if broker.config.stable_address and broker.registrar.has_registered:
+        known_by = broker.config.namesrv  # clients keep their routes while name servers are down
     routes = {each: ids if each in known_by else {} for each in broker.config.namesrv}
     return judge_group(members, routes)
 

@@ -120,6 +120,11 @@ class Registrar:
         self._waiting.append(_Waiting(self._changes, trio.current_time() + KNOWN_S, then))
         self._waits.set()
 
+    @property
+    def has_registered(self) -> bool:
+        """Whether a name server has accepted a registration since this member started."""
+        return self._any_registered.is_set()
+
     async def wait_registered(self) -> None:
         """Wait until one name server has accepted a registration; at once if none is configured."""
         if self.config.namesrv:

@@ -34,10 +34,11 @@ from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
 from dledger_py.remoting.commands.shared_clients import CallSharedClient
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
-from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
+from dledger_py.remoting.wire.frame import Frame, Framer, encode_request, encode_response
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from dledger_py.remoting.wire.schema import Request, encode
 from tests.broker.running_brokers import PATIENCE_S, BrokerGroup, Member, brokers, dial, send
+from tests.client.fake_servers import FakeServer, running
 
 STABLE = "192.0.2.1:10901"  # no test connects to it
 MEMBERS = {"n0": "10.0.0.1:10911", "n1": "10.0.0.2:10911", "n2": "10.0.0.3:10911"}
@@ -189,6 +190,19 @@ async def test_a_stopping_leader_fails_its_probes_and_serves_while_it_drains(tmp
 
     assert (False, [f"{leader.node} of broker-a starts or stops"]) == probes
     assert ("192.0.2.1", 10901) == parse_offset_message_id(stored.header.msg_id)[:2]
+
+
+async def test_a_member_stays_ready_while_all_name_servers_are_down(tmp_path) -> None:
+    name_server = FakeServer()
+    name_server.handlers[RequestCode.REGISTER_BROKER] = lambda _, frame: encode_response(frame, 0)
+    async with brokers(tmp_path, 1, stable_address=STABLE, drain_ms=0) as group:
+        async with running(name_server):
+            await group.start(namesrv=(name_server.address,))
+            broker = (await group.wait_leader()).broker
+            await group.wait_until(lambda: not broker.monitor.why_not_ready())
+        await group.wait_until(lambda: not broker.context.registrar.statistics().known_by)
+
+        assert [] == broker.monitor.why_not_ready()
 
 
 # --- shared clients ------------------------------------------------------------------------------
