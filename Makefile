@@ -12,8 +12,9 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 # Tests start hundreds of processes; without cached bytecode each would compile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup dev cluster test test-all test-console test-integrations image test-container monitoring sanitize fuzz dist test-wheel check sim chaos interop interop-grpc clean
-.PHONY: pytest pytest-pure bench bench-dev bench-versus bench-client bench-console bench-scale bench-peers
+.PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
+.PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
+.PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 
 help:            ## this list
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -73,6 +74,12 @@ image:           ## the container image: IMAGE=… BASE=… (needs buildah)
 
 test-container: $(READY) image  ## that image, and clients in other network namespaces: BASE=… (needs root, ip, curl)
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest tests/dev/check_container.py
+
+manifest: $(READY)  ## generate deploy/kubernetes/dledger.yaml from the Helm chart (needs helm)
+	$(BIN)/python -m tests.kubernetes.manifest
+
+test-kubernetes: $(READY)  ## the Helm chart on a real control plane, with its pods as processes (needs root, nft, and conda-forge's helm, Kubernetes, etcd)
+	$(BIN)/python -m tests.kubernetes $(PYTEST_OPTIONS)
 
 monitoring: $(READY)  ## Prometheus scrapes a cluster, each alert is caused, dashboards are queried: DASHBOARD=… (needs prometheus)
 	$(BIN)/python -m tests.monitoring.live $(if $(DASHBOARD),--dashboard $(DASHBOARD))
@@ -139,6 +146,9 @@ bench-scale: $(READY)  ## whether size costs anything: RUN=queues, connections, 
 bench-versus: $(READY)  ## this checkout beside another, in turn: WITH=../other, SIGNED=1 (needs cc, and its environment)
 	$(BIN)/python -m bench.versus $(WITH) $(if $(SIGNED),--signed)
 
+bench-forwarding: $(READY)  ## the processor time of sends that a follower forwards (needs cc)
+	$(BIN)/python -m bench.forwarding
+
 bench-client: $(READY)  ## the processor time a send costs the client, under Trio and asyncio
 	$(BIN)/python -m bench.client
 
@@ -157,6 +167,9 @@ bench-peers: $(READY)  ## ours and others (RocketMQ, Kafka, RabbitMQ, NATS) in t
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \
 	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure)
+test-stable-clients: $(READY)  ## our client and mqadmin through a stable address (needs haproxy, and the builds of make interop)
+	$(BIN)/python -m pytest -n0 -o "pythonpath=. tests/interop" tests/e2e/check_stable_address_client.py tests/interop/mqadmin_round_robin.py
+
 interop: $(READY)  ## unmodified Apache clients against a cluster (needs go, node, mvn): GROUPS=… CLIENTS=… SCENARIOS=… CHECKS=… SECURE=1
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) $(INTEROP)
 

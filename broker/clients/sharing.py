@@ -23,6 +23,7 @@ from attrs import define, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.remote_connections import MemberLink, RemoteConnection
 from dledger_py.broker.clients.shared_table import Identity, SharedTable, identity_of
@@ -207,10 +208,11 @@ class ClientSharing(SupervisedTask):
             self._wake_polls()
 
     def _expire(self) -> None:
-        for identity in self._table.expire(self.broker.monotonic_ms()):
+        for entry in self._table.expire(self.broker.monotonic_ms()):
+            identity = identity_of(entry.client)
             self._remove_remote(identity)
-        for local in self._locals.values():
-            local.identities = {key for key in local.identities if self._table.get(key)}
+            if (local := self._locals.get(entry.client.connection)) is not None:
+                local.identities.discard(identity)
 
     async def _follow(self, member: str, followed: set[str]) -> None:
         """Poll a member for as long as it belongs to the group."""
@@ -254,7 +256,7 @@ class ClientSharing(SupervisedTask):
     def _lose(self, member: str) -> None:
         for identity in self._table.lost(member, self.broker.monotonic_ms()):
             self._remotes[identity].use(None)
-        self._wake_polls()
+            self._wake_polls()
 
     def _merge(self, shared: SharedClient, member: str, link: MemberLink) -> None:
         broker, identity, now_ms = self.broker, identity_of(shared), self.broker.monotonic_ms()
@@ -283,6 +285,8 @@ class ClientSharing(SupervisedTask):
             self._remove_remote(identity)  # afterwards, so that the client never leaves its group
             self._remotes[identity] = connection
         notify_consumers(broker, heard.changed)
+        if shared.is_consumer and shared.presence is Presence.CONNECTED:
+            ensure_groups(broker, (shared.group,))  # a follower that got the heartbeat cannot
 
     def _remove_remote(self, identity: Identity) -> None:
         connection = self._remotes.pop(identity, None)
