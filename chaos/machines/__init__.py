@@ -1,0 +1,1 @@
+"""The three machines of the installation guide, in network namespaces, under faults."""

@@ -1,0 +1,184 @@
+"""What can happen to the three machines, and the pauses that clients may see then."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Final, Literal
+
+import trio
+from attrs import frozen
+
+from chaos.apache.load import Load
+from chaos.machines.guide import DIRECT_NAMESRV
+from chaos.machines.network import Machine
+from dledger_py.admin import Admin
+
+HEALTHY_TIMEOUT_S: Final = 90.0
+POLL_S: Final = 0.25
+RESTART_S: Final = 0.1
+"""systemd's default `RestartSec`, which applies to HAProxy and keepalived."""
+
+AWAY_S: Final = 4.0
+"""A fault lasts at least this long, so that every health check has noticed it."""
+
+
+@frozen(kw_only=True)
+class Site:
+    """The three machines, as an operator sees them."""
+
+    machines: Sequence[Machine]
+
+    async def holders(self) -> list[Machine]:
+        """The machines that have the virtual address."""
+        return [machine for machine in self.machines if await machine.has_virtual_address()]
+
+    async def wait_healthy(self) -> tuple[Machine, Machine]:
+        """Wait until nothing is missing and exactly one machine has the virtual address.
+
+        Returns the leader's machine and that machine. Raises: TimeoutError.
+        """
+        deadline = trio.current_time() + HEALTHY_TIMEOUT_S
+        while True:
+            for machine in self.machines:
+                machine.check_services()
+            health, holders = await Admin(DIRECT_NAMESRV).health(), await self.holders()
+            if health.healthy and len(holders) == 1:
+                nodes = {machine.node: machine for machine in self.machines}
+                return nodes[health.groups[0].leader], holders[0]
+            if trio.current_time() > deadline:
+                raise TimeoutError(
+                    f"the machines did not become healthy: {len(holders)} have the virtual address,"
+                    f" and the findings are {[finding.text for finding in health.findings]}"
+                )
+            await trio.sleep(POLL_S)
+
+    async def choose(self, *, leads: bool, holds: bool) -> Machine:
+        """A machine with these roles. Leadership is transferred if there is none."""
+        leader, holder = await self.wait_healthy()
+        others = [machine for machine in self.machines if machine is not holder]
+        candidates = [holder] if leads == holds else others
+        if leader not in candidates:
+            await Admin(DIRECT_NAMESRV).transfer_leader(candidates[0].node)
+            leader, holder = await self.wait_healthy()
+        return leader if leads else holder
+
+
+async def _outage(
+    site: Site,
+    load: Load,
+    cause: Callable[[], Awaitable[None]],
+    repair: Callable[[], Awaitable[None]],
+) -> None:
+    """The clients must recover before the repair, and the repair must not move the address."""
+    await cause()
+    await trio.sleep(AWAY_S)
+    await load.wait_recovered()
+    holders = await site.holders()
+    await repair()
+    await trio.sleep(AWAY_S)
+    _leader, holder = await site.wait_healthy()
+    if [holder] != holders:
+        nodes = [machine.node for machine in holders]
+        raise AssertionError(f"the virtual address was on {nodes}, and then on {holder.node}")
+
+
+def _killed(service: str) -> "Action":
+    return lambda site, load, machine: _outage(
+        site, load, lambda: machine.kill(service), lambda: machine.start(service)
+    )
+
+
+def _stopped(service: str) -> "Action":
+    return lambda site, load, machine: _outage(
+        site, load, lambda: machine.stop(service), lambda: machine.start(service)
+    )
+
+
+def _crashed(service: str) -> "Action":
+    async def crash(_site: Site, _load: Load, machine: Machine) -> None:
+        await machine.kill(service)
+        await trio.sleep(RESTART_S)
+        await machine.start(service)
+        await trio.sleep(AWAY_S)
+
+    return crash
+
+
+async def _silent(site: Site, load: Load, machine: Machine) -> None:
+    await _outage(site, load, machine.disconnect, machine.connect)
+
+
+async def _upgrade(site: Site, _load: Load, first: Machine) -> None:
+    for machine in (first, *(other for other in site.machines if other is not first)):
+        for service in ("namesrv", "broker"):
+            await machine.stop(service)
+            await machine.start(service)
+            await site.wait_healthy()
+
+
+Action = Callable[[Site, Load, Machine], Awaitable[None]]
+
+
+@frozen(kw_only=True)
+class Fault:
+    """`action` is done to a machine that `leads` the group, or `holds` the address, or both."""
+
+    description: str
+    action: Action
+    goal: Literal["stop", "kill", "silent"]
+    leads: bool = False
+    holds: bool = False
+
+
+FAULTS: Final[Mapping[str, Fault]] = {
+    "kill": Fault(
+        description="the leader is killed", action=_killed("broker"), goal="kill", leads=True
+    ),
+    "stop": Fault(
+        description="the leader is stopped", action=_stopped("broker"), goal="stop", leads=True
+    ),
+    "upgrade": Fault(
+        description="all name servers and brokers are restarted in turn",
+        action=_upgrade,
+        goal="stop",
+        leads=True,
+    ),
+    "silent-leader": Fault(
+        description="the leader's machine goes silent", action=_silent, goal="silent", leads=True
+    ),
+    "silent-holder": Fault(
+        description="a follower's machine with the virtual address goes silent",
+        action=_silent,
+        goal="silent",
+        holds=True,
+    ),
+    "silent-both": Fault(
+        description="the leader's machine with the virtual address goes silent",
+        action=_silent,
+        goal="silent",
+        leads=True,
+        holds=True,
+    ),
+    "haproxy-crash": Fault(
+        description="HAProxy is killed and restarted",
+        action=_crashed("haproxy"),
+        goal="silent",
+        holds=True,
+    ),
+    "haproxy-kill": Fault(
+        description="HAProxy is killed and stays down",
+        action=_killed("haproxy"),
+        goal="silent",
+        holds=True,
+    ),
+    "keepalived-crash": Fault(
+        description="keepalived is killed and restarted",
+        action=_crashed("keepalived"),
+        goal="silent",
+        holds=True,
+    ),
+    "keepalived-stop": Fault(
+        description="keepalived is stopped",
+        action=_stopped("keepalived"),
+        goal="silent",
+        holds=True,
+    ),
+}

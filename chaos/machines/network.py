@@ -1,0 +1,176 @@
+"""Machines as namespaces on one bridge, and their services as processes.
+
+Invariants:
+- Everything is created inside the namespaces that `isolate` enters, so the host's network and
+  files are not changed, and the kernel removes every process when this one exits.
+- This process is the client machine: the bridge has its address.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final, NoReturn
+
+import trio
+from attrs import define, field
+
+from chaos.machines.guide import ADDRESSES, VIRTUAL_ADDRESS, write_configuration
+
+CLIENT_ADDRESS: Final = "10.0.0.100"
+BRIDGE: Final = "switch"
+ISOLATED: Final = "CHAOS_ISOLATED"
+PROGRAMS: Final = ("haproxy", "keepalived", "nft", "curl", "ip", "unshare", "nsenter")
+SERVICES: Final = ("namesrv", "broker", "haproxy", "keepalived")
+
+_PREPARE: Final = """
+mount -t tmpfs tmpfs /run
+mkdir /run/haproxy
+mount --bind etc/haproxy /etc/haproxy
+mount --bind etc/keepalived /etc/keepalived
+echo prepared
+exec sleep infinity
+"""
+
+
+def check_host() -> None:
+    """Raises: SystemExit if a program or a privilege is missing."""
+    if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
+        sys.exit(
+            f"this scenario needs {', '.join(missing)} in PATH"
+            " (Debian: apt install haproxy keepalived nftables curl iproute2)"
+        )
+    if os.geteuid() != 0:
+        sys.exit("this scenario creates network namespaces, so it must be run as root")
+
+
+def is_isolated() -> bool:
+    return ISOLATED in os.environ
+
+
+def isolate() -> NoReturn:
+    """Replace this process with the same command in namespaces of its own."""
+    unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
+    os.execvpe("unshare", [*unshare, *sys.orig_argv], os.environ | {ISOLATED: "1"})
+
+
+@define(eq=False, kw_only=True)
+class Machine:
+    """One machine. `folder` has its configuration, its data and a log for each service."""
+
+    node: str
+    folder: Path
+    _namespaces: trio.Process
+    _services: dict[str, trio.Process] = field(factory=dict, init=False)
+
+    async def start(self, service: str) -> None:
+        """Start a service as its systemd unit does, without waiting until it is ready."""
+        with (self.folder / f"{service}.log").open("ab") as log:
+            self._services[service] = await trio.lowlevel.open_process(
+                self._inside(self._command(service)),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    async def stop(self, service: str) -> None:
+        """Stop a service with SIGTERM, and wait until it has exited."""
+        process = self._services.pop(service)
+        process.terminate()
+        await process.wait()
+
+    async def kill(self, service: str) -> None:
+        """Kill all processes of a service."""
+        process = self._services.pop(service)
+        os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+
+    def check_services(self) -> None:
+        """Raises: ChildProcessError if a service has exited by itself."""
+        for service, process in self._services.items():
+            if (status := process.poll()) is not None:
+                log = self.folder / f"{service}.log"
+                raise ChildProcessError(f"{service} exited with status {status}; see {log}")
+
+    async def disconnect(self) -> None:
+        """Drop all packets from and to this machine. Its link stays up, so it gets no warning."""
+        await _ip(f"link set {self.node} nomaster")
+
+    async def connect(self) -> None:
+        """Attach this machine to the bridge."""
+        await _ip(f"link set {self.node} master {BRIDGE} up")
+
+    async def has_virtual_address(self) -> bool:
+        return f" {VIRTUAL_ADDRESS}/" in await self._ip("address show eth0")
+
+    async def boot(self) -> None:
+        """Give the machine its interface, and start all services."""
+        await _ip(f"link add {self.node} type veth peer name eth0 netns {self._namespaces.pid}")
+        await self.connect()
+        await self._ip("link set lo up")
+        await self._ip(f"address add {ADDRESSES[self.node]}/24 dev eth0")
+        await self._ip("link set eth0 up")
+        for service in SERVICES:
+            await self.start(service)
+
+    async def power_off(self) -> None:
+        """Kill every process, and remove the interface."""
+        self.check_services()
+        for service in list(self._services):
+            await self.kill(service)
+        await _ip(f"link delete {self.node}")
+        self._namespaces.kill()
+        await self._namespaces.wait()
+
+    def _command(self, service: str) -> Sequence[str]:
+        if service == "haproxy":
+            return ["haproxy", "-W", "-db", "-f", "/etc/haproxy/haproxy.cfg"]
+        if service == "keepalived":
+            return ["keepalived", "--dont-fork", "--log-console", "--no-syslog"]
+        config = self.folder / "etc" / "dledger" / f"{service}.toml"
+        options = ["--config", str(config), "--set", f"data_dir={self.folder / service}"]
+        return [sys.executable, "-m", "dledger_py.cli", service, *options]
+
+    def _inside(self, command: Sequence[str]) -> list[str]:
+        return ["nsenter", "--net", "--mount", f"--target={self._namespaces.pid}", *command]
+
+    async def _ip(self, words: str) -> str:
+        done = await trio.run_process(self._inside(["ip", *words.split()]), capture_stdout=True)
+        return done.stdout.decode()
+
+
+@asynccontextmanager
+async def open_machines(directory: Path) -> AsyncIterator[list[Machine]]:
+    """Create the three machines and start their services. Call `isolate` first."""
+    assert is_isolated(), "the bridge must not be created in the host's network"
+    await _ip("link set lo up")
+    # Without an address of its own, a bridge changes its MAC address when a port is removed.
+    await _ip(f"link add {BRIDGE} address 02:00:00:00:00:01 up type bridge")
+    await _ip(f"address add {CLIENT_ADDRESS}/24 dev {BRIDGE}")
+    machines = [await _create(node, directory / node) for node in ADDRESSES]
+    for machine in machines:
+        await machine.boot()
+    yield machines
+    for machine in machines:
+        await machine.power_off()
+    await _ip(f"link delete {BRIDGE}")
+
+
+async def _create(node: str, folder: Path) -> Machine:
+    write_configuration(node, folder / "etc")
+    namespaces = await trio.lowlevel.open_process(
+        ["unshare", "--net", "--mount", "sh", "-ec", _PREPARE], cwd=folder, stdout=subprocess.PIPE
+    )
+    assert namespaces.stdout is not None
+    if not await namespaces.stdout.receive_some():
+        raise OSError(f"the namespaces of {node} could not be prepared; see the message above")
+    return Machine(node=node, folder=folder, namespaces=namespaces)
+
+
+async def _ip(words: str) -> None:
+    await trio.run_process(["ip", *words.split()])

@@ -1,0 +1,73 @@
+"""The scenario: Apache's clients use the virtual address while one machine after another fails."""
+
+from pathlib import Path
+from typing import Final
+
+from attrs import frozen
+
+from chaos.apache.limits import Setup, limit
+from chaos.apache.load import open_load
+from chaos.apache.report import Report, judge
+from chaos.checkers.streams import Limit, Stream
+from chaos.load import Say
+from chaos.machines.faults import FAULTS, Fault, Site
+from chaos.machines.guide import NAMESRV
+from chaos.machines.network import open_machines
+
+SILENCE_S: Final = 5.0
+"""The longest send pause after a failure that has to be detected by a timeout."""
+
+
+@frozen(kw_only=True)
+class Plan:
+    """The clients, and which faults happen how often."""
+
+    clients: tuple[str, ...]
+    faults: tuple[str, ...] = tuple(FAULTS)
+    times: int = 3
+
+
+async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
+    """Run each fault on new machines. Call `isolate` first, and build the programs."""
+    texts: list[str] = []
+    findings: list[str] = []
+    for name in plan.faults:
+        report = await _run_fault(directory / name, plan, FAULTS[name], say)
+        texts.append(f"\n{name}: {FAULTS[name].description}\n{report.text}")
+        findings += [f"{name}: {finding}" for finding in report.findings]
+    return Report(text="\n".join(texts), findings=tuple(findings))
+
+
+async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Report:
+    async with open_machines(directory) as machines:
+        site = Site(machines=machines)
+        await site.wait_healthy()
+        async with open_load(NAMESRV, plan.clients, directory / "clients") as load:
+            for number in range(1, plan.times + 1):
+                machine = await site.choose(leads=fault.leads, holds=fault.holds)
+                if not await load.wait_recovered():
+                    break
+                say(f"{fault.description}, {number} of {plan.times}: {machine.node}")
+                load.fault(fault.description)
+                await fault.action(site, load, machine)
+            await site.wait_healthy()
+            await load.wait_recovered()
+    report = judge(load, lambda stream: _limit(stream.client, fault))
+    failed = [
+        f"{stream.name}: {len(stream.failed)} sends failed, and none may"
+        for stream in load.streams
+        if stream.failed and not _may_fail(stream, fault)
+    ]
+    text = "\n".join([report.text, *(f"FAILED {finding}" for finding in failed)])
+    return Report(text=text, findings=(*report.findings, *failed))
+
+
+def _may_fail(stream: Stream, fault: Fault) -> bool:
+    """Only Java repeats a send on a new connection, and only if the send has no queue selector."""
+    return fault.goal == "silent" or stream.ordered or not stream.client.startswith("java")
+
+
+def _limit(client: str, fault: Fault) -> Limit:
+    if fault.goal != "silent":
+        return limit(client, fault.goal, Setup())
+    return Limit(send_s=SILENCE_S, consumer_s=limit(client, "kill", Setup()).consumer_s + SILENCE_S)
