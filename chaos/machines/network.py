@@ -55,7 +55,9 @@ def is_isolated() -> bool:
 def isolate() -> NoReturn:
     """Replace this process with the same command in namespaces of its own."""
     unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    os.execvpe("unshare", [*unshare, *sys.orig_argv], os.environ | {ISOLATED: "1"})
+    # The shell reaps orphans. keepalived does not start while its killed child is a zombie.
+    init = ["sh", "-c", '"$@"; exit', "init"]
+    os.execvpe("unshare", [*unshare, *init, *sys.orig_argv], os.environ | {ISOLATED: "1"})
 
 
 @define(eq=False, kw_only=True)
