@@ -50,9 +50,12 @@ class Site:
                 )
             await trio.sleep(POLL_S)
 
-    async def choose(self, *, leads: bool, holds: bool) -> Machine:
-        """A machine with these roles. Leadership is transferred if there is none."""
+    async def choose(self, *, leads: bool | None, holds: bool | None) -> Machine:
+        """A machine with these roles, where None means either. Leadership is transferred if no
+        machine has them."""
         leader, holder = await self.wait_healthy()
+        if leads is None or holds is None:
+            return leader if leads else holder
         others = [machine for machine in self.machines if machine is not holder]
         candidates = [holder] if leads == holds else others
         if leader not in candidates:
@@ -124,8 +127,8 @@ class Fault:
     description: str
     action: Action
     goal: Literal["stop", "kill", "silent"]
-    leads: bool = False
-    holds: bool = False
+    leads: bool | None = None
+    holds: bool | None = None
 
 
 FAULTS: Final[Mapping[str, Fault]] = {
@@ -142,12 +145,17 @@ FAULTS: Final[Mapping[str, Fault]] = {
         leads=True,
     ),
     "silent-leader": Fault(
-        description="the leader's machine goes silent", action=_silent, goal="silent", leads=True
+        description="the leader's machine goes silent while another has the virtual address",
+        action=_silent,
+        goal="silent",
+        leads=True,
+        holds=False,
     ),
     "silent-holder": Fault(
         description="a follower's machine with the virtual address goes silent",
         action=_silent,
         goal="silent",
+        leads=False,
         holds=True,
     ),
     "silent-both": Fault(
