@@ -9,6 +9,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 ADDRESSES: Final = {"n0": "10.0.0.1", "n1": "10.0.0.2", "n2": "10.0.0.3"}
 PRIORITIES: Final = {"n0": 150, "n1": 100, "n2": 50}
 VIRTUAL_ADDRESS: Final = "10.0.0.10"
+STABLE_PORT: Final = 10901
 NAMESRV: Final = f"{VIRTUAL_ADDRESS}:9866"
 """What the guide tells applications to use."""
 

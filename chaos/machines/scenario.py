@@ -1,8 +1,10 @@
 """The scenario: Apache's clients use the virtual address while one machine after another fails."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import trio
 from attrs import frozen
 
 from chaos.apache.limits import Setup, limit
@@ -11,11 +13,14 @@ from chaos.apache.report import Report, judge
 from chaos.checkers.streams import Limit, Stream
 from chaos.load import Say
 from chaos.machines.faults import FAULTS, Fault, Site
-from chaos.machines.guide import NAMESRV
+from chaos.machines.guide import NAMESRV, STABLE_PORT, VIRTUAL_ADDRESS
 from chaos.machines.network import open_machines
 
 SILENCE_S: Final = 5.0
 """The longest send pause after a failure that has to be detected by a timeout."""
+
+SHARING_S: Final = 0.5
+"""More than HAProxy needs to report a new connection to its peers."""
 
 
 @frozen(kw_only=True)
@@ -35,10 +40,12 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
         report = await _run_fault(directory / name, plan, FAULTS[name], say)
         texts.append(f"\n{name}: {FAULTS[name].description}\n{report.text}")
         findings += [f"{name}: {finding}" for finding in report.findings]
+    texts.append(f"\nFAILED: {len(findings)} findings" if findings else "\nall faults passed")
     return Report(text="\n".join(texts), findings=tuple(findings))
 
 
 async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Report:
+    idle_s: list[float] = []
     async with open_machines(directory) as machines:
         site = Site(machines=machines)
         await site.wait_healthy()
@@ -48,8 +55,11 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
                 if not await load.wait_recovered():
                     break
                 say(f"{fault.description}, {number} of {plan.times}: {machine.node}")
-                load.fault(fault.description)
-                await fault.action(site, load, machine)
+                async with trio.open_nursery() as nursery:
+                    if fault.holds:
+                        await nursery.start(_time_idle_connection, idle_s)
+                    load.fault(fault.description)
+                    await fault.action(site, load, machine)
             await site.wait_healthy()
             await load.wait_recovered()
     report = judge(load, lambda stream: _limit(stream.client, fault))
@@ -58,8 +68,26 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
         for stream in load.streams
         if stream.failed and not _may_fail(stream, fault)
     ]
-    text = "\n".join([report.text, *(f"FAILED {finding}" for finding in failed)])
-    return Report(text=text, findings=(*report.findings, *failed))
+    if any(seconds >= SILENCE_S for seconds in idle_s):
+        failed.append(f"an idle connection was not reset within {SILENCE_S:g} s")
+    *lines, verdict = report.text.splitlines()
+    lines += [f"  an idle connection outlived the fault by {seconds:.2f} s" for seconds in idle_s]
+    lines += [*(f"FAILED {finding}" for finding in failed), "FAILED" if failed else verdict]
+    return Report(text="\n".join(lines), findings=(*report.findings, *failed))
+
+
+async def _time_idle_connection(idle_s: list[float], task_status: trio.TaskStatus[None]) -> None:
+    """Append how long a connection outlives the fault, like that of a consumer of a quiet topic.
+
+    The load cannot show this: its consumers always have a pull that the kernel retransmits.
+    """
+    async with await trio.open_tcp_stream(VIRTUAL_ADDRESS, STABLE_PORT) as stream:
+        await trio.sleep(SHARING_S)
+        task_status.started()
+        start_s = trio.current_time()
+        with trio.move_on_after(SILENCE_S), suppress(trio.BrokenResourceError):
+            await stream.receive_some()
+        idle_s.append(trio.current_time() - start_s)
 
 
 def _may_fail(stream: Stream, fault: Fault) -> bool:

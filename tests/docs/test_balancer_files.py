@@ -75,6 +75,7 @@ def test_the_stable_address_is_haproxy_at_the_virtual_address(tmp_path: Path) ->
     host, port = broker.stable_address.split(":")
 
     assert [int(port), int(port) - 2] == ports_of(section("frontend brokers"))
+    assert (guide.VIRTUAL_ADDRESS, guide.STABLE_PORT) == (host, int(port))
     assert f"{host}/32" in KEEPALIVED
     assert f'reset-connections.py {host}"' in KEEPALIVED
     assert f"{host}:{ports_of(section('frontend namesrv'))[0]}" == guide.NAMESRV
