@@ -25,6 +25,7 @@ from pathlib import Path
 
 import decisions
 import trio
+import write_only_names
 from attrs import evolve
 from features import Check
 from grpc_clients import scenarios as grpc
@@ -63,9 +64,9 @@ TOLD = tuple(
 )
 CHECKED, KILLED, MQADMIN, PROXY = "features", "killed", "mqadmin", "proxy"
 REFUSED, USERS, DECISIONS = "refused", "mqadmin-users", "decisions"
-FIXTURE, OLDEST = "fixture", "oldest"
+FIXTURE, OLDEST, NAMES = "fixture", "oldest", write_only_names.SCENARIO
 OF_CLIENTS = (*TOLD, CHECKED, KILLED, REFUSED)
-SCENARIOS = (*OF_CLIENTS, OLDEST, MQADMIN, USERS, DECISIONS, PROXY, FIXTURE, *grpc.SCENARIOS)
+SCENARIOS = (*OF_CLIENTS, OLDEST, MQADMIN, USERS, DECISIONS, PROXY, FIXTURE, NAMES, *grpc.SCENARIOS)
 GRPC = "grpc"
 """Stands for all scenarios of the gRPC clients."""
 
@@ -115,6 +116,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (BuildFailed, ClusterError) as error:
         print(f"interop: {error}", file=sys.stderr)
         return 2
+    except ExceptionGroup as group:
+        errors, unexpected = group.split(ClusterError)
+        if errors is None or unexpected is not None:
+            raise
+        print(f"interop: {errors.exceptions[0]}", file=sys.stderr)
+        return 2
     if options.secure:
         for program in programs:
             _say(f"{program.name}: access control enforcing; {program.transport.value}")
@@ -144,6 +151,9 @@ async def _run(
         results += await _oldest(oldest, options, folder)
     if _proxy_wanted(options):
         results += await _proxy(options, folder)
+    if NAMES in options.scenarios and options.groups == 1 and not options.secure:
+        _say(f"{NAMES} …")
+        results += _with_problems_said(await write_only_names.run(programs, folder))
     if _fixture_wanted(options):
         results.append(await _fixture(folder))
     return results + await grpc.run(options, folder)
@@ -190,12 +200,9 @@ async def _client(program: Program, options: argparse.Namespace, folder: Path) -
                     await Refusals(program, access, folder / f"{program.name}-{REFUSED}").run()
                 )
 
-    try:
-        async with trio.open_nursery() as nursery:
-            for job in range(max(1, min(options.jobs, len(trials)))):
-                nursery.start_soon(work, job + 1)
-    except* ClusterError as errors:
-        raise errors.exceptions[0] from None
+    async with trio.open_nursery() as nursery:
+        for job in range(max(1, min(options.jobs, len(trials)))):
+            nursery.start_soon(work, job + 1)
     return [results[number] for number in sorted(results)] + _with_problems_said(last)
 
 
