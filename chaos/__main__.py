@@ -19,6 +19,8 @@ from chaos.apache.limits import FAULTS, Setup
 from chaos.apache.report import Report
 from chaos.judging import Verdict, report
 from chaos.load import Say
+from chaos.machines import faults, guide, network
+from chaos.machines import scenario as machines
 from dledger_py.runtime import logs
 
 Run = Callable[[Path, Say], Awaitable[Verdict | Report]]
@@ -122,6 +124,16 @@ def _parser() -> argparse.ArgumentParser:
     )
     clients.add_argument("--no-build", action="store_true", help="use the programs as last built")
     clients.set_defaults(prepare=_apache_clients)
+
+    site = scenarios.add_parser(
+        "machines",
+        parents=[_common(3)],
+        help="the installation guide's machines and balancer under Apache's clients (needs root)",
+    )
+    site.add_argument("--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"])
+    site.add_argument("--fault", nargs="+", choices=faults.FAULTS, default=list(faults.FAULTS))
+    site.add_argument("--no-build", action="store_true", help="use the programs as last built")
+    site.set_defaults(prepare=_machines)
     return parser
 
 
@@ -202,17 +214,37 @@ def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
         nodes=options.nodes,
         setup=setup,
     )
-    for client in () if options.no_build else plan.clients:
-        _say(f"building the {client} program")
-        try:
-            programs.build(client)
-        except programs.BuildFailed as error:
-            sys.exit(f"chaos: {error}")
+    _build(() if options.no_build else plan.clients)
     groups = "" if setup.groups == 1 else f" with {setup.groups} groups"
     address = "a stable address" if setup.stable_address else "no stable address"
     address += ", write-only names" if setup.write_only_names else ""
     title = f"{plan.nodes} nodes{groups}, {address}, {plan.fault} of the leader {plan.times} times"
     return title, lambda directory, say: apache.run(directory, plan, say=say)
+
+
+def _machines(options: argparse.Namespace) -> tuple[str, Run]:
+    if options.nodes != len(guide.ADDRESSES):
+        sys.exit(f"chaos: the installation guide has three machines, not {options.nodes}")
+    plan = machines.Plan(
+        clients=tuple(dict.fromkeys(options.clients)),
+        faults=tuple(dict.fromkeys(options.fault)),
+        times=options.times,
+    )
+    if not network.is_isolated():
+        network.check_host()
+        _build(() if options.no_build else plan.clients)  # while the registries can be reached
+        network.isolate()
+    title = f"three machines with HAProxy and keepalived, each fault {plan.times} times"
+    return title, lambda directory, say: machines.run(directory, plan, say=say)
+
+
+def _build(clients: tuple[str, ...]) -> None:
+    for client in clients:
+        _say(f"building the {client} program")
+        try:
+            programs.build(client)
+        except programs.BuildFailed as error:
+            sys.exit(f"chaos: {error}")
 
 
 if __name__ == "__main__":
