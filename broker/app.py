@@ -283,6 +283,7 @@ class Broker:
         if leads:
             create_standard_tables(context)
             self.heartbeats.role_changed()
+            context.leadership.serve_waiting()
 
     def _settings_changed(self, config: BrokerConfig) -> None:
         if self.context.leadership.leads:

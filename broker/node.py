@@ -191,7 +191,8 @@ async def serve(config: BrokerConfig) -> None:
     async with trio.open_nursery() as nursery:
         # A load balancer cuts the connections of a member that refuses its probes, and sends gRPC
         # clients here until the probes have failed. So these ports stay open during a planned stop.
-        until_stopped = await nursery.start(_keep_shielded_nursery)
+        until_stopped = await nursery.start(_keep_nursery)
+        until_stopped.cancel_scope.shield = True
         try:
             if listener is not None:
                 until_stopped.start_soon(endpoint.serve, listener)
@@ -203,10 +204,9 @@ async def serve(config: BrokerConfig) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def _keep_shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
-    """Provide a nursery whose tasks run until its own scope is cancelled."""
+async def _keep_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """Provide a nursery that stays open until it is cancelled."""
     async with trio.open_nursery() as nursery:
-        nursery.cancel_scope.shield = True
         task_status.started(nursery)
         await trio.sleep_forever()
 

@@ -23,7 +23,7 @@ LEADERLESS_S: Final = 2.0
 """After this time without a leader, every member accepts connections, so that clients can read and
 get errors for their writes. It is longer than an election and shorter than a client's timeout."""
 
-PAUSE_S: Final = 0.1  # after the server could not accept, for lack of descriptors
+PAUSE_S: Final = 0.1  # while the member is stopping, or has no free descriptor
 
 
 def listeners_of(broker: BrokerContext) -> list[Socket]:
@@ -59,7 +59,5 @@ class SharedListeners(SupervisedTask):
         await trio.sleep_until(accept_at)
         while True:
             await broker.environment.host.wait_readable(listener)
-            if broker.stopping:
-                return
-            if not broker.server.accept_from(listener):
+            if broker.stopping or not broker.server.accept_from(listener):
                 await trio.sleep(PAUSE_S)

@@ -105,8 +105,9 @@ class Heartbeats:
             behind_proxy=unpack_host(client_host(context)) if is_proxied else None,
         )
         self._watch(connection)
+        user = broker.guard.producer_user(context)
         if data.producer_data_set:
-            broker.guard.note_producer(context, data.client_id)
+            broker.guard.note_producer(connection, data.client_id, user)
         if data.without_sub:  # this broker does not offer it, but a client may know it from another
             complete = broker.client_table.refresh(data, client, beat_ms)
             complete = complete and not broker.config.stable_address  # only full ones are shared
@@ -114,7 +115,8 @@ class Heartbeats:
         heard = broker.client_table.beat(data, client, beat_ms)
         if not is_proxied:  # a proxy's connection also carries the requests of other consumers
             self._end_unsubscribed(connection, data, heard)
-            self.sharing.heard(client, data)
+            if not heard.left_out:
+                self.sharing.heard(client, data, user)
         notify_consumers(self.broker, heard.changed)
         _log(heard)
         for group in heard.changed:
@@ -158,8 +160,11 @@ class Heartbeats:
                 context.connection,
             ),
         )
-        for group, is_consumer in ((request.consumer_group, True), (request.producer_group, False)):
-            identity = Identity(request.client_id, group or "", is_consumer)
+        user = self.broker.guard.producer_user(context)
+        for identity in (
+            Identity(request.client_id, request.consumer_group or "", True),
+            Identity(request.client_id, request.producer_group or "", False, user),
+        ):
             self.sharing.unregistered(context.connection, identity)
         return Answer()
 

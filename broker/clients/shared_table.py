@@ -16,10 +16,12 @@ from typing import Final, NamedTuple
 
 from attrs import define, evolve, field
 
-from dledger_py.broker.clients.client_table import CLIENTS_MAX, RETURN_MS, SILENCE_MS, size_of
+from dledger_py.broker.clients.client_table import RETURN_MS, SILENCE_MS, size_of
 from dledger_py.remoting.commands.shared_clients import Presence, SharedClient, SharedClients
 
-ENTRIES_MAX: Final = 2 * CLIENTS_MAX  # as many again that have left
+TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The memory for all entries: enough for 100,000 consumers with two subscriptions each."""
+
 PAGE_BYTES: Final = 512 * 1024
 """Of one response, roughly. Encoding it takes the event loop about 10 ms."""
 
@@ -30,10 +32,11 @@ class Identity(NamedTuple):
     client_id: str
     group: str
     is_consumer: bool
+    producer_user: str = ""
 
 
 def identity_of(client: SharedClient) -> Identity:
-    return Identity(client.client_id, client.group, client.is_consumer)
+    return Identity(client.client_id, client.group, client.is_consumer, client.producer_user)
 
 
 @define(eq=False, kw_only=True)
@@ -48,6 +51,12 @@ class Entry:
     position: int = 0
 
     @property
+    def size_bytes(self) -> int:
+        """The memory that it takes, roughly."""
+        consumer = self.client.consumer
+        return _ENTRY_BYTES + size_of(consumer.subscription_data_set if consumer else ())
+
+    @property
     def is_present(self) -> bool:
         """Whether the client counts as a member of its group."""
         return self.client.presence in (Presence.CONNECTED, Presence.UNCERTAIN)
@@ -60,16 +69,18 @@ class SharedTable:
     position: int = field(default=0, init=False)
     """The number of changes so far."""
     _entries: dict[Identity, Entry] = field(factory=dict, init=False)
+    _bytes: int = field(default=0, init=False)
 
     def get(self, identity: Identity) -> Entry | None:
         return self._entries.get(identity)
 
     # --- this member's own clients ---------------------------------------------------------------
 
-    def heard(self, client: SharedClient, now_ms: int) -> None:
-        """Record a heartbeat, or that a client has unregistered."""
+    def heard(self, client: SharedClient, now_ms: int) -> bool:
+        """Record a heartbeat, or that a client has unregistered; False if there is no room."""
         kept_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
-        self._put(Entry(client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms))
+        entry = Entry(client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms)
+        return self._put(entry)
 
     def disconnected(self, identity: Identity, connection: str, now_ms: int) -> None:
         """Record the end of a connection, unless the client was heard on another one since."""
@@ -90,8 +101,7 @@ class SharedTable:
         for entry in reversed(changed):
             age_ms, left_ms = now_ms - entry.heard_ms, entry.expires_ms - now_ms
             page.append(evolve(entry.client, age_ms=age_ms, left_ms=left_ms))
-            consumer = entry.client.consumer
-            page_bytes += _ENTRY_BYTES + size_of(consumer.subscription_data_set if consumer else ())
+            page_bytes += entry.size_bytes
             if page_bytes >= PAGE_BYTES:
                 return SharedClients(position=entry.position, clients=tuple(page))
         return SharedClients(position=self.position, clients=tuple(page))
@@ -126,13 +136,20 @@ class SharedTable:
 
     def expire(self, now_ms: int) -> list[Entry]:
         """Remove the entries whose time is over, and return them."""
-        expired = [key for key, entry in self._entries.items() if entry.expires_ms <= now_ms]
-        return [self._entries.pop(identity) for identity in expired]
+        expired = [entry for entry in self._entries.values() if entry.expires_ms <= now_ms]
+        for entry in expired:
+            del self._entries[identity_of(entry.client)]
+            self._bytes -= entry.size_bytes
+        return expired
 
     def _put(self, entry: Entry) -> bool:
         identity = identity_of(entry.client)
-        if self._entries.pop(identity, None) is None and len(self._entries) >= ENTRIES_MAX:
+        known = self._entries.get(identity)
+        growth = entry.size_bytes - (known.size_bytes if known else 0)
+        if self._bytes + growth > TABLE_BYTES_MAX:
             return False
+        self._bytes += growth
+        self._entries.pop(identity, None)
         self.position += 1
         entry.position = self.position
         self._entries[identity] = entry

@@ -93,18 +93,14 @@ class ClientSharing(SupervisedTask):
 
     # --- this member's own clients ---------------------------------------------------------------
 
-    def heard(self, client: Client, heartbeat: HeartbeatData) -> None:
+    def heard(self, client: Client, heartbeat: HeartbeatData, user: str) -> None:
         """Share a heartbeat that the client table has recorded."""
         if not self.broker.config.stable_address:
             return
-        table, client_id = self.broker.client_table, client.client_id
         for consumer in heartbeat.consumer_data_set:
-            group = table.consumer_group(consumer.group_name)
-            if group is not None and group.known(client) is not None:
-                self._share(client, Identity(client_id, group.name, True), consumer)
+            self._share(client, Identity(client.client_id, consumer.group_name, True), consumer)
         for producer in heartbeat.producer_data_set:
-            if client_id in table.producer_groups().get(producer.group_name, ()):
-                self._share(client, Identity(client_id, producer.group_name, False), None)
+            self._share(client, Identity(client.client_id, producer.group_name, False, user), None)
         self._wake_polls()
 
     def unregistered(self, connection: Connection, identity: Identity) -> None:
@@ -124,7 +120,6 @@ class ClientSharing(SupervisedTask):
         if name not in self._locals:
             self._locals[name] = _Local(client)
             connection.on_close(lambda: self._closed(name))
-        self._locals[name].identities.add(identity)
         shared = SharedClient(
             **identity._asdict(),
             presence=Presence.CONNECTED,
@@ -136,8 +131,9 @@ class ClientSharing(SupervisedTask):
             users=self.broker.guard.signers_of(connection),
             consumer=consumer,
         )
-        self._table.heard(shared, client.beat_ms)
-        self._remove_remote(identity)
+        if self._table.heard(shared, client.beat_ms):
+            self._locals[name].identities.add(identity)
+            self._remove_remote(identity)
 
     def _closed(self, name: str) -> None:
         local = self._locals.pop(name, None)
@@ -269,9 +265,8 @@ class ClientSharing(SupervisedTask):
         if connection is None or connection.name != shared.connection:
             connection = RemoteConnection(shared)
         connection.use(link if shared.presence is Presence.CONNECTED else None)
-        broker.guard.adopt(
-            connection, shared.users, None if shared.is_consumer else shared.client_id
-        )
+        broker.guard.adopt(connection, shared.users)
+        broker.guard.note_producer(connection, shared.client_id, shared.producer_user)
         client = Client(
             client_id=shared.client_id,
             connection=connection,

@@ -14,14 +14,17 @@ Invariants:
   members use for definite refusals only. The exception is a send that the next leader would
   deduplicate: Go's client and ordered sends do not repeat it themselves.
 - During a handover writes wait for the next leader, as they do during an election.
+- The writes of one connection keep their order (`forwarding_order`).
 - Where that is uncertain the client is told so, and soon: a deposed leader answers within
   `LAST_ANSWERS_S` or not at all. The connection is then closed, which discards what has not
   arrived: the client tries again elsewhere, and a commit that arrives after that would undo later
   ones.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import count
 from math import inf
 from typing import Any, Final, Never, Protocol
 
@@ -33,6 +36,7 @@ from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
 from dledger_py.actors import Inbox
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.replication.dialer import Dialer
+from dledger_py.broker.replication.forwarding_order import ConnectionOrder, Write
 from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientClosed, ConnectionLost, Indefinite, Unreachable
 from dledger_py.ledger.config import split_address
@@ -54,6 +58,9 @@ ANSWER_TIMEOUT_S: Final = 3.0  # from when a request came: what clients themselv
 LAST_ANSWERS_S: Final = 0.05  # for a deposed leader: it answers all waiting requests at once
 DIAL_S: Final = 0.5  # time for a connection to the leader, if waiting for one allows no more
 REDIAL_S: Final = 0.05  # pause after a leader that could not be reached or was none
+TURN_S: Final = (
+    1.5  # time for the connection's earlier writes, if `wait_ms` allows no more
+)
 SETTLE_S: Final = 0.25  # how long a handover waits for the entries in flight
 SETTLE_LOOK_S: Final = 0.001
 
@@ -96,6 +103,9 @@ class Leadership:
     _connections: dict[str, Connection] = field(factory=dict)
     _dialling: dict[str, trio.Lock] = field(factory=dict)
     _asked: dict[trio.CancelScope, str] = field(factory=dict)  # requests to members that led
+    _orders: dict[int, ConnectionOrder] = field(factory=dict)  # by the id of a client's connection
+    _unstarted: deque[Write] = field(factory=deque)
+    _numbers: Iterator[int] = field(factory=count)
     _in_hand: int = 0
     _in_hand_bytes: int = 0
     _forwarded: int = 0
@@ -116,11 +126,30 @@ class Leadership:
             or self._in_hand_bytes + size > IN_HAND_BYTES_MAX
         ):
             raise TooBusy
-        deferred = context.deferred()
+        write = Write(
+            context=context,
+            deferred=context.deferred(),
+            repeatable=repeatable,
+            came_at=trio.current_time(),
+            number=next(self._numbers),
+        )
         self._in_hand += 1
         self._in_hand_bytes += size
-        self._nursery.start_soon(self._carry, context, deferred, repeatable)
-        return deferred
+        if context.connection.id not in self._orders:
+            self._orders[context.connection.id] = ConnectionOrder()
+        self._orders[context.connection.id].add(write)
+        self._unstarted.append(write)
+        self._nursery.start_soon(self._carry)
+        return write.deferred
+
+    def serve_waiting(self) -> None:
+        """Handle the writes that have waited for this member to lead, before any newer one."""
+        for order in list(self._orders.values()):
+            for write in order.unsent():
+                if self.leads and not write.may_be_stored and not write.has_ended:
+                    self._end(write, order)
+                    if not write.deferred.abandoned:
+                        self.broker.redispatch(write.context.connection, write.context.frame)
 
     async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
         """The answer of another member to this request, whether it leads or not; None if it could
@@ -188,71 +217,69 @@ class Leadership:
             self._nursery = None
             nursery.cancel_scope.cancel()
 
-    async def _carry(
-        self, context: RequestContext, deferred: DeferredResponse[Any], repeatable: bool
-    ) -> None:
+    async def _carry(self) -> None:
+        """Trio starts tasks in any order, so each one takes the oldest write that has no task."""
+        write = self._unstarted.popleft()
+        connection_id = write.context.connection.id
         try:
-            came_at = trio.current_time()
-            answer = await self._answer(context, deferred, came_at)
-            if repeatable and answer is not None and _is_outcome_unknown(answer):
-                answer = await self._repeat(context, deferred, came_at) or answer
+            answer = await self._answer(write)
         finally:
-            self._in_hand -= 1
-            self._in_hand_bytes -= context.frame.size
+            if not write.has_ended:
+                self._end(write, self._orders[connection_id])
         if answer is not None:
-            deferred.answer(answer)
+            write.deferred.answer(answer)
             self.broker.flush()
 
-    async def _answer(
-        self, context: RequestContext, deferred: DeferredResponse[Any], came_at: float
-    ) -> Answer[Any] | None:
+    def _end(self, write: Write, order: ConnectionOrder) -> None:
+        order.end(write)
+        self._in_hand -= 1
+        self._in_hand_bytes -= write.context.frame.size
+        if order.is_empty:
+            del self._orders[write.context.connection.id]
+
+    async def _answer(self, write: Write) -> Answer[Any] | None:
         """The answer; None if this member became the leader and answers by itself, or the client
         has disconnected."""
-        deadline = came_at + self.wait_ms / 1000
+        deadline = write.came_at + self.wait_ms / 1000
         refused: Answer[Any] = refusal(NoLeader())
-        while not deferred.abandoned:
+        while not write.has_ended and not write.deferred.abandoned:
+            order = self._orders[write.context.connection.id]
+            with trio.move_on_at(max(deadline, write.came_at + TURN_S)) as waiting:
+                await order.wait_turn(write)
+            if write.has_ended:
+                break
             changed, leader = self._changed, self.broker.view().leader
-            if self.leads:
-                self.broker.redispatch(context.connection, context.frame)
-                return None
-            if leader is None and self.broker.ledger.alone:
-                self._refused += 1
-                return refused
-            if leader is None or leader == self.node:
-                with trio.move_on_at(deadline):
-                    await changed.wait()
-            else:
-                answer, final = await self._ask(leader, context, came_at, deadline)
-                if final:
-                    return answer
+            if waiting.cancelled_caught or (leader is None and self.broker.ledger.alone):
+                return self._give_up(write, refused)
+            if self.leads and not write.may_be_stored:
+                self._end(write, order)
+                self.broker.redispatch(write.context.connection, write.context.frame)
+                break
+            pause_until = deadline
+            if leader is not None and (leader != self.node or self.leads):
+                answer, final = await self._ask(leader, write, order, deadline)
+                if answer is not None and write.repeatable and _is_outcome_unknown(answer):
+                    write.may_be_stored = True
+                    deadline = write.came_at + ANSWER_TIMEOUT_S - LAST_ANSWERS_S
+                elif answer is not None and final:
+                    return _as_far_as_known(write, answer)
                 refused = answer or refused
-                with trio.move_on_after(REDIAL_S):
-                    await changed.wait()
-            if trio.current_time() >= deadline:
-                self._refused += 1
-                return refused
+                pause_until = trio.current_time() + REDIAL_S
+            if write.has_ended:  # while this member was connecting, it became the leader
+                break
+            order.must_wait(write)
+            with trio.move_on_at(pause_until):
+                await changed.wait()
+            if trio.current_time() >= deadline and not write.has_ended:
+                return self._give_up(write, refused)
         return None
 
-    async def _repeat(
-        self, context: RequestContext, deferred: DeferredResponse[Any], came_at: float
-    ) -> Answer[Any] | None:
-        """The next leader's response if that is a success. A refusal would tell the client that
-        nothing was stored, which is not known; to see it, even this member is sent a frame."""
-        deadline = came_at + ANSWER_TIMEOUT_S - LAST_ANSWERS_S
-        while trio.current_time() < deadline and not deferred.abandoned:
-            changed, leader = self._changed, self.broker.view().leader
-            if leader is None and self.broker.ledger.alone:
-                break
-            if leader is not None:
-                answer, final = await self._ask(leader, context, came_at, deadline)
-                if answer is not None and final and not _is_outcome_unknown(answer):
-                    return answer if answer.code == ResponseCode.SUCCESS else None
-            with trio.move_on_after(REDIAL_S):
-                await changed.wait()
-        return None
+    def _give_up(self, write: Write, refused: Answer[Any]) -> Answer[Any]:
+        self._refused += 1
+        return _as_far_as_known(write, refused)
 
     async def _ask(
-        self, leader: str, context: RequestContext, came_at: float, deadline: float
+        self, leader: str, write: Write, order: ConnectionOrder, deadline: float
     ) -> tuple[Answer[Any] | None, bool]:
         """The leader's answer, and whether it is final: if not, the leader certainly did nothing
         with the request, and another may."""
@@ -262,20 +289,21 @@ class Leadership:
             try:
                 with (
                     self._while_leading(leader),
-                    trio.move_on_at(max(deadline, trio.current_time() + DIAL_S)),
+                    trio.move_on_at(max(deadline, write.came_at + DIAL_S)),
                 ):
                     connection = await self._connection(leader)
             except Unreachable:
                 pass
-        if connection is None or connection.closed:
+        if connection is None or connection.closed or write.has_ended:
             return None, False
         self._forwarded += 1
-        left_s = max(came_at + ANSWER_TIMEOUT_S - trio.current_time(), LAST_ANSWERS_S)
+        order.sent(write)
+        left_s = max(write.came_at + ANSWER_TIMEOUT_S - trio.current_time(), LAST_ANSWERS_S)
         reply = None
         try:
             with self._while_leading(leader):
                 reply = await connection.call_frame(
-                    self._forwarded_frame(context), timeout_s=left_s
+                    self._forwarded_frame(write.context), timeout_s=left_s
                 )
         except (Indefinite, ClientClosed):  # closed by this member: it may have been written before
             pass
@@ -331,3 +359,11 @@ class Leadership:
 
 def _is_outcome_unknown(answer: Answer[Any]) -> bool:
     return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (answer.remark or "")
+
+
+def _as_far_as_known(write: Write, answer: Answer[Any]) -> Answer[Any]:
+    """A refusal says that nothing was stored, which is not known after an unknown outcome. To see
+    the refusal, a member sends such a write over a connection even if it leads by itself."""
+    if write.may_be_stored and answer.code != ResponseCode.SUCCESS:
+        return refusal(OutcomeUnknown())
+    return answer

@@ -149,11 +149,16 @@ class Guard:
         """Whether the connection may be shown what producers have sent to the topic."""
         return self.connection_may(connection, on_topic(topic, PUB))
 
-    def note_producer(self, context: RequestContext, client_id: str) -> None:
-        """Remember the user of a producer's heartbeat. Proxies receive no replies."""
+    def producer_user(self, context: RequestContext) -> str:
+        """The user that a producer's request counts for; empty if replies are not restricted, and
+        for proxies, which receive none."""
         user = context.frame.fields.get(ACCESS_KEY, "")
-        if self.enforces and user != SERVER_USER:
-            self._client_ids.announce(client_id, context.connection, user)
+        return user if self.enforces and user != SERVER_USER else ""
+
+    def note_producer(self, connection: Connection, client_id: str, user: str) -> None:
+        """Remember the `producer_user` of a heartbeat."""
+        if user:
+            self._client_ids.announce(client_id, connection, user)
 
     def signers_of(self, connection: Connection) -> tuple[str, ...]:
         """The users that have signed on this connection with the secrets that they still have."""
@@ -164,13 +169,11 @@ class Guard:
             if any(account.secret == secret for account in self._accounts(user))
         )
 
-    def adopt(self, connection: Connection, users: Sequence[str], producer_id: str | None) -> None:
+    def adopt(self, connection: Connection, users: Sequence[str]) -> None:
         """Give the stand-in for a connection to another member the `signers_of` the real one."""
         connection.attributes[_SIGNERS] = {
             user: account.secret for user in users for account in self._accounts(user)[:1]
         }
-        if self.enforces and producer_id is not None and users:
-            self._client_ids.announce(producer_id, connection, users[0])
 
     def may_receive_replies(self, connection: Connection, client_id: str) -> bool:
         """False while a producer of another user is connected with the same client id."""

@@ -246,6 +246,9 @@ class FakeLeadership:
         self.asked.append(member)
         return self.others[member]
 
+    def serve_waiting(self) -> None:
+        """No write waits here."""
+
     def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
         self.relayed.append(context.frame)
         return context.deferred()

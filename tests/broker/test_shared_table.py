@@ -95,7 +95,7 @@ def test_many_clients_are_passed_on_in_pages_each_exactly_once() -> None:
 
 
 def test_a_full_table_accepts_no_new_client_but_updates_the_known_ones(monkeypatch) -> None:
-    monkeypatch.setattr(shared_table, "ENTRIES_MAX", 1)
+    monkeypatch.setattr(shared_table, "TABLE_BYTES_MAX", 1500)
     table = SharedTable()
     table.merge(report(CONNECTED), "n1", NOW_MS)
 

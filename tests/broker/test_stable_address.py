@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,7 @@ from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateCons
 from dledger_py.remoting.commands.operations import TransferLeadership
 from dledger_py.remoting.commands.pulling import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
+from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.commands.shared_clients import CallSharedClient
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
@@ -365,21 +367,40 @@ async def test_a_member_without_contact_to_its_group_sends_its_clients_away(
             assert ResponseCode.SUCCESS == (await client.call(Heartbeat(), heartbeat_of("c1"))).code
 
 
-async def test_no_send_fails_while_leadership_is_handed_over(tmp_path) -> None:
-    offsets: list[int] = []
+@pytest.mark.parametrize("connected_to", ["leader", "successor", "third"])
+async def test_pipelined_sends_succeed_in_order_during_a_handover(tmp_path, connected_to) -> None:
+    request = SendMessage(producer_group="pg", topic="orders", queue_id=0)
+    responses: list[Frame] = []
+    numbers = count(1)
 
-    async def keep_sending(producer: Connection) -> None:
-        while not handed_over.is_set():
-            offsets.append((await send(producer, "orders")).header.queue_offset)
+    async def send_next(client: RawClient) -> None:
+        await client.stream.send_all(encode_request(10, next(numbers), encode(request), b"x"))
+
+    async def keep_sending(client: RawClient) -> None:
+        for _ in range(8):
+            await send_next(client)
+        in_flight = 8
+        while in_flight:
+            responses.append(await client.receive())
+            if handed_over.is_set():
+                in_flight -= 1
+            else:
+                await send_next(client)
 
     handed_over = trio.Event()
     async with stable_group(tmp_path) as group:
-        leader, (successor, _) = await group.wait_leader(), await group.wait_followers()
-        async with dial(leader) as producer, trio.open_nursery() as nursery:
-            for _ in range(8):
-                nursery.start_soon(keep_sending, producer)
-            await producer.call(TransferLeadership(transferee_id=successor.node))
+        leader, (successor, third) = await group.wait_leader(), await group.wait_followers()
+        member = {"leader": leader, "successor": successor, "third": third}[connected_to]
+        async with (
+            raw_client(member, "GO") as client,
+            dial(leader) as tool,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.start_soon(keep_sending, client)
+            await group.wait_until(lambda: responses)
+            await tool.call(TransferLeadership(transferee_id=successor.node))
+            await group.wait_until(lambda: successor.leads)
             handed_over.set()
 
-    assert list(range(1, len(offsets) + 1)) == sorted(offsets)
-    assert len(offsets) >= 8
+    assert {ResponseCode.SUCCESS} == {response.code for response in responses}
+    assert [r.opaque for r in responses] == [int(r.fields["queueOffset"]) for r in responses]

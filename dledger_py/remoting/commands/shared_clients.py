@@ -25,6 +25,9 @@ class SharedClient:
     client_id: str
     group: str
     is_consumer: bool
+    producer_user: str = ""
+    """Under access control, the user that has announced this producer. Producers of different users
+    are kept apart, so that every member can refuse replies to a client id that both claim."""
     presence: Presence
     connection: str
     """Identifies the connection among those of all members, across restarts."""

@@ -1,0 +1,97 @@
+"""Keeps the writes of one client connection in order while a member forwards or holds them.
+
+Invariants:
+- A write is sent to the leader only after all earlier writes of its connection have been sent or
+  have ended.
+- Once a write has had to wait, the writes go one at a time until one has ended. A new leader
+  refuses writes until it is ready, so a later write could otherwise overtake a refused one.
+"""
+
+from bisect import insort
+from operator import attrgetter
+from typing import Any
+
+import trio
+from attrs import define, field
+
+from dledger_py.remoting.router import DeferredResponse, RequestContext
+
+
+@define(eq=False, kw_only=True)
+class Write:
+    """A request for the leader that this member has not responded to yet."""
+
+    context: RequestContext
+    deferred: DeferredResponse[Any]
+    repeatable: bool
+    came_at: float
+    number: int
+    """Later writes have higher numbers."""
+    may_be_stored: bool = False
+    """Whether a leader has failed with an unknown outcome."""
+    is_in_flight: bool = False
+    has_ended: bool = False
+    turn: trio.Event | None = None
+
+
+@define(eq=False)
+class ConnectionOrder:
+    """The open writes of one connection."""
+
+    _unsent: list[Write] = field(factory=list)
+    _in_flight: int = 0
+    _one_at_a_time: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._unsent and not self._in_flight
+
+    def unsent(self) -> tuple[Write, ...]:
+        """The writes that wait, oldest first."""
+        return tuple(self._unsent)
+
+    def add(self, write: Write) -> None:
+        self._unsent.append(write)
+
+    async def wait_turn(self, write: Write) -> None:
+        """Wait until the write may be sent or has ended. Does not yield if that is so already."""
+        while not write.has_ended and not self._is_next(write):
+            write.turn = trio.Event()
+            await write.turn.wait()
+
+    def sent(self, write: Write) -> None:
+        """The write is handed to the leader's connection in this step of the event loop."""
+        self._unsent.remove(write)
+        write.is_in_flight = True
+        self._in_flight += 1
+        self._wake_next()
+
+    def must_wait(self, write: Write) -> None:
+        """The write has found no leader that accepts it, and keeps its place."""
+        self._one_at_a_time = True
+        if write.is_in_flight:
+            write.is_in_flight = False
+            self._in_flight -= 1
+            insort(self._unsent, write, key=attrgetter("number"))
+            self._wake_next()
+
+    def end(self, write: Write) -> None:
+        """The write needs no further attempt. A second call has no effect."""
+        if write.has_ended:
+            return
+        write.has_ended = True
+        if write.is_in_flight:
+            self._in_flight -= 1
+            self._one_at_a_time = False
+        else:
+            self._unsent.remove(write)
+        if write.turn is not None:
+            write.turn.set()
+        self._wake_next()
+
+    def _is_next(self, write: Write) -> bool:
+        return write is self._unsent[0] and not (self._one_at_a_time and self._in_flight)
+
+    def _wake_next(self) -> None:
+        if self._unsent and (turn := self._unsent[0].turn) is not None:
+            turn.set()
