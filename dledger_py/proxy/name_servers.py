@@ -39,8 +39,8 @@ class NameServers:
         cluster = await self._ask(GetClusterInfo(), ClusterInfo) or ClusterInfo()
         now = trio.current_time()
         for name, data in cluster.broker_addr_table.items():
-            if data.broker_addrs:
-                self.groups[name] = BrokerGroup(name, data.broker_addrs)
+            if data.members:  # not the stable address: the proxy follows the leader by itself
+                self.groups[name] = BrokerGroup(name, data.members)
                 self._listed_at[name] = now
         for name, listed_at in list(self._listed_at.items()):
             if listed_at < now - UNLISTED_S:
