@@ -4,9 +4,10 @@ It asks as a server, so a handler checks its caller's permission first.
 """
 
 import random
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from functools import partial
 from itertools import count
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 from attrs import evolve, field, frozen
@@ -26,7 +27,10 @@ from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic,
 from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
+STAGGER_S: Final = 0.2  # then the next broker group is asked too; brokers respond from memory
 _OF_GROUPS: Final = ("%RETRY%", "%DLQ%")
+
+ValueT = TypeVar("ValueT")
 
 
 @frozen(kw_only=True)
@@ -144,13 +148,12 @@ class Metadata:
         queues = await self._queues(name)
         if not queues and known and known.exists:  # the name server may have restarted
             queues = known.queues
-        config = None
-        for broker in self._led(list(queues)):
-            if config := await self._topic_config(name, broker):
-                break
+        found = await _first_found(self._led(list(queues)), partial(self._topic_config, name))
+        if found:
+            broker, config = found
         else:
             broker, data = await self._first_queues(name)
-            queues = {broker: data}
+            queues, config = {broker: data}, None
         settings = await self._settings.get(broker)
         untyped = "NORMAL" if settings.checks_types and not name.startswith(_OF_GROUPS) else MIXED
         return Topic(
@@ -190,13 +193,14 @@ class Metadata:
         return await self._find_group(*key) or GroupConfig(group_name=key[0])
 
     async def _find_group(self, name: str, named: str | None) -> GroupConfig | None:
+        brokers = [named] if named else self._led(await self._name_servers.group_names())
+        found = await _first_found(brokers, partial(self._group_config, name))
+        return found[1] if found else None
+
+    async def _group_config(self, name: str, broker: str) -> GroupConfig | None:
         brokers, accept = self._brokers, (0, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
-        request = GetGroup(group=name)
-        for broker in [named] if named else self._led(await self._name_servers.group_names()):
-            reply = await brokers.call(brokers.as_server(), broker, request, accept=accept)
-            if not reply.code:
-                return decode_body(GroupConfig, reply.body)
-        return None
+        reply = await brokers.call(brokers.as_server(), broker, GetGroup(group=name), accept=accept)
+        return None if reply.code else decode_body(GroupConfig, reply.body)
 
     async def _load_settings(self, broker: str) -> BrokerSettings:
         reply = await self._brokers.call(self._brokers.as_server(), broker, GetBrokerConfig())
@@ -207,3 +211,34 @@ class Metadata:
             creates_topics=values.get("autoCreateTopicEnable") == "true",
             creates_groups=values.get("autoCreateSubscriptionGroup") == "true",
         )
+
+
+async def _first_found(
+    brokers: list[str], find: Callable[[str], Awaitable[ValueT | None]]
+) -> tuple[str, ValueT] | None:
+    """The first broker group that has a value, and that value. The groups are asked in order, but a
+    slow one delays the next by `STAGGER_S` at most.
+
+    **Raises** ProxyError if there is no value and a broker group has failed.
+    """
+    found: list[tuple[str, ValueT]] = []
+    errors: list[ProxyError] = []
+
+    async def ask(broker: str, done: trio.Event) -> None:
+        try:
+            if (value := await find(broker)) is not None:
+                found.append((broker, value))
+                nursery.cancel_scope.cancel()
+        except ProxyError as error:
+            errors.append(error)
+        done.set()
+
+    async with trio.open_nursery() as nursery:
+        for broker in brokers:
+            done = trio.Event()
+            nursery.start_soon(ask, broker, done)
+            with trio.move_on_after(STAGGER_S):
+                await done.wait()
+    if errors and not found:
+        raise errors[0]
+    return found[0] if found else None
