@@ -186,14 +186,31 @@ async def open_site(folder, size=1, *, secured=False, **settings):
     config = NamesrvConfig(listen="127.0.0.1:0", data_dir=folder, access=access)
     async with trio.open_nursery() as nursery:
         ((host, port),) = await nursery.start(NameServer(config).run)
-        address = f"{host}:{port}"
-        async with brokers(folder, size, access=access, namesrv=(address,), **settings) as group:
-            await group.start()
-            site = Site(nursery, group, address, access)
-            await wait_registered(group)
+        async with _open_group(nursery, folder, size, f"{host}:{port}", access, settings) as site:
             site.service = await site.start_service()
             yield site
         nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def open_other_group(site, name, **settings):
+    """One more broker group for the name server and the proxy of `site`."""
+    folder = site.group.folder / name
+    folder.mkdir()
+    settings |= {"broker_name": name}
+    async with _open_group(
+        site.nursery, folder, 1, site.name_server, site.access, settings
+    ) as other:
+        other.service = site.service
+        yield other
+
+
+@asynccontextmanager
+async def _open_group(nursery, folder, size, name_server, access, settings):
+    async with brokers(folder, size, access=access, namesrv=(name_server,), **settings) as group:
+        await group.start()
+        await wait_registered(group)
+        yield Site(nursery, group, name_server, access)
 
 
 async def wait_registered(group):

@@ -6,6 +6,7 @@ from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.acknowledging import Acknowledging
 from dledger_py.proxy.consume.assigning import Assigning
 from dledger_py.proxy.consume.long_polls import LongPolls
+from dledger_py.proxy.consume.pops import Pops
 from dledger_py.proxy.consume.pulling import Pulling
 from dledger_py.proxy.consume.receiving import Receiving
 from dledger_py.proxy.consume.renewals import Renewals
@@ -17,7 +18,8 @@ from dledger_py.proxy.statuses import LiteUnsupported
 
 def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
     """The methods by name. Starts the task that renews messages."""
-    renewals, polls = Renewals(proxy), LongPolls(proxy.brokers)
+    renewals = Renewals(proxy)
+    polls = LongPolls(proxy, Pops(proxy, renewals))
     proxy.sessions.watchers += [renewals, polls]
     proxy.nursery.start_soon(renewals.run)
     receiving = Receiving(proxy, polls, renewals)

@@ -6,8 +6,7 @@ stored as a dead letter. Messages that it cannot send are given back.
 Source: RocketMQ's ReceiveMessageActivity.java, ReceiveMessageResponseStreamWriter.java.
 """
 
-import random
-import uuid
+import secrets
 from collections.abc import Collection
 from typing import Final
 
@@ -19,7 +18,8 @@ from dledger_py.grpc.calls import Call
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
 from dledger_py.proxy.consume.assigning import readable_queues
-from dledger_py.proxy.consume.long_polls import LongPolls, Poll, polling_end
+from dledger_py.proxy.consume.long_polls import LongPolls, polling_end
+from dledger_py.proxy.consume.polls import Poll
 from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
 from dledger_py.proxy.consume.renewals import INVISIBLE_MS, Renewals
 from dledger_py.proxy.context import ProxyContext
@@ -27,11 +27,10 @@ from dledger_py.proxy.messages import message_of
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
-from dledger_py.remoting.commands.popping import ANY_QUEUE, FROM_LAST, Origin, PopMessage
+from dledger_py.remoting.commands.popping import ANY_QUEUE, Origin
 from dledger_py.remoting.wire.properties import TAGS
 
 INVISIBLE_MS_MIN: Final = 10_000  # Apache's
-ATTEMPT_ID_CHARS_MAX: Final = 256  # as brokers allow
 
 _FOUND: Final = rpc.ReceiveMessageResponse(status=OK).SerializeToString()
 
@@ -71,11 +70,12 @@ class Receiving:
         self, caller: Caller, request: rpc.ReceiveMessageRequest, taken: list[Delivery]
     ) -> None:
         """Fill `taken`, which has the messages in flight also when this **raises** ProxyError."""
-        poll, tags, retries_max = await self._plan(caller, request)
-        while popped := await self.polls.take(poll):
-            taken += popped
-            for delivery in popped:
-                if _is_excluded(delivery, tags):
+        poll = await self._plan(caller, request)
+        while batch := await self.polls.take(poll):
+            taken += batch.deliveries
+            retries_max = max(0, batch.config.retry_max_times)
+            for delivery in batch.deliveries:
+                if _is_excluded(delivery, poll.subscription.tags_set):
                     await delivery.receipt.ack(self.proxy.brokers, caller)
                     taken.remove(delivery)
                 elif delivery.earlier_pops > retries_max:  # brokers give up no message in order
@@ -87,10 +87,8 @@ class Receiving:
                 raise ProxyError(pb.MESSAGE_NOT_FOUND, "no match message")
         raise ProxyError(pb.MESSAGE_NOT_FOUND, "no new message")
 
-    async def _plan(
-        self, caller: Caller, request: rpc.ReceiveMessageRequest
-    ) -> tuple[Poll, Collection[str], int]:
-        """Check the request in Apache's order. Returns its poll, tags and number of retries."""
+    async def _plan(self, caller: Caller, request: rpc.ReceiveMessageRequest) -> Poll:
+        """Check the request in Apache's order."""
         self.proxy.sessions.check_supported(caller)
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         queue = request.message_queue
@@ -105,37 +103,24 @@ class Receiving:
         subscription = subscription_of(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)
-        broker = queue.broker.name if queue.broker.name in queues else random.choice(list(queues))
-        config = await self.proxy.metadata.group(group, broker)
-        is_fifo = config.consume_message_orderly
-        # A simple consumer names the queues in turn, and must not wait at an empty one.
-        is_assigned = (
-            is_fifo and request.auto_renew and 0 <= queue.id < queues[broker].read_queue_nums
-        )
-        pop = PopMessage(
+        # A push consumer has a receive for each of its assignments. A simple consumer has only one,
+        # which names the queues in turn and must not wait at an empty queue or broker group.
+        assigned = queues.get(queue.broker.name) if request.auto_renew else None
+        has_queue = assigned is not None and 0 <= queue.id < assigned.read_queue_nums
+        return Poll(
+            caller=caller,
             consumer_group=group,
             topic=name,
-            queue_id=queue.id if is_assigned else ANY_QUEUE,
-            max_msg_nums=min(max(1, request.batch_size), RECEIVE_BATCH),
-            invisible_time=invisible_ms,
-            poll_time=0,
-            init_mode=FROM_LAST,
-            exp_type=subscription.expression_type,
-            exp=subscription.sub_string,
-            order=is_fifo,
-            attempt_id=_attempt_id(request) if is_fifo else None,
-            # A consumer may stop at the first failure, and only that message may be charged.
-            one_queue=is_fifo or None,
+            topic_exists=topic.exists,
+            subscription=subscription,
+            brokers=queues if assigned is None else (queue.broker.name,),
+            is_assigned=assigned is not None,
+            queue_id=queue.id if has_queue else ANY_QUEUE,
+            batch_size=min(max(1, request.batch_size), RECEIVE_BATCH),
+            invisible_ms=invisible_ms,
+            attempt_id=request.attempt_id or secrets.token_hex(16),
+            until=until,
         )
-        poll = Poll(caller=caller, broker=broker, pop=pop, topic_exists=topic.exists, until=until)
-        return poll, subscription.tags_set, max(0, config.retry_max_times)
-
-
-def _attempt_id(request: rpc.ReceiveMessageRequest) -> str:
-    """Also the proxy's own second attempt is to get the messages of a lost answer."""
-    if len(request.attempt_id) > ATTEMPT_ID_CHARS_MAX:
-        raise ProxyError(pb.BAD_REQUEST, f"attempt id exceeds {ATTEMPT_ID_CHARS_MAX} characters")
-    return request.attempt_id or uuid.uuid4().hex
 
 
 def _is_excluded(delivery: Delivery, tags: Collection[str]) -> bool:

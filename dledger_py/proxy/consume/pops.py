@@ -1,0 +1,149 @@
+"""Sends the pops of receives, so that a slow broker group does not delay the others.
+
+Invariants:
+- A receive pops in one broker group at a time, unless that group is slow to respond.
+- No pop is sent for a closed receive. A pop that was sent is always awaited. If its receive has
+  closed meanwhile, the messages are given back, which does not count as an attempt.
+"""
+
+import random
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Final
+
+import trio
+from attrs import define, field
+
+from dledger_py.proxy.consume.polls import Batch, Poll, Receive
+from dledger_py.proxy.consume.receipts import Delivery, deliveries_of
+from dledger_py.proxy.consume.renewals import Renewals
+from dledger_py.proxy.context import ProxyContext
+from dledger_py.proxy.proto import definition_pb2 as pb
+from dledger_py.proxy.statuses import ProxyError
+from dledger_py.remoting.commands.popping import PopMessage
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Malformed
+
+PATIENCE_S_MIN: Final = 0.2  # far longer than a commit, so that two pops rarely overlap
+PATIENCE_S_MAX: Final = 1.0  # a group whose pops take longer is treated as unavailable
+
+_POPPED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL)
+
+
+@define
+class _Health:
+    """How one broker group has responded lately."""
+
+    patience_s: float = PATIENCE_S_MIN
+    """How long a receive waits for a pop before it tries the next broker group. It follows the
+    duration of pops, or a group with a slow disk would lose every race against the others."""
+    is_suspect: bool = False
+    """Whether a request has failed or was overdue since its last response."""
+    pops: int = 0
+    """In flight or being repeated."""
+
+
+@define(eq=False)
+class Pops:
+    """The pops of all receives of one proxy."""
+
+    proxy: ProxyContext
+    renewals: Renewals
+    _health: defaultdict[str, _Health] = field(factory=lambda: defaultdict(_Health), init=False)
+
+    async def start(self, receive: Receive) -> None:
+        """Schedule a pop in each broker group of a new receive.
+
+        The order is random, so that all backlogs shrink alike. A suspect broker group gets one pop
+        at a time, which shows when it has recovered. With only one broker group, this **blocks**
+        for the first attempt, which spares the common case a task.
+        """
+        brokers = list(receive.poll.brokers)
+        if len(brokers) == 1 and await self._pop(receive, brokers[0]):
+            return
+        random.shuffle(brokers)
+        for broker in brokers:
+            if not (self._is_avoided(broker, brokers) and self._health[broker].pops):
+                receive.schedule(broker)
+
+    def suspect(self, broker: str) -> None:
+        """Let no receive wait for this broker group until it responds to a pop."""
+        self._health[broker].is_suspect = True
+
+    async def send_next(self, receive: Receive) -> None:
+        """Start the next pop that is due. **Blocks** until it ends, fails or is overdue."""
+        broker = receive.due.popleft()
+        health = self._health[broker]
+        health.pops += 1
+        receive.in_flight.add(broker)
+        self.proxy.nursery.start_soon(self._repeat, receive, broker)
+        if self._is_avoided(broker, receive.poll.brokers):
+            return
+        overdue_at = trio.current_time() + health.patience_s
+        receive.is_busy = True
+        while broker in receive.in_flight and not receive.is_closed:
+            if trio.current_time() >= overdue_at:
+                health.is_suspect = True
+                break
+            await receive.wait_changed(overdue_at)
+        receive.is_busy = False
+
+    def give_back(self, poll: Poll, batch: Batch) -> None:
+        """Return messages that the client will not get."""
+        receipts = [delivery.receipt for delivery in batch.deliveries]
+        self.renewals.give_back(poll.caller, receipts, suspend=True)
+
+    def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
+        """Whether it is suspect while another of these broker groups is not."""
+        health = self._health
+        return health[broker].is_suspect and not all(health[name].is_suspect for name in brokers)
+
+    async def _repeat(self, receive: Receive, broker: str) -> None:
+        """Pop until the broker group responds or the receive closes."""
+        failures = 0
+        while not (receive.is_closed or await self._pop(receive, broker)):
+            failures += 1
+            await self.proxy.brokers.pause(failures)
+        self._health[broker].pops -= 1
+        receive.finish(broker)
+
+    async def _pop(self, receive: Receive, broker: str) -> bool:
+        """Make one attempt and record its outcome. Returns False if it should be repeated."""
+        poll, health = receive.poll, self._health[broker]
+        try:
+            config = await self.proxy.metadata.group(poll.consumer_group, broker)
+            await trio.lowlevel.checkpoint_if_cancelled()
+            if receive.is_closed:
+                return True
+            with trio.CancelScope(shield=True):
+                batch = Batch(await self._attempt(poll, broker, poll.request_for(config)), config)
+        except ProxyError as error:
+            receive.record_failure(broker, error)
+            health.is_suspect = error.code == pb.PROXY_TIMEOUT
+            return not health.is_suspect
+        health.is_suspect = False
+        if receive.is_closed:
+            self.give_back(poll, batch)
+        else:
+            receive.record_response(broker, batch)
+        return True
+
+    async def _attempt(self, poll: Poll, broker: str, request: PopMessage) -> list[Delivery]:
+        """**Raises** ProxyError."""
+        started = trio.current_time()
+        try:
+            reply = await self.proxy.brokers.attempt(poll.caller, broker, request, accept=_POPPED)
+            if reply.code == ResponseCode.POLLING_FULL:
+                raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")
+            deliveries = list(deliveries_of(broker, request, reply))
+        except (Malformed, ValueError) as error:
+            reason = f"{broker} sent a malformed response to a pop: {error}"
+            raise ProxyError(pb.INTERNAL_SERVER_ERROR, reason) from error
+        except ProxyError as error:
+            if error.code != pb.TOPIC_NOT_FOUND or poll.topic_exists:
+                raise
+            return []
+        if deliveries:  # an empty pop needs no commit, so its duration says little
+            patience_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started))
+            self._health[broker].patience_s = min(patience_s, PATIENCE_S_MAX)
+        return deliveries
