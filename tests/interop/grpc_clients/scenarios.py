@@ -21,15 +21,16 @@ from dledger_py.cluster.security import shared_settings
 from dledger_py.cluster.servers import ServerProcess
 from grpc_clients import differential
 from grpc_clients.application import Schedule
+from grpc_clients.balancer import open_balancer
 from grpc_clients.checks import CHECKS, LITE_CHECKS, OLDEST_CHECKS, REFUSED
 from grpc_clients.deliveries import longest_pause_s
 from grpc_clients.intended import INTENDED
 from grpc_clients.libraries import CANNOT, LACKS, LIBRARIES, NOT_TRIED, OLDEST
 from grpc_clients.rounds import Outcome, Round
 
-BROKERS_KILLED = "grpc-brokers-killed"
+BROKERS_KILLED, BALANCER_KILLED = "grpc-brokers-killed", "grpc-balancer-killed"
 OLDEST_ROUND, LITE_ROUND = "grpc-oldest", "grpc-lite"
-FULL_ROUNDS = ("grpc-brokers", BROKERS_KILLED, "grpc-proxy", "grpc-proxy-killed")
+FULL_ROUNDS = ("grpc-brokers", BROKERS_KILLED, "grpc-proxy", "grpc-proxy-killed", BALANCER_KILLED)
 ROUNDS = (*FULL_ROUNDS, OLDEST_ROUND, LITE_ROUND)
 DIFFERENTIAL = "grpc-differential"
 SCENARIOS = (*ROUNDS, DIFFERENTIAL)
@@ -85,6 +86,7 @@ def _open_cluster(name: str, options: argparse.Namespace, folder: Path):
         LIBRARIES["python"],
         groups=options.groups,
         secure=options.secure,
+        stable_address=options.stable_address,
         settings=NO_NEW_TOPICS if name == DIFFERENTIAL else FREQUENT_CHECKS,
     )
 
@@ -103,8 +105,8 @@ async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[R
     chosen, clients = _checks(name, options), _clients(name, options)
     if not (chosen and clients):
         return []
-    cannot = LACKS | CANNOT if name == BROKERS_KILLED else LACKS
-    open_endpoints = _proxy if "proxy" in name else _brokers
+    cannot = LACKS | CANNOT if name in (BROKERS_KILLED, BALANCER_KILLED) else LACKS
+    open_endpoints = {"proxy": _proxy, "balancer": _balancer}.get(name.split("-")[1], _brokers)
     async with (
         _open_cluster(name, options, folder) as (cluster, access),
         open_endpoints(cluster) as endpoints,
@@ -137,6 +139,12 @@ async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[R
 @asynccontextmanager
 async def _brokers(cluster: LocalCluster) -> AsyncIterator[Sequence[str]]:
     yield sorted(member.grpc_address for member in cluster.layout.members)
+
+
+@asynccontextmanager
+async def _balancer(cluster: LocalCluster) -> AsyncIterator[Sequence[str]]:
+    async with _brokers(cluster) as backends, open_balancer(backends) as address:
+        yield [address]
 
 
 @asynccontextmanager
