@@ -116,12 +116,16 @@ class Receive:
         self.in_flight.discard(broker)
         self._changed.unpark()
 
-    def record_response(self, broker: str, batch: Batch) -> None:
+    def accept(self, broker: str, batch: Batch) -> bool:
+        """Record a broker group's response, which may be empty. Returns False if it is too late."""
+        if self.is_closed:
+            return False
         self._has_response = True
         self.errors.pop(broker, None)
         if batch.deliveries:
             self.batch = batch
             self.close()
+        return True
 
     def finish(self, broker: str) -> None:
         """Record that the pop in this broker group has ended and will not be repeated."""

@@ -122,10 +122,8 @@ class Pops:
             health.is_suspect = error.code == pb.PROXY_TIMEOUT
             return not health.is_suspect
         health.is_suspect = False
-        if receive.is_closed:
+        if not receive.accept(broker, batch):
             self.give_back(poll, batch)
-        else:
-            receive.record_response(broker, batch)
         return True
 
     async def _attempt(self, poll: Poll, broker: str, request: PopMessage) -> list[Delivery]:
