@@ -22,7 +22,6 @@ from dledger_py.remoting.commands.popping import ANY_QUEUE, FROM_LAST, PopMessag
 from dledger_py.remoting.wire.codes import ResponseCode
 
 ATTEMPT_ID_CHARS_MAX: Final = 256  # as brokers allow
-OVERTIME_S: Final = 1.0  # for pops in flight when the polling time ends; clients allow 3 s
 
 
 @frozen(kw_only=True)
@@ -150,11 +149,12 @@ class Receive:
             return trio.current_time()
         if self._has_response and not (self.due or self.in_flight):
             return poll.until
-        deadline = poll.caller.deadline
-        return min(
-            poll.until + (OVERTIME_S if self._has_response else CALL_TIMEOUT_S),
-            max(deadline - RESERVE_S, (poll.until + deadline) / 2),
-        )
+        # Unfinished pops get half of the time between the end of polling and the client's deadline,
+        # or nearly all of it if the receive would otherwise fail.
+        ends_at = (poll.until + poll.caller.deadline) / 2
+        if not self._has_response:
+            ends_at = max(ends_at, poll.caller.deadline - RESERVE_S)
+        return min(ends_at, poll.until + CALL_TIMEOUT_S)
 
     def check_errors(self) -> None:
         """**Raises** the ProxyError that the client must see, given that no message was found.
