@@ -129,11 +129,13 @@ sim: $(READY)    ## simulated clusters under faults: SEED=… RUNS=… or HOURS=
 		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS))
 	$(if $(MUTANTS),$(BIN)/python -m chaos.sim.mutants)
 
-SCENARIO ?= leader-kills
+SCENARIO ?= $(if $(CLIENTS),apache-clients,leader-kills)
 CHAOS = $(if $(TIMES),--times $(TIMES)) $(if $(NODES),--nodes $(NODES)) \
 	$(if $(ALL),--all) $(if $(ONE_WAY),--one-way) $(if $(WHO),--who $(WHO)) \
-	$(if $(filter-out 1,$(GROUPS)),--groups $(GROUPS))
-chaos: $(READY)  ## hurt a real cluster under load: SCENARIO=… TIMES=… NODES=… GROUPS=… (docs/development/chaos.md)
+	$(if $(filter-out 1,$(GROUPS)),--groups $(GROUPS)) $(if $(CLIENTS),--clients $(CLIENTS)) \
+	$(if $(FAULT),--fault $(FAULT)) $(if $(filter 0,$(STABLE)),--no-stable-address) \
+	$(if $(filter-out 0,$(WRITE_ONLY_NAMES)),--write-only-names)
+chaos: $(READY)  ## hurt a real cluster under load: SCENARIO=… TIMES=… NODES=… GROUPS=…; under Apache's clients: CLIENTS=… FAULT=… STABLE=0
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
 
 bench: $(READY)  ## throughput and latency of a local cluster, both flush policies
@@ -166,11 +168,12 @@ bench-peers: $(READY)  ## ours and others (RocketMQ, Kafka, RabbitMQ, NATS) in t
 	$(BIN)/python -m bench.peers $(BENCH_PEERS)
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \
-	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure)
+	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure) \
+	$(if $(filter 0,$(STABLE)),--no-stable-address)
 test-stable-clients: $(READY)  ## our client and mqadmin through a stable address (needs haproxy, and the builds of make interop)
 	$(BIN)/python -m pytest -n0 -o "pythonpath=. tests/interop" tests/e2e/check_stable_address_client.py tests/interop/mqadmin_round_robin.py
 
-interop: $(READY)  ## unmodified Apache clients against a cluster (needs go, node, mvn): GROUPS=… CLIENTS=… SCENARIOS=… CHECKS=… SECURE=1
+interop: $(READY)  ## unmodified Apache clients against a cluster (needs go, node, mvn): GROUPS=… CLIENTS=… SCENARIOS=… CHECKS=… SECURE=1 STABLE=0
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) $(INTEROP)
 
 interop-grpc: $(READY)  ## only its gRPC clients, and our proxy beside Apache's: CLIENTS=… CHECKS=… SECURE=1
