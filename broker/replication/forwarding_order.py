@@ -33,6 +33,10 @@ class Write:
     has_ended: bool = False
     turn: trio.Event | None = None
 
+    def is_open(self) -> bool:
+        """False once its client has left, or this member has become the leader and handled it."""
+        return not self.has_ended and not self.deferred.abandoned
+
 
 @define(eq=False)
 class ConnectionOrder:

@@ -58,9 +58,7 @@ ANSWER_TIMEOUT_S: Final = 3.0  # from when a request came: what clients themselv
 LAST_ANSWERS_S: Final = 0.05  # for a deposed leader: it answers all waiting requests at once
 DIAL_S: Final = 0.5  # time for a connection to the leader, if waiting for one allows no more
 REDIAL_S: Final = 0.05  # pause after a leader that could not be reached or was none
-TURN_S: Final = (
-    1.5  # time for the connection's earlier writes, if `wait_ms` allows no more
-)
+TURN_S: Final = 1.5  # time for the connection's earlier writes, if `wait_ms` allows no more
 SETTLE_S: Final = 0.25  # how long a handover waits for the entries in flight
 SETTLE_LOOK_S: Final = 0.001
 
@@ -242,11 +240,11 @@ class Leadership:
         has disconnected."""
         deadline = write.came_at + self.wait_ms / 1000
         refused: Answer[Any] = refusal(NoLeader())
-        while not write.has_ended and not write.deferred.abandoned:
+        while write.is_open():
             order = self._orders[write.context.connection.id]
             with trio.move_on_at(max(deadline, write.came_at + TURN_S)) as waiting:
                 await order.wait_turn(write)
-            if write.has_ended:
+            if not write.is_open():
                 break
             changed, leader = self._changed, self.broker.view().leader
             if waiting.cancelled_caught or (leader is None and self.broker.ledger.alone):
@@ -264,13 +262,13 @@ class Leadership:
                 elif answer is not None and final:
                     return _as_far_as_known(write, answer)
                 refused = answer or refused
-                pause_until = trio.current_time() + REDIAL_S
-            if write.has_ended:  # while this member was connecting, it became the leader
+                pause_until = min(trio.current_time() + REDIAL_S, deadline)
+            if not write.is_open():
                 break
             order.must_wait(write)
             with trio.move_on_at(pause_until):
                 await changed.wait()
-            if trio.current_time() >= deadline and not write.has_ended:
+            if trio.current_time() >= deadline and write.is_open():
                 return self._give_up(write, refused)
         return None
 

@@ -52,9 +52,12 @@ class Behaviour:
     """Whether a broken connection fails the waiting requests. Otherwise they have to time out."""
     restarts_pulls: bool = False
     """Whether a member behind a stable address can make it replace the pulls that it has lost."""
+    repeats_sends: bool = True
+    repeats_ordered_sends: bool = True
+    """Whether it repeats such a send at the same broker group after its connection has broken."""
 
 
-_JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True)
+_JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True, repeats_ordered_sends=False)
 _GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False, restarts_pulls=True)
 BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
     "java": _JAVA,
@@ -62,7 +65,9 @@ BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
     "java49": _JAVA,
     "go": _GO,
     "go213": _GO,
-    "node": Behaviour(pull_retry_s=3.0, fails_fast=True),
+    "node": Behaviour(
+        pull_retry_s=3.0, fails_fast=True, repeats_sends=False, repeats_ordered_sends=False
+    ),
     "python": Behaviour(pull_retry_s=0.0, fails_fast=False),
 }
 
@@ -96,4 +101,16 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
             consumer_s += REBALANCE_S
         if ordered or not (setup.groups > 1 or setup.write_only_names):
             send_s = ROUTE_REFRESH_S
-    return Limit(send_s=send_s + allowance.send_s, consumer_s=consumer_s + allowance.consumer_s)
+    return Limit(
+        send_s=send_s + allowance.send_s,
+        consumer_s=consumer_s + allowance.consumer_s,
+        failed_sends=_failed_sends(behaviour, fault, ordered) if setup.stable_address else None,
+    )
+
+
+def _failed_sends(behaviour: Behaviour, fault: Fault, ordered: bool) -> int | None:
+    """A client that does not repeat a send loses the one that is in flight at a kill."""
+    if fault == "pause":
+        return None
+    repeats = behaviour.repeats_ordered_sends if ordered else behaviour.repeats_sends
+    return 0 if repeats or fault == "stop" else 1

@@ -54,7 +54,7 @@ def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
             f"  {stream.name}, most frequent error: {text!r}" for text, _ in errors.most_common(1)
         ]
     lines += [f"FAILED {finding}" for finding in found]
-    lines.append("FAILED" if found else "passed: no loss, no disorder, no pause above its limit")
+    lines.append("FAILED" if found else "passed: no loss, no disorder, no limit exceeded")
     return Report(text="\n".join(lines), findings=tuple(found))
 
 

@@ -112,10 +112,12 @@ def _longest(spans: Iterable[tuple[float, float]], faults_s: Sequence[float]) ->
 
 @frozen(kw_only=True)
 class Limit:
-    """The longest pauses that are acceptable."""
+    """The longest pauses, and the failed sends, that are acceptable for one fault."""
 
     send_s: float
     consumer_s: float
+    failed_sends: int | None = None
+    """None if they are only reported."""
 
     def exceeded(self, *, send_pause_s: float, consumer_pause_s: float) -> list[str]:
         """One finding for each pause that is too long."""
@@ -131,7 +133,7 @@ class Limit:
 
 
 def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
-    """Everything that fails a run: errors, loss, disorder and long pauses."""
+    """Everything that fails a run: errors, loss, disorder, long pauses and failed sends."""
     found = list(stream.errors)
     if not stream.acknowledged:
         found.append("no send was acknowledged")
@@ -140,8 +142,12 @@ def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[st
     if late := stream.out_of_order:
         found.append(f"{len(late)} messages were delivered out of order, first {late[0]}")
     for number, effect in enumerate(effects(stream, faults_s), 1):
-        too_long = limit.exceeded(
+        exceeded = limit.exceeded(
             send_pause_s=effect.send_pause_s, consumer_pause_s=effect.consumer_pause_s
         )
-        found += [f"fault {number}: {finding}" for finding in too_long]
+        if limit.failed_sends is not None and effect.failed_sends > limit.failed_sends:
+            exceeded.append(
+                f"{effect.failed_sends} sends failed, and the limit is {limit.failed_sends}"
+            )
+        found += [f"fault {number}: {finding}" for finding in exceeded]
     return [f"{stream.name}: {finding}" for finding in found]

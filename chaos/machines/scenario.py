@@ -62,12 +62,8 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
                     await fault.action(site, load, machine)
             await site.wait_healthy()
             await load.wait_recovered()
-    report = judge(load, lambda stream: _limit(stream.client, fault))
-    failed = [
-        f"{stream.name}: {len(stream.failed)} sends failed, and none may"
-        for stream in load.streams
-        if stream.failed and not _may_fail(stream, fault)
-    ]
+    report = judge(load, lambda stream: _limit(stream, fault))
+    failed = []
     if any(seconds >= SILENCE_S for seconds in idle_s):
         failed.append(f"an idle connection was not reset within {SILENCE_S:g} s")
     *lines, verdict = report.text.splitlines()
@@ -90,12 +86,8 @@ async def _time_idle_connection(idle_s: list[float], task_status: trio.TaskStatu
         idle_s.append(trio.current_time() - start_s)
 
 
-def _may_fail(stream: Stream, fault: Fault) -> bool:
-    """Only Java repeats a send on a new connection, and only if the send has no queue selector."""
-    return fault.goal == "silent" or stream.ordered or not stream.client.startswith("java")
-
-
-def _limit(client: str, fault: Fault) -> Limit:
+def _limit(stream: Stream, fault: Fault) -> Limit:
     if fault.goal != "silent":
-        return limit(client, fault.goal, Setup())
-    return Limit(send_s=SILENCE_S, consumer_s=limit(client, "kill", Setup()).consumer_s + SILENCE_S)
+        return limit(stream.client, fault.goal, Setup(), ordered=stream.ordered)
+    after_kill = limit(stream.client, "kill", Setup(), ordered=stream.ordered)
+    return Limit(send_s=SILENCE_S, consumer_s=after_kill.consumer_s + SILENCE_S)

@@ -35,6 +35,15 @@ def test_each_kind_of_failure_is_found(events, finding):
     assert findings(stream_of(events, ordered=True), [0], LIMIT) == [f"java-ordered: {finding}"]
 
 
+def test_failed_sends_fail_a_run_where_the_client_would_repeat_them():
+    stream = stream_of("f0@1 a1@1 r1@1", ordered=False)
+
+    assert findings(stream, [0], limit("java", "kill", Setup())) == [
+        "java: fault 1: 1 sends failed, and the limit is 0"
+    ]
+    assert findings(stream, [0], limit("node", "kill", Setup())) == []
+
+
 @pytest.mark.parametrize(
     "events",
     [
