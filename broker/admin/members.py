@@ -13,6 +13,7 @@ from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     FeatureLevelReply,
     GetFeatureLevel,
+    PrepareToLead,
     TransferLeadership,
 )
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
@@ -22,7 +23,7 @@ _NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # the broker id is made of the nu
 
 @define(eq=False)
 class Consensus:
-    """Codes 51005, 59001 and 59002.
+    """Codes 51005, 59001, 59002 and 59008.
 
     Only the leader changes anything. Another member refuses instead of forwarding the request: by
     the time it arrived, the leader might be another one.
@@ -46,6 +47,15 @@ class Consensus:
             raise NoLeader(str(error)) from error
         except TransferFailed as error:
             raise Refused(f"leadership was not handed over: {error}") from error
+        return Answer()
+
+    @handles(PrepareToLead)
+    async def prepare_to_lead(
+        self, request: PrepareToLead, context: RequestContext
+    ) -> Answer[None]:
+        """Do the slow part of becoming the leader now, while the old leader still serves."""
+        if self.broker.deduplication_loader is not None:
+            await self.broker.deduplication_loader.prepare()
         return Answer()
 
     @handles(ChangeMembers)

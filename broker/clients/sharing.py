@@ -233,7 +233,7 @@ class ClientSharing(SupervisedTask):
         failure: ClientError | MalformedBody
         opening = self.broker.dialer.open_as_server(*split_address(address, of=member))
         async with opening as connection, trio.open_nursery() as calls:
-            link, after = MemberLink(connection, calls), 0
+            link, after, has_responded = MemberLink(connection, calls), 0, False
             try:
                 while True:
                     request = GetSharedClients(after=after)
@@ -241,10 +241,12 @@ class ClientSharing(SupervisedTask):
                     changes = decode_body(SharedClients, reply.body)
                     for client in changes.clients:
                         self._merge(client, member, link)
-                    after = changes.position
+                    after, has_responded = changes.position, True
                     await trio.sleep(POLL_PAUSE_S)
             except (ClientError, MalformedBody) as error:
                 failure = error
+                if has_responded:  # only a member that stops refuses a poll afterwards
+                    self.broker.lost_pulls.member_left(planned=isinstance(error, ResponseError))
                 self._lose(member)
                 calls.cancel_scope.cancel()
         raise failure

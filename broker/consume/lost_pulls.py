@@ -15,6 +15,7 @@ connection therefore shows a consumer that took the queue on an earlier connecti
 See also: docs/decisions/stable-address.md.
 """
 
+from math import inf
 from typing import Final
 
 import trio
@@ -35,6 +36,10 @@ RETAKE_S: Final = 0.4
 ATTEMPTS_MAX: Final = 8
 """A client gets the list from any one of the topic's broker groups, so an attempt can miss."""
 
+PLANNED_S: Final = 10.0
+"""How long after another member's planned stop its consumers take to commit here. They have lost no
+pulls, and a restart would cost an orderly consumer another three seconds."""
+
 _CONSUMERS: Final = "consumers that may have lost pulls"  # attribute of a connection, by group
 
 
@@ -54,6 +59,7 @@ class LostPulls(SupervisedTask):
 
     client_table: ClientTable
     _nursery: trio.Nursery | None = field(default=None, init=False)
+    _planned_until: float = field(default=-inf, init=False)
 
     async def work(self) -> None:
         async with trio.open_nursery() as self._nursery:
@@ -61,6 +67,10 @@ class LostPulls(SupervisedTask):
                 await trio.sleep_forever()
             finally:
                 self._nursery = None
+
+    def member_left(self, *, planned: bool) -> None:
+        """Another member has stopped or failed, so its consumers are about to arrive here."""
+        self._planned_until = trio.current_time() + PLANNED_S if planned else -inf
 
     def offset_queried(self, context: RequestContext, group: str, topic: str) -> None:
         """The consumer takes a queue of this topic, and is about to pull from it."""
@@ -74,6 +84,8 @@ class LostPulls(SupervisedTask):
         if consumer is None or topic in consumer.known_topics:
             return
         consumer.known_topics.add(topic)
+        if trio.current_time() < self._planned_until:
+            return
         consumer.stalled_topics.add(topic)
         if not consumer.is_restarting:
             consumer.is_restarting = True

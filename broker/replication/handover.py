@@ -21,7 +21,7 @@ from dledger_py.ledger.errors import LedgerError
 
 log = structlog.get_logger()
 
-HANDOVER_S: Final = 1.5  # then the process stops all the same, and the group elects a leader
+HANDOVER_S: Final = 2.5  # then the process stops all the same, and the group elects a leader
 SLACK_S: Final = 1.0  # until the supervisor cancels this task, which ends by itself before
 
 

@@ -23,7 +23,7 @@ Invariants:
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from math import inf
 from typing import Any, Final, Never, Protocol
@@ -38,10 +38,17 @@ from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.replication.dialer import Dialer
 from dledger_py.broker.replication.forwarding_order import ConnectionOrder, Write
 from dledger_py.client.connection import Connection
-from dledger_py.client.errors import ClientClosed, ConnectionLost, Indefinite, Unreachable
+from dledger_py.client.errors import (
+    ClientClosed,
+    ClientError,
+    ConnectionLost,
+    Indefinite,
+    Unreachable,
+)
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
+from dledger_py.remoting.commands.operations import PrepareToLead
 from dledger_py.remoting.router import (
     Answer,
     DeferredResponse,
@@ -59,6 +66,7 @@ LAST_ANSWERS_S: Final = 0.05  # for a deposed leader: it answers all waiting req
 DIAL_S: Final = 0.5  # time for a connection to the leader, if waiting for one allows no more
 REDIAL_S: Final = 0.05  # pause after a leader that could not be reached or was none
 TURN_S: Final = 1.5  # time for the connection's earlier writes, if `wait_ms` allows no more
+PREPARE_S: Final = 1.0  # how long a handover waits for its successor to get ready
 SETTLE_S: Final = 0.25  # how long a handover waits for the entries in flight
 SETTLE_LOOK_S: Final = 0.001
 
@@ -168,6 +176,7 @@ class Leadership:
         """Hand leadership over without failing a write: those in flight complete first, and new
         ones wait for the successor. **Raises** as `Ledger.transfer_leadership`."""
         ledger = self.broker.ledger
+        await self._prepare(successor)
         self.broker.flush()
         self._count_handovers(+1)
         try:
@@ -177,6 +186,16 @@ class Leadership:
             await ledger.transfer_leadership(successor)
         finally:
             self._count_handovers(-1)
+
+    async def _prepare(self, successor: str) -> None:
+        """This only shortens the pause, so a failure is ignored. Earlier releases refuse it."""
+        address = self.broker.client_address_of(successor)
+        if address is None or successor == self.node:
+            return
+        with trio.move_on_after(PREPARE_S), suppress(ClientError):
+            opening = self.dialer.open_as_server(*split_address(address, of=successor))
+            async with opening as connection:
+                await connection.call(PrepareToLead())
 
     def _count_handovers(self, change: int) -> None:
         self._handovers += change

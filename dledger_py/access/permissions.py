@@ -363,6 +363,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.GET_USER_TABLE: _UPDATES_CLUSTER,
     Code.GET_SHARED_CLIENTS: _UPDATES_CLUSTER,
     Code.CALL_SHARED_CLIENT: _UPDATES_CLUSTER,
+    Code.PREPARE_TO_LEAD: _UPDATES_CLUSTER,
     # Servers send these to clients, and answer none
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,

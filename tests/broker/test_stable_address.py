@@ -11,6 +11,7 @@ import trio
 from dledger_py.broker import listening
 from dledger_py.broker.config import BrokerConfig, GroupSettings
 from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
+from dledger_py.broker.produce import deduplication_loader
 from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ResponseError
 from dledger_py.monitoring.endpoint import Endpoint
@@ -29,7 +30,7 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
-from dledger_py.remoting.commands.operations import TransferLeadership
+from dledger_py.remoting.commands.operations import PrepareToLead, TransferLeadership
 from dledger_py.remoting.commands.pulling import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
 from dledger_py.remoting.commands.sending import SendMessage
@@ -320,6 +321,22 @@ async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
     assert ("c1",) == of_other.consumer_id_list
 
 
+async def test_a_go_consumer_is_left_alone_after_a_planned_stop(tmp_path) -> None:
+    async with stable_group(tmp_path) as group:
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        table = leader.broker.context.client_table
+        async with dial(follower) as before:
+            await before.call(Heartbeat(), heartbeat_of("c1"))
+            await group.wait_until(lambda: table.producer("c1"))
+            await group.stop(follower.node)
+        await group.wait_until(lambda: table.producer("c1").connection.closed)
+        async with raw_client(leader, "GO") as client:
+            await client.send(UpdateConsumerOffset(**QUEUE, commit_offset=1))
+            first = await client.receive()
+
+    assert first.is_response  # a notification would have come before the commit was durable
+
+
 # --- planned stops -------------------------------------------------------------------------------
 
 
@@ -404,3 +421,35 @@ async def test_pipelined_sends_succeed_in_order_during_a_handover(tmp_path, conn
 
     assert {ResponseCode.SUCCESS} == {response.code for response in responses}
     assert [r.opaque for r in responses] == [int(r.fields["queueOffset"]) for r in responses]
+
+
+async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_path) -> None:
+    properties = props.encode({props.UNIQ_KEY: "id-1"})
+    roles_when_loaded = []
+    async with stable_group(tmp_path) as group:
+        leader, (successor, _) = await group.wait_leader(), await group.wait_followers()
+        context = successor.broker.context
+        loader, on_loaded = context.deduplication_loader, context.deduplication_loader.on_loaded
+        loader.on_loaded = lambda: (roles_when_loaded.append(context.view().role), on_loaded())
+        async with dial(leader) as client, dial(successor) as direct:
+            before = await send(client, "orders", b"before", properties=properties)
+            await direct.call(PrepareToLead(), timeout_s=PATIENCE_S)
+            between = await send(client, "orders", b"between", properties=properties)
+            await client.call(TransferLeadership(transferee_id=successor.node))
+            repeated = [
+                await send(direct, "orders", body, properties=properties)
+                for body in (b"before", b"between")
+            ]
+
+    assert ["follower"] == roles_when_loaded
+    assert [before.header, between.header] == [reply.header for reply in repeated]
+
+
+async def test_a_prepared_member_drops_its_cache_if_no_handover_follows(tmp_path, monkeypatch):
+    monkeypatch.setattr(deduplication_loader, "PREPARED_S", 0.05)
+    async with stable_group(tmp_path) as group:
+        follower, _ = await group.wait_followers()
+        async with dial(follower) as leader:
+            await leader.call(PrepareToLead())
+
+        assert await group.wait_until(lambda: not follower.broker.context.deduplication_cache.kept)

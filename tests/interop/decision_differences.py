@@ -53,6 +53,7 @@ WITHOUT_RULE = {
     Code.GET_USER_TABLE: UPDATES,
     Code.GET_SHARED_CLIENTS: UPDATES,
     Code.CALL_SHARED_CLIENT: UPDATES,
+    Code.PREPARE_TO_LEAD: UPDATES,
 }
 """Apache lets every user send these, or does not know them; and what we demand."""
 

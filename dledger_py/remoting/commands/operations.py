@@ -142,3 +142,13 @@ class GetFeatureLevel(Request[FeatureLevelReply]):
     """
 
     code = RequestCode.GET_FEATURE_LEVEL
+
+
+@frozen(kw_only=True)
+class PrepareToLead(Request[None]):
+    """Announce a handover to its successor, which responds once it is prepared. Code 59008.
+
+    Not RocketMQ's.
+    """
+
+    code = RequestCode.PREPARE_TO_LEAD

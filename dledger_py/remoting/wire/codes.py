@@ -124,6 +124,7 @@ class RequestCode(IntEnum):
     GET_EVENTS = 59005  # ours: from operators to brokers
     GET_SHARED_CLIENTS = 59006  # ours: between the members of a group
     CALL_SHARED_CLIENT = 59007  # ours: between the members of a group
+    PREPARE_TO_LEAD = 59008  # ours: from a leader to its successor
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
