@@ -23,7 +23,7 @@ TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
 """The memory for all entries: enough for 100,000 consumers with two subscriptions each."""
 
 PAGE_BYTES: Final = 512 * 1024
-"""Of one response, roughly. Encoding it takes the event loop about 10 ms."""
+"""The approximate size of one response, so that encoding it does not stall the event loop."""
 
 _ENTRY_BYTES: Final = 1000  # without subscriptions
 

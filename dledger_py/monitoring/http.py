@@ -3,7 +3,7 @@
 Invariants: connections, the size of a request and the time of a connection are limited. At the
 limit the oldest connection is closed, so idle ones cannot keep a probe out.
 
-A PROXY protocol header is skipped, whoever sends it: some balancers add one to their HTTP health
+A PROXY protocol header is skipped, from any sender: some balancers add one to their HTTP health
 checks, and nothing here depends on the client's address.
 """
 
