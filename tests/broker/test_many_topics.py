@@ -29,7 +29,13 @@ SOURCES = tuple(
 MANY = 200
 REPEATS = 3
 """Periodic tasks run now and then, so only the least work of each function counts."""
-PERIODIC = ("rates.Tally.sampling", "rates.Meter.", "ticking.", "connection.Connection._sweep")
+PERIODIC = (
+    "rates.Rates.sampling",
+    "rates.Tally.sampling",
+    "rates.Meter.",
+    "ticking.",
+    "connection.Connection._sweep",
+)
 """These run so often that a slow machine may have them in every repetition."""
 TIMEOUT_S = 60
 HOUR_MS = 3_600_000

@@ -15,7 +15,7 @@ from tests.runtime.test_process import start
 from tests.runtime.test_tls import write_files
 
 ON_A_TERMINAL = """
-import fcntl, sys, termios, trio
+import fcntl, signal, sys, termios, trio
 from dledger_py.runtime import logs, process
 
 async def main():
@@ -25,6 +25,7 @@ async def main():
     finally:
         print("stopping", flush=True)
 
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The tests themselves may run under nohup.
 fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 logs.configure()
 sys.exit(process.run(main))
