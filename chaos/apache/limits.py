@@ -8,7 +8,7 @@ See also: docs/failover.md, which names the source lines.
 from collections.abc import Mapping
 from typing import Final, Literal, get_args
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from chaos.checkers.streams import Limit
 
@@ -27,6 +27,9 @@ ALLOWANCES: Final[Mapping[Fault, Limit]] = {
 
 ROUTE_REFRESH_S: Final = 30.0
 """Every client asks the name server for its routes at this interval."""
+
+HEARTBEAT_S: Final = 30.0
+"""Every client sends heartbeats at this interval."""
 
 REBALANCE_S: Final = 20.0
 """An orderly consumer renews its queue locks at this interval. They may expire in a long pause."""
@@ -52,6 +55,9 @@ class Behaviour:
     """Whether a broken connection fails the waiting requests. Otherwise they have to time out."""
     restarts_pulls: bool = False
     """Whether a member behind a stable address can make it replace the pulls that it has lost."""
+    announce_s: float = 0.0
+    """How long after a reconnect its producer may wait before it sends a heartbeat. The new member
+    cannot deliver replies to it until then."""
     repeats_sends: bool = True
     repeats_ordered_sends: bool = True
     """Whether it repeats such a send at the same broker group after its connection has broken."""
@@ -62,7 +68,7 @@ _GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False, restarts_pulls=True)
 BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
     "java": _JAVA,
     "java55": _JAVA,
-    "java49": _JAVA,
+    "java49": evolve(_JAVA, announce_s=HEARTBEAT_S),
     "go": _GO,
     "go213": _GO,
     "node": Behaviour(

@@ -36,6 +36,8 @@ class History:
     received: dict[str, set[Place]] = field(factory=dict)
     deliveries: int = 0
     errors: list[str] = field(factory=list)
+    groups: int = 1
+    """The number of broker groups in the cluster."""
     deduplicated: bool = True
     """Whether messages have ids by which a group knows that it has stored them."""
     chosen: Callable[[str], bool] = lambda key: True
@@ -97,7 +99,8 @@ class History:
         each may have one."""
         if not self.deduplicated:
             return []
-        return [key for key, places in self.received.items() if len(places) > max(1, self.brokers)]
+        copies_max = max(self.groups, self.brokers)  # The C++ client does not name the group.
+        return [key for key, places in self.received.items() if len(places) > copies_max]
 
     @property
     def unasked(self) -> list[str]:

@@ -44,7 +44,7 @@ from rich.table import Table
 from scenario import Result, Scenario, TransactionScenario
 from security import Access, SecureAccess, open_cluster
 
-from chaos.apache.limits import Setup, limit
+from chaos.apache.limits import BEHAVIOURS, Setup, limit
 from chaos.checkers.streams import Limit
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import LocalCluster
@@ -219,7 +219,7 @@ def _pause_limit(program: Program, name: str, options: argparse.Namespace) -> Li
     own = limit(program.name, "kill", _setup(options))
     send_s = own.send_s
     if FAILOVERS[name] == REQUEST:  # a reply waits for the replier, which is a consumer
-        send_s = own.consumer_s + REPLY_TIMEOUT_S
+        send_s = max(own.consumer_s, BEHAVIOURS[program.name].announce_s) + REPLY_TIMEOUT_S
     return Limit(send_s=send_s + PAUSE_MARGIN_S, consumer_s=own.consumer_s + PAUSE_MARGIN_S)
 
 
@@ -359,6 +359,7 @@ async def _scenario(
 
     scenario = _told(program, name, options, cluster.namesrv_address, folder)
     scenario.access = access
+    scenario.history.groups = options.groups
     if name in FAILOVERS:
         scenario.disturb = kill_leader
         scenario.interval_ms = FAILOVER_INTERVAL_MS

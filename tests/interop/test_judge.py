@@ -58,6 +58,14 @@ def test_two_groups_may_each_store_what_a_client_tried_at_both() -> None:
     assert [] == problems(taken, wanted=2, failures_allowed=True)
 
 
+def test_the_size_of_the_cluster_counts_if_the_client_does_not_name_the_group() -> None:
+    recorded = history(acked("a", broker=""), received("a"), received("a", 1, 0))
+    with_one_group = recorded.repeated
+    recorded.groups = 3
+
+    assert (["a"], []) == (with_one_group, recorded.repeated)
+
+
 def test_only_what_was_asked_for_has_to_come_and_may() -> None:
     taken = history(acked("a", 0, 1), acked("b", 0, 2), received("a", 0, 1))
     taken.chosen = "a".__eq__

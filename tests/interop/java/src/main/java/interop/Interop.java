@@ -157,6 +157,8 @@ public final class Interop {
             }
         });
         producer.start();
+        // On a busy machine, a cold JVM can spend the whole send timeout on its first route lookup.
+        producer.fetchPublishMessageQueues(option("topic"));
         say("ready", Map.of());
         long end = System.nanoTime() + TimeUnit.SECONDS.toNanos(number("deadline-s", 60));
         long prepared = 0;
