@@ -34,7 +34,8 @@ RETRIED_MODES = ("sync", "async", "transaction")
 """Java does not retry one-way sends and sends with a selector."""
 
 TIMES_OUT_IN_FLIGHT = frozenset({"java49"})
-"""If another thread reconnects first, each mode's one send in flight waits until its timeout."""
+"""If another thread reconnects first, each mode's one send in flight waits until its timeout.
+With Java 5, only the asynchronous send in flight has been seen to do so."""
 
 
 async def run(programs: Sequence[Program], folder: Path) -> list[Result]:
@@ -147,11 +148,11 @@ async def _send_modes(
     failed = {mode: int(count) for mode, _, count, _ in sorted(lines)}
     print(f"{program.name}: {name}: failed sends by mode: {failed}", flush=True)
     problems = [f"{mode}: {moved} keys moved" for mode, _, _, moved in lines if moved != "0"]
-    allowed = 1 if program.name in TIMES_OUT_IN_FLIGHT else 0
+    may_time_out = RETRIED_MODES if program.name in TIMES_OUT_IN_FLIGHT else ("async",)
     problems += [
         f"{mode}: {failed.get(mode, 'all')} sends failed; see {folder / 'modes.log'}"
         for mode in RETRIED_MODES
-        if mode not in failed or failed[mode] > allowed
+        if mode not in failed or failed[mode] > (1 if mode in may_time_out else 0)
     ]
     return Result(
         client=program.name,
