@@ -35,7 +35,7 @@ from attrs import define, field, frozen
 from bench.peers.measure import began, look, rss_mb, spent
 from bench.peers.peer import PeerMissing
 from bench.peers.workloads import built_generator
-from dledger_py.broker.config import LedgerSettings
+from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.ledger import snapshotter
 from dledger_py.remoting.commands.json_bodies import encode_body

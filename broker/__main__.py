@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import dledger_py.runtime.lean  # noqa: F401 (comes first)
 
 # isort: split
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.node import serve
 from dledger_py.broker.settings.apache import broker_conf
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.program import run_server
 
 

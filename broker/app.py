@@ -30,7 +30,7 @@ Only the ledger is never restarted: its state has applied the log and cannot do 
 ends, the process ends.
 
 See also: what all of them share (`context`), what answers requests (`handlers`), what follows from
-applied entries (`replication.effects`), several members in one process (`node`).
+applied entries (`effects`), several members in one process (`node`).
 """
 
 from collections.abc import Callable, Iterator
@@ -51,28 +51,28 @@ from dledger_py.actors import (
     fail_stop_in,
 )
 from dledger_py.broker.clients.client_calls import ClientCalls
-from dledger_py.broker.clients.heartbeats import Heartbeats
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.watch import ClockWatch
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.context import BrokerContext, open_context
 from dledger_py.broker.delay.deliveries import Deliveries
+from dledger_py.broker.effects import EffectPerformer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.handlers import request_handlers
+from dledger_py.broker.heartbeats.handler import Heartbeats
+from dledger_py.broker.leadership.feature_levels import LevelKeeper
+from dledger_py.broker.leadership.handover import handover_child
+from dledger_py.broker.leadership.preferred_leader import PreferredLeader
+from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.listening import Listening
 from dledger_py.broker.monitoring.monitor import Monitor
-from dledger_py.broker.monitoring.unread_losses import UnreadLosses
 from dledger_py.broker.pop.future_pops import FuturePops
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.replication.effects import EffectPerformer
-from dledger_py.broker.replication.feature_levels import LevelKeeper
-from dledger_py.broker.replication.handover import handover_child
-from dledger_py.broker.replication.preferred_leader import PreferredLeader
-from dledger_py.broker.replication.retention import Retention
-from dledger_py.broker.replication.standard_tables import create_standard_tables
+from dledger_py.broker.retention.retention import Retention
+from dledger_py.broker.retention.unread_losses import UnreadLosses
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.ticking import Ticking

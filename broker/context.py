@@ -17,30 +17,29 @@ from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clock.group_clock import GroupClock
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
 from dledger_py.broker.consume.lost_pulls import LostPulls
 from dledger_py.broker.consume.offset_commits import OffsetCommits
+from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.pop.batch import PopBatch
 from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
 from dledger_py.broker.produce.put_batch import PutBatch
-from dledger_py.broker.replication.dialer import Dialer
-from dledger_py.broker.replication.disk_watch import DiskWatch
-from dledger_py.broker.replication.leadership import Leadership
-from dledger_py.broker.replication.proposals import Proposals
-from dledger_py.broker.replication.registrar import Registrar
-from dledger_py.broker.replication.state_machine import BrokerStateMachine
-from dledger_py.broker.settings.descriptors import queue_files_max
+from dledger_py.broker.proposing.proposer import Proposals
+from dledger_py.broker.registration.registrar import Registrar
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state.machine import Machine
 from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.store.cold_reads import ColdReads
 from dledger_py.broker.store.consume_queues import ConsumeQueues
+from dledger_py.broker.store.descriptors import queue_files_max
+from dledger_py.broker.store.disk_monitor import DiskWatch
 from dledger_py.broker.store.message_reader import (
     IndexedReader,
     LogReader,
@@ -48,6 +47,7 @@ from dledger_py.broker.store.message_reader import (
     StoredTimes,
 )
 from dledger_py.broker.store.queue_files import QueueFiles
+from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.broker.transaction.half_messages import HalfMessages
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger

@@ -8,6 +8,7 @@ from dledger_py.broker.admin.lookups import Lookups
 from dledger_py.broker.admin.members import Consensus
 from dledger_py.broker.admin.operations import Operations
 from dledger_py.broker.admin.progress import Progress
+from dledger_py.broker.admin.relays import Relays
 from dledger_py.broker.admin.replication import Replication
 from dledger_py.broker.admin.resets import Resets
 from dledger_py.broker.admin.runtime_table import RuntimeTable
@@ -16,9 +17,6 @@ from dledger_py.broker.admin.topics import Topics
 from dledger_py.broker.admin.unsupported import with_refusals
 from dledger_py.broker.admin.users import UserAdministration
 from dledger_py.broker.admin.whole_group import for_whole_group
-from dledger_py.broker.clients.heartbeats import Heartbeats
-from dledger_py.broker.clients.relays import Relays
-from dledger_py.broker.clients.replies import Replies
 from dledger_py.broker.consume.assignments import QueueAssignment
 from dledger_py.broker.consume.locks import Locks
 from dledger_py.broker.consume.offsets import Offsets
@@ -27,6 +25,7 @@ from dledger_py.broker.consume.sending_back import SendingBack
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.recalling import Recalling
+from dledger_py.broker.heartbeats.handler import Heartbeats
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.pop.acknowledging import Acknowledging
 from dledger_py.broker.pop.owners import PopOwners
@@ -36,9 +35,10 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_sends import FastSends
+from dledger_py.broker.produce.replies import Replies
 from dledger_py.broker.produce.sending import Sending
 from dledger_py.broker.produce.topic_checks import TopicChecks
-from dledger_py.broker.replication.retention import Retention
+from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.transaction.ending import EndingTransactions

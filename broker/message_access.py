@@ -15,7 +15,7 @@ from attrs import define, field
 from dledger_py.access.guard import AccessDenied, Requester
 from dledger_py.access.permissions import SUB, Actions, Need, on_topic
 from dledger_py.access.policies import EVERY_TOPIC
-from dledger_py.broker.consume.request_checks import MessageFilter
+from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NotPermitted
 from dledger_py.broker.filters.conditions import Properties

@@ -32,10 +32,9 @@ from dledger_py.actors import (
     TreeNode,
 )
 from dledger_py.broker.app import Broker
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.environment import Environment
-from dledger_py.broker.replication.handover import handover_child
-from dledger_py.broker.settings.descriptors import reserve_for_members
+from dledger_py.broker.leadership.handover import handover_child
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.founders import note_founders
 from dledger_py.broker.settings.start_checks import (
     check_start,
@@ -43,6 +42,7 @@ from dledger_py.broker.settings.start_checks import (
     reason_against_proxy,
     wait_for_names,
 )
+from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.credentials import Credentials
 from dledger_py.ledger.errors import Reopen

@@ -9,8 +9,8 @@ import trio
 from attrs import define
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.clients.heartbeats import Heartbeats
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.heartbeats.handler import Heartbeats
 
 TICK_S: Final = 0.025  # how late a gathered offset or a held pull may be; 40 wake-ups a second
 METERS_PER_SLICE: Final = 250  # up to 2 ms

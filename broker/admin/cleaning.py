@@ -9,7 +9,7 @@ from typing import Any
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.replication.retention import Retention
+from dledger_py.broker.retention.retention import Retention
 from dledger_py.remoting.commands.upkeep import (
     CleanExpiredConsumeQueues,
     CleanUnusedTopics,

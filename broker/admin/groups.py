@@ -9,7 +9,6 @@ from attrs import define
 
 from dledger_py.access.permissions import CREATE_GROUP, UPDATE_GROUP, on_group
 from dledger_py.broker.admin.rehearsal import naming, rehearse_groups
-from dledger_py.broker.admin.wire_records import group_from_wire, group_on_wire, group_table_on_wire
 from dledger_py.broker.clients.fresh_starts import fresh_starts
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.consume import retry_topics as retry_topics
@@ -18,6 +17,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import topics_and_groups as commands
+from dledger_py.broker.wire_records import group_from_wire, group_on_wire, group_table_on_wire
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     CreateGroups,

@@ -10,10 +10,10 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py import __version__
-from dledger_py.broker.admin.oldest_message import OldestMessage
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state.names import SCHEDULE_TOPIC
+from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
 VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]

@@ -9,7 +9,6 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.broker.admin.rehearsal import naming, rehearse_topics
-from dledger_py.broker.admin.wire_records import topic_on_wire, topic_table_on_wire
 from dledger_py.broker.admission import known_topic
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
@@ -17,6 +16,7 @@ from dledger_py.broker.errors import InvalidParameter, NotSupported
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Change, InvalidAttributes, parse_changes
 from dledger_py.broker.state.commands import topics_and_groups as commands
+from dledger_py.broker.wire_records import topic_on_wire, topic_table_on_wire
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import GetSystemTopics
 from dledger_py.remoting.commands.routes import TopicList

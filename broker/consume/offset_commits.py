@@ -9,7 +9,7 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.replication.pipeline import Pipeline, Proposer
+from dledger_py.broker.proposing.pipeline import Pipeline, Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 

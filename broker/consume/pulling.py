@@ -31,14 +31,14 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
-from dledger_py.broker.consume.request_checks import (
+from dledger_py.broker.consume.retry_filters import own_retries
+from dledger_py.broker.consume_checks import (
     MessageFilter,
     check_readable,
     consuming_group,
     filter_of,
     is_by_tag,
 )
-from dledger_py.broker.consume.retry_filters import own_retries
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ExpressionUnreadable,

@@ -137,7 +137,7 @@ class SendingBack:
         broker.put_batch.add((message,), completed, deferred.refuse)
 
     def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
-        """A dead letter records whether its group pops, for `resent_letters`."""
+        """A dead letter records whether its group pops, for `resent_dead_letters`."""
         broker = self.broker
         is_popped = broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None
         if not is_popped or record.property(props.FIRST_POP_TIME):

@@ -17,7 +17,7 @@ Invariants:
   log and disk are: a queue waits while an earlier one is being read or has more to move.
 
 See also: why no message is moved twice (`state.moves`); why the log is kept for waiting messages
-(`replication.retention`, which asks `first_needed_position`).
+(`retention`, which asks `first_needed_position`).
 """
 
 from collections.abc import Iterable
@@ -30,8 +30,8 @@ from attrs import define, field, frozen
 from dledger_py.broker.delay.waiting_records import unpacked
 from dledger_py.broker.errors import MessagesGone
 from dledger_py.broker.formats import UNIT, UNIT_PLACE
+from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.record_copies import copy_record
-from dledger_py.broker.replication.scheduler import Scheduler
 from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.machine import Machine
 from dledger_py.broker.state.moves import Move

@@ -7,7 +7,6 @@ import structlog
 import trio
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.admin.oldest_message import OldestMessage
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.monitoring import member_metrics, readiness
@@ -17,6 +16,7 @@ from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.credentials import Credentials
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server

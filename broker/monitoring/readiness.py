@@ -3,7 +3,7 @@
 from attrs import evolve
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.replication.registrar import LEADER_ID
+from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.monitoring.health import Finding, MemberView, Severity, judge_group
 

@@ -2,7 +2,7 @@
 
 An entry for each would cost more than the messages.
 
-See also: how many entries are in flight, and why (`replication.pipeline`).
+See also: how many entries are in flight, and why (`proposing.pipeline`).
 """
 
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.replication.pipeline import Pipeline, Proposer
+from dledger_py.broker.proposing.pipeline import Pipeline, Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import (
     Ack,

@@ -10,7 +10,7 @@ from typing import Final
 
 from attrs import define
 
-from dledger_py.broker.replication.scheduler import Scheduler
+from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import ExpirePops
 from dledger_py.broker.state.feature_level import LIFECYCLES

@@ -23,7 +23,7 @@ from attrs import define, field, frozen
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.consume.long_polls import HeldPull
-from dledger_py.broker.consume.request_checks import MessageFilter
+from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound
 from dledger_py.broker.message_access import filter_for_pop, require_popped

@@ -11,13 +11,13 @@ from attrs import define, field
 
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
-from dledger_py.broker.consume.request_checks import (
+from dledger_py.broker.consume.retry_filters import own_retries
+from dledger_py.broker.consume_checks import (
     MessageFilter,
     check_readable,
     consuming_group,
     filter_of,
 )
-from dledger_py.broker.consume.retry_filters import own_retries
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     InvalidParameter,

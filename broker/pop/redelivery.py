@@ -9,7 +9,7 @@ If a message is acknowledged while its redelivery is in flight, the state declin
 the task proposes the others again.
 
 See also: why a message is either acknowledged or redelivered (`state.pops`); why the log is kept
-for messages in flight (`replication.retention`, which asks `first_needed_position`).
+for messages in flight (`retention`, which asks `first_needed_position`).
 
 Source: PopReviveService.java.
 """
@@ -23,10 +23,10 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.broker.consume.retry_filters import own_retries
 from dledger_py.broker.formats import UNIT_PLACE
+from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.own_topics import origin_digest, retried_topic
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.record_copies import OLD_TIMES, copy_for_retry, fit_stored_properties
-from dledger_py.broker.replication.scheduler import Scheduler
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics

@@ -22,19 +22,19 @@ from zlib_ng.zlib_ng import crc32
 
 from dledger_py import native
 from dledger_py.access.forwarding import BORN_HOST
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_answers import FastAnswers
 from dledger_py.broker.produce.message_encoding import properties_of_broker
 from dledger_py.broker.produce.message_types import takes_all
 from dledger_py.broker.produce.put_batch import PutBatch
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED
-from dledger_py.broker.replication.disk_watch import DiskWatch
-from dledger_py.broker.replication.leadership import Leadership
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import TopicConfig, Topics
+from dledger_py.broker.store.disk_monitor import DiskWatch
 from dledger_py.remoting.router import ResponseWriter, fast_path
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode

@@ -24,6 +24,7 @@ from dledger_py.broker.delay.requested_delays import (
 )
 from dledger_py.broker.delay.waiting_records import DESTINATION, Content, waiting_content
 from dledger_py.broker.errors import IllegalMessage
+from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.produce.message_types import check_type, takes_all
 from dledger_py.broker.produce.topic_checks import Target
@@ -32,7 +33,6 @@ from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.transaction import half_records
 from dledger_py.client.unique_ids import UniqueIds
 from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.wire import message as records

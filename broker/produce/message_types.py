@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger_py.broker.errors import IllegalMessage
+from dledger_py.broker.produce.half_records import claims_half
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.transaction.half_records import claims_half
 from dledger_py.remoting.wire import properties as props
 
 ATTRIBUTE: Final = "message.type"

@@ -6,7 +6,7 @@ when that entry has been applied, each send learns where its messages are.
 Messages that have an identity can be found while they are pending, so that a duplicate of them
 waits for the same reply instead of being stored (`duplicate_lookup`).
 
-See also: how many entries are in flight, and why (`replication.pipeline`).
+See also: how many entries are in flight, and why (`proposing.pipeline`).
 """
 
 from collections.abc import Callable, Sequence
@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from attrs import define, field
 
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
-from dledger_py.broker.replication.pipeline import Pipeline, Proposer
+from dledger_py.broker.proposing.pipeline import Pipeline, Proposer
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations

@@ -12,7 +12,6 @@ import random
 from attrs import define, field, frozen
 
 from dledger_py.access.permissions import LOOK_UP, on_topic
-from dledger_py.broker.consume.resent_letters import is_resent, pop_retry_topic_for
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     GroupNotFound,
@@ -21,6 +20,7 @@ from dledger_py.broker.errors import (
     QueueNotFound,
     TopicNotFound,
 )
+from dledger_py.broker.produce.resent_dead_letters import is_resent, pop_retry_topic_for
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics

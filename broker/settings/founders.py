@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.raft.membership import decode
 from dledger_py.raft.vocabulary import Kind
 from dledger_py.runtime.settings import EXIT_SETTINGS

@@ -14,9 +14,9 @@ import msgspec
 import structlog
 from attrs import define, evolve, field, frozen
 
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
 from dledger_py.broker.settings.apache import COMBINED, INSTEAD, MEANINGS
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.text_files import NotText, decode_text
 from dledger_py.storage import FileSystem

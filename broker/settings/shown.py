@@ -3,7 +3,7 @@
 import os
 from typing import Final
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.ledger.config import split_address
 
 FIXED: Final = {

@@ -18,7 +18,7 @@ import structlog
 import trio
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.founders import WrongSettings, check_founders
 from dledger_py.broker.settings.membership import same_host
 from dledger_py.ledger.config import split_address

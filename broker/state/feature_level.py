@@ -3,7 +3,7 @@
 While members are upgraded one after another, an entry must mean the same to all of them, and a
 member stops at a command that it does not know. So new rules and new commands belong to a level.
 Once all members know a higher level, the leader raises the group to it by an entry of the log
-(`replication.feature_levels`). Every member applies the entries before that one by the old rules.
+(`leadership.feature_levels`). Every member applies the entries before that one by the old rules.
 
 | level | since | what it brings |
 |---|---|---|

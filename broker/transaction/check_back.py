@@ -33,14 +33,9 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_table import Client
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.replication.scheduler import DueList
-from dledger_py.broker.state.codec import encode_command
-from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
-from dledger_py.broker.state.commands.transactions import CheckedTransactions, Verdict
-from dledger_py.broker.state.transactions import Half
-from dledger_py.broker.transaction.half_records import (
+from dledger_py.broker.leadership.scheduler import DueList
+from dledger_py.broker.produce.half_records import (
     EXPIRED_TOPIC,
     check_body,
     expired_message,
@@ -48,6 +43,11 @@ from dledger_py.broker.transaction.half_records import (
     read_half,
     real_queue,
 )
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
+from dledger_py.broker.state.commands.transactions import CheckedTransactions, Verdict
+from dledger_py.broker.state.transactions import Half
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.transactions import CheckTransactionState
 from dledger_py.remoting.wire import properties as props

@@ -18,16 +18,16 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.requested_delays import delay_for
 from dledger_py.broker.delay.waiting_records import DESTINATION
 from dledger_py.broker.errors import InvalidParameter, NoLeader, NotPermitted, TopicNotFound
-from dledger_py.broker.record_copies import copy_record, fit_properties
-from dledger_py.broker.state.commands.transactions import Verdict
-from dledger_py.broker.state.put_messages import Message
-from dledger_py.broker.state.transactions import Half
-from dledger_py.broker.transaction.half_records import (
+from dledger_py.broker.produce.half_records import (
     immunity_ms,
     read_half,
     real_queue,
     with_checks,
 )
+from dledger_py.broker.record_copies import copy_record, fit_properties
+from dledger_py.broker.state.commands.transactions import Verdict
+from dledger_py.broker.state.put_messages import Message
+from dledger_py.broker.state.transactions import Half
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
     NOT_PENDING,

@@ -18,7 +18,7 @@ from attrs import define, field
 
 from dledger_py.broker.errors import TooManyHalves
 from dledger_py.broker.produce.put_batch import Completed, Failed
-from dledger_py.broker.replication.pipeline import Proposer, refusal_of
+from dledger_py.broker.proposing.pipeline import Proposer, refusal_of
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
 from dledger_py.broker.state.put_messages import Message, encode_put_messages

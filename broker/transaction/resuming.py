@@ -16,12 +16,12 @@ from dledger_py.access.permissions import UPDATE, on_topic
 from dledger_py.broker.admission import destination_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader
+from dledger_py.broker.produce.half_records import EXPIRED_TOPIC, HALF_TOPIC, claims_half
 from dledger_py.broker.produce.topic_checks import error_of_refused_put
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.store.message_lookup import candidate_at, confirmed
-from dledger_py.broker.transaction.half_records import EXPIRED_TOPIC, HALF_TOPIC, claims_half
 from dledger_py.remoting.commands.transactions import ResumeCheck
 from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
 from dledger_py.remoting.wire import properties as props

@@ -3,7 +3,7 @@
 Dead letters are an ordinary topic, `%DLQ%group`. Sending one again does not remove it. The copy
 goes to the group's retry topic, so that only this group gets it, or to a topic that the operator
 names. It is delivered immediately, and its retries count from zero. If the group pops, the broker
-stores the copy in the group's pop retry topic instead (`broker/consume/resent_letters.py`).
+stores the copy in the group's pop retry topic instead (`broker/produce/resent_dead_letters.py`).
 """
 
 from collections.abc import AsyncIterator

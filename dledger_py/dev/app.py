@@ -12,7 +12,7 @@ from structlog.typing import EventDict
 
 from dledger_py import console
 from dledger_py.actors import FailStop
-from dledger_py.broker.settings.descriptors import reserve_for_members
+from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.dev.arguments import Arguments
 from dledger_py.dev.report import Report
 from dledger_py.embedded import Cluster, ClusterError, Options, open_cluster

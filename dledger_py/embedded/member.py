@@ -4,9 +4,9 @@ import trio
 
 from dledger_py.actors import FailStop, fail_stop_in
 from dledger_py.broker.app import Broker
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.environment import ClockOffset, Environment
 from dledger_py.broker.node import Node, live
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.founders import check_founders, note_founders
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.embedded.errors import ClusterError

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 from attrs import evolve, field, frozen
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import SettingsError, load
 

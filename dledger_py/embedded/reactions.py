@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator
 from attrs import field, frozen
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.transaction.half_records import read_half
+from dledger_py.broker.produce.half_records import read_half
 from dledger_py.client.watching import Caller, Watch
 from dledger_py.embedded.journal import Journal, failures, is_kept
 from dledger_py.embedded.progress import GroupProgress

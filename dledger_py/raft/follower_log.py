@@ -56,7 +56,7 @@ def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     write: storage/recovery.py.) On the disk the same happens with the write that appends the
     leader's entries (`Persist`; `Log.truncate` in storage/log.py).
 
-    Retention trims the other end (broker/replication/retention.py), and a member that is too far
+    Retention trims the other end (broker/retention/retention.py), and a member that is too far
     behind replaces its whole log (ledger/installing.py).
     """
     if conflicting.index <= raft.commit:

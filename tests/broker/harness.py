@@ -14,10 +14,10 @@ from attrs import define, evolve, field
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.app import Broker
 from dledger_py.broker.clients.client_calls import ClientCalls
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel

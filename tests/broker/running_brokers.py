@@ -13,8 +13,8 @@ import trio
 from attrs import define, evolve, field
 
 from dledger_py.broker.app import Broker
-from dledger_py.broker.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.connection import Connection, Reply, open_connection
 from dledger_py.cluster.ports import PortReservations

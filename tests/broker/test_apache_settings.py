@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.settings.apache import broker_conf
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.interfaces import own_address
 from dledger_py.runtime.settings import Loaded, SettingsError, load_with_origins
 

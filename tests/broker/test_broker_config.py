@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.broker.config import BrokerConfig, GroupSettings, LedgerSettings
+from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings
 from dledger_py.broker.settings.rules import RANGES
 from dledger_py.runtime.settings import SettingsError, load, setting_names
 from tests.runtime.test_tls import write_files

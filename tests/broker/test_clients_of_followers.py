@@ -2,7 +2,7 @@
 
 import trio
 
-from dledger_py.broker.clients import replies
+from dledger_py.broker.produce import replies
 from dledger_py.remoting.commands.clients import Heartbeat
 from tests.broker.running_brokers import PATIENCE_S, dial
 from tests.broker.test_relays_group import BEAT, REPLY

@@ -5,11 +5,11 @@ from base64 import b64encode
 import pytest
 import trio
 
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.delay.deliveries import BYTES_MAX, PAUSE_MS
 from dledger_py.broker.delay.requested_delays import RecallHandle, decode_handle
 from dledger_py.broker.errors import MessagesGone, TooBusy
-from dledger_py.broker.replication.scheduler import IN_FLIGHT_MAX, SLEEP_MAX_S
+from dledger_py.broker.leadership.scheduler import IN_FLIGHT_MAX, SLEEP_MAX_S
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.delay_levels import parse_levels
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.delays import encode_move
@@ -160,7 +160,7 @@ def test_delivery_times_are_exact_to_the_millisecond(
     harness, delay_ms, monkeypatch, exhaustive
 ) -> None:
     if not exhaustive:  # five days in steps of a second take four seconds
-        monkeypatch.setattr("dledger_py.broker.replication.scheduler.SLEEP_MAX_S", 60.0)
+        monkeypatch.setattr("dledger_py.broker.leadership.scheduler.SLEEP_MAX_S", 60.0)
     send(harness, TIMER_DELIVER_MS=str(harness.now_ms + delay_ms))
     go_on(harness, delay_ms - 1)
     before = bodies(harness)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.broker.replication import retention
+from dledger_py.broker.retention import retention
 from dledger_py.client.connection import Connection
 from dledger_py.ledger import snapshotter
 from dledger_py.remoting.commands.operations import TransferLeadership

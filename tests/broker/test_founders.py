@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.broker.config import BrokerConfig, LedgerSettings
+from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.settings.founders import WrongSettings, check_founders, note_founders
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.raft.vocabulary import Entry, Kind, NodeId

@@ -12,8 +12,8 @@ from attrs import define, field
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.errors import DiskLow, NoLeader, OutcomeUnknown, TooBusy
-from dledger_py.broker.replication import leadership as module
-from dledger_py.broker.replication.leadership import Leadership
+from dledger_py.broker.leadership import leadership as module
+from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.client.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.ledger.machine import RoleView
@@ -273,7 +273,7 @@ async def test_dialling_a_deposed_leader_ends_soon_and_the_next_one_is_asked(mon
         async with open_connection(host, port, **how) as connection:
             yield connection
 
-    monkeypatch.setattr("dledger_py.broker.replication.dialer.open_connection", black_hole)
+    monkeypatch.setattr("dledger_py.broker.dialer.open_connection", black_hole)
     async with server() as next_leader:
         next_leader.handlers[FORWARD] = answering(0)
         async with gate(addresses=("127.0.0.1:9", next_leader.address)) as made:
@@ -344,7 +344,7 @@ async def test_dialling_a_leader_that_swallows_everything_ends_with_the_wait(
         await trio.sleep_forever()
         yield
 
-    monkeypatch.setattr("dledger_py.broker.replication.dialer.open_connection", black_hole)
+    monkeypatch.setattr("dledger_py.broker.dialer.open_connection", black_hole)
     monkeypatch.setattr(module, "DIAL_S", 0.05)
     async with gate(addresses=("127.0.0.1:9",), wait_ms=100) as made:
         for _ in range(20):

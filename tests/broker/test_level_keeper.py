@@ -9,9 +9,9 @@ from attrs import define, field
 
 from dledger_py.broker.admin.members import Consensus
 from dledger_py.broker.admin.unsupported import with_refusals
-from dledger_py.broker.replication import feature_levels as level_keeper
-from dledger_py.broker.replication.dialer import Dialer
-from dledger_py.broker.replication.feature_levels import LevelKeeper
+from dledger_py.broker.dialer import Dialer
+from dledger_py.broker.leadership import feature_levels as level_keeper
+from dledger_py.broker.leadership.feature_levels import LevelKeeper
 from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST, FeatureLevel
 from dledger_py.remoting.router import routes

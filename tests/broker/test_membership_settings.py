@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from dledger_py.broker.config import BrokerConfig, GroupSettings, LedgerSettings
+from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings
 from dledger_py.broker.settings.membership import same_place
 from dledger_py.runtime.settings import load_with_origins, print_config
 

@@ -3,8 +3,8 @@
 import pytest
 
 from dledger_py.admin import Admin
-from dledger_py.broker.replication import registrar
-from dledger_py.broker.replication.topic_updates import TopicUpdates
+from dledger_py.broker.registration import registrar
+from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.registrations import decode_registration

@@ -10,7 +10,7 @@ import trio.testing
 from attrs import define, evolve, field
 
 from dledger_py.actors import Child, Supervisor
-from dledger_py.broker.replication.preferred_leader import (
+from dledger_py.broker.leadership.preferred_leader import (
     BEGINNING_S,
     LAG_ENTRIES_MAX,
     LOST_PAUSE_S,
@@ -301,7 +301,7 @@ async def test_a_group_comes_to_be_led_by_the_member_it_prefers(tmp_path) -> Non
 async def test_leadership_returns_to_the_preferred_member_after_it_was_away(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr("dledger_py.broker.replication.preferred_leader.LOST_PAUSE_S", 0.5)
+    monkeypatch.setattr("dledger_py.broker.leadership.preferred_leader.LOST_PAUSE_S", 0.5)
     async with brokers(tmp_path, 3, preferred_leader="n1") as group:
         await group.start()
         await group.wait_until(lambda: group.members["n1"].leads)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from dledger_py.broker.replication import registrar
+from dledger_py.broker.registration import registrar
 from dledger_py.client.connection import open_connection
 from dledger_py.client.errors import ClientError
 from dledger_py.cluster.ports import PortReservations

@@ -8,7 +8,7 @@ import pytest
 import trio
 import trio.testing
 
-from dledger_py.broker.clients import relays
+from dledger_py.broker.admin import relays
 from dledger_py.broker.clients.client_calls import ANSWER_S
 from dledger_py.broker.errors import CLIENT_UNKNOWN
 from dledger_py.remoting.commands.json_bodies import parse

@@ -7,19 +7,19 @@ import trio
 from attrs import define, evolve, field
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.config import LedgerSettings
-from dledger_py.broker.monitoring.unread_losses import UnreadLosses
-from dledger_py.broker.replication import retention
-from dledger_py.broker.replication.retention import (
+from dledger_py.broker.retention import retention
+from dledger_py.broker.retention.retention import (
     Retention,
     RetentionLimits,
     choose,
-    first_message,
     held_back,
 )
+from dledger_py.broker.retention.unread_losses import UnreadLosses
+from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.offsets import Offsets
+from dledger_py.broker.store.entry_times import first_message
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.errors import NotLeader, Reopen
 from dledger_py.remoting.commands.offsets import GetMinOffset

@@ -7,7 +7,7 @@ import pytest
 
 from dledger_py.broker.admin.unsupported import UNSUPPORTED, with_refusals
 from dledger_py.broker.app import Broker
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.remoting.wire.frame import Framer, encode_request
 from tests.broker.harness import BrokerHarness, Connection
 

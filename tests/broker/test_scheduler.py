@@ -1,6 +1,6 @@
 """The due list. `test_delays` and the tests of pop cover the scheduler around it."""
 
-from dledger_py.broker.replication.scheduler import DueList
+from dledger_py.broker.leadership.scheduler import DueList
 
 
 def drained(due: DueList, now_ms: int) -> list:

@@ -4,7 +4,7 @@ import pytest
 
 from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.produce.message_encoding import BATCH_MESSAGES_MAX
-from dledger_py.broker.replication.pipeline import ENTRIES_IN_FLIGHT_MAX
+from dledger_py.broker.proposing.pipeline import ENTRIES_IN_FLIGHT_MAX
 from dledger_py.broker.state.locks import LEASE_MS
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
 from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage

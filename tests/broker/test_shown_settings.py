@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.settings.apache import MEANINGS
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import CHANGEABLE
 from dledger_py.broker.settings.shown import shown_settings
 

@@ -4,7 +4,7 @@ import pytest
 import trustme
 from structlog.testing import capture_logs
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.start_checks import check_start
 from dledger_py.runtime.client_tls import TlsSettings
 

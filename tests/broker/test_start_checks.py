@@ -11,8 +11,8 @@ import pytest
 import structlog
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.node import serve
+from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.settings.start_checks import check_start
 from dledger_py.cluster.ports import VIP_BELOW, PortReservations
 from dledger_py.storage import RealFiles

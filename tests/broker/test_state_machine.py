@@ -4,7 +4,6 @@ import shutil
 
 from structlog.testing import capture_logs
 
-from dledger_py.broker.replication.state_machine import BrokerStateMachine
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import HIGHEST
@@ -13,6 +12,7 @@ from dledger_py.broker.state.snapshot import Place, encode_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
+from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.ledger.machine import Committed, StatePlace
 from dledger_py.remoting.commands.offsets import (
     GetEarliestTime,

@@ -2,13 +2,13 @@
 
 import pytest
 
+from dledger_py.broker.produce.half_records import immunity_ms, is_half
 from dledger_py.broker.produce.message_encoding import DELAY_BYTES_MAX
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transactions import EndTransaction as EndedByAnother
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.transaction import half_messages
-from dledger_py.broker.transaction.half_records import immunity_ms, is_half
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body

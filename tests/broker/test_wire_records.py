@@ -5,8 +5,8 @@ from typing import Any
 
 from attrs import evolve
 
-from dledger_py.broker.admin.wire_records import topic_on_wire, topic_table_on_wire
 from dledger_py.broker.state.topics import TopicConfig, Topics
+from dledger_py.broker.wire_records import topic_on_wire, topic_table_on_wire
 from dledger_py.remoting.commands.json_bodies import encode_body
 
 

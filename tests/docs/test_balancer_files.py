@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from chaos.machines import guide
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import load

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import yaml
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read

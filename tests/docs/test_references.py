@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import attrs
 import pytest
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.config import ProxyConfig
 from tests.docs.pages import PAGES, ROOT, Page, read

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.settings import load
 
 ROOT = Path(__file__).parents[2]

@@ -3,7 +3,7 @@
 import yaml
 
 import dledger_py
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from tests.kubernetes.manifest import (
     CHART,
     MANIFEST,

@@ -10,9 +10,9 @@ from structlog.testing import capture_logs
 
 from dledger_py.admin.addresses import is_at
 from dledger_py.broker import node
-from dledger_py.broker.config import BrokerConfig, BrokerMetricsSettings
-from dledger_py.broker.replication import name_server_addresses
+from dledger_py.broker.registration import name_server_addresses
 from dledger_py.broker.settings.apache import broker_conf
+from dledger_py.broker.settings.config import BrokerConfig, BrokerMetricsSettings
 from dledger_py.broker.settings.start_checks import check_start
 from dledger_py.ledger.peer_listener import open_listener
 from dledger_py.monitoring import endpoint

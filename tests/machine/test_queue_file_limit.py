@@ -1,6 +1,6 @@
 """Members that share a low limit of open files keep fewer consume queue files open."""
 
-from dledger_py.broker.settings.descriptors import reserve_for_members
+from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.runtime import descriptors
 from tests.broker.running_brokers import brokers
 

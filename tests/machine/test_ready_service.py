@@ -7,7 +7,7 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.cli.main import main
 from dledger_py.runtime.settings import load
 from tests.broker.running_brokers import brokers

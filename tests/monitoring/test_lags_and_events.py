@@ -4,11 +4,11 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin.events import merged_events
-from dledger_py.broker.config import BrokerMetricsSettings
 from dledger_py.broker.monitoring.events import KEPT_MAX, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
 from dledger_py.broker.monitoring.name_metrics import version_text
+from dledger_py.broker.settings.config import BrokerMetricsSettings
 from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.state.queues import Queue
 from dledger_py.broker.statistics.rates import Rates

@@ -8,8 +8,8 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.config import BrokerConfig
 from dledger_py.broker.node import _start_proxy
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.start_checks import check_start, reason_against_proxy
 from dledger_py.cluster.layout import MemberPlace, fixed_grpc_ports, reserve_grpc
 from dledger_py.cluster.local import LocalCluster
@@ -54,7 +54,7 @@ def test_settings_that_leave_no_room_for_the_proxy_are_explained():
 
 
 async def test_a_taken_default_port_is_only_a_warning(taken_port, monkeypatch, nursery):
-    monkeypatch.setattr("dledger_py.broker.config.DEFAULT_PORT", taken_port)
+    monkeypatch.setattr("dledger_py.broker.settings.config.DEFAULT_PORT", taken_port)
     with capture_logs() as lines:
         await _start_proxy(BrokerConfig(), nursery)
 

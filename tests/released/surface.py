@@ -17,7 +17,7 @@ from enum import Enum
 import attrs
 import click
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.cli.main import cli
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.config import ProxyConfig

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.config import ProxyConfig
 from dledger_py.remoting.proxy_protocol import TrustedBalancers

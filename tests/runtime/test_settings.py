@@ -15,7 +15,7 @@ from attrs import Factory, frozen
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.broker.config import BrokerConfig
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import (
     OF_KUBERNETES,

@@ -13,8 +13,8 @@ from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.actors import fail_stop_in
 from dledger_py.broker.app import Broker
-from dledger_py.broker.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 

@@ -38,7 +38,7 @@ from chaos.sim.nodes.network import Network, Weather
 from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
-from dledger_py.broker.config import LedgerSettings
+from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.ledger.fetch_client import ANSWER_S
 from dledger_py.ledger.machine import RoleView
 

@@ -2,7 +2,7 @@
 
 from attrs import define, field
 
-from dledger_py.broker.replication.retention import first_message
+from dledger_py.broker.store.entry_times import first_message
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.ledger.ledger import Ledger
 

@@ -26,15 +26,15 @@ from attrs import define, field, frozen
 
 from dledger_py.access.users import User, Users
 from dledger_py.actors import Inbox
-from dledger_py.broker.config import BrokerConfig
-from dledger_py.broker.replication.dialer import Dialer
-from dledger_py.broker.replication.leadership import LocalMember
-from dledger_py.broker.replication.name_server_addresses import (
+from dledger_py.broker.dialer import Dialer
+from dledger_py.broker.leadership.leadership import LocalMember
+from dledger_py.broker.registration.name_server_addresses import (
     NameServerAddress,
     NameServerName,
     count_servers,
 )
-from dledger_py.broker.replication.topic_updates import TopicUpdates
+from dledger_py.broker.registration.topic_updates import TopicUpdates
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state.topics import Topics
 from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable

@@ -17,8 +17,8 @@ from collections.abc import Iterable
 
 from attrs import define, field
 
-from dledger_py.broker.admin.wire_records import topic_table_on_wire
 from dledger_py.broker.state.topics import Topics
+from dledger_py.broker.wire_records import topic_table_on_wire
 from dledger_py.remoting.commands.registrations import RegisterBody
 
 

@@ -12,8 +12,8 @@ from dledger_py.broker.errors import (
     TopicNotFound,
 )
 from dledger_py.broker.produce.put_batch import PutBatch
-from dledger_py.broker.replication.pipeline import Proposer, refusal_of
-from dledger_py.broker.replication.registrar import Registrar
+from dledger_py.broker.proposing.pipeline import Proposer, refusal_of
+from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics, PutTopic

@@ -34,9 +34,9 @@ from msgspec.structs import replace
 
 from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
 from dledger_py.actors import Inbox
+from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
-from dledger_py.broker.replication.dialer import Dialer
-from dledger_py.broker.replication.forwarding_order import ConnectionOrder, Write
+from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, Write
 from dledger_py.client.connection import Connection
 from dledger_py.client.errors import (
     ClientClosed,

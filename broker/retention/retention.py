@@ -22,7 +22,7 @@ See also: reading from the beginning of the log (`consume.pulling`), dropping fi
 """
 
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 import trio
@@ -32,13 +32,13 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
-from dledger_py.broker.monitoring.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.state.codec import decode_command, encode_command, first_record_at
+from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
+from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import QueueStart, TrimLog
-from dledger_py.ledger.errors import LedgerError, as_fail_stop
-from dledger_py.storage import Corrupt
-from dledger_py.storage.formats import KIND_COMMAND, End
+from dledger_py.broker.store.entry_times import Entries, stamp_behind
+from dledger_py.ledger.errors import LedgerError
+from dledger_py.storage.formats import End
 
 log = structlog.get_logger()
 
@@ -50,18 +50,6 @@ HELD_BYTES_MAX: Final = 1 << 30
 
 QUEUES_MAX: Final = 100
 """Looked up for one command: each takes a binary search in a file, on the event loop."""
-
-FIRST_MESSAGE_WITHIN_BYTES: Final = 64 * 1024
-"""How far from the log's beginning its oldest message is looked for: topics come first."""
-
-STAMP_WITHIN_BYTES: Final = 256 * 1024
-"""How far from a boundary a stamped entry is looked for: few entries have no stamp."""
-
-
-class Entries(Protocol):
-    """The entries of a log."""
-
-    def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]: ...
 
 
 class Boundaries(Entries, Protocol):
@@ -252,31 +240,3 @@ class Retention(SupervisedTask):
             queues=tuple(starts),
         )
         await self.broker.ledger.commit(encode_command(command))
-
-
-def stamp_behind(of: Entries, index: int) -> int | None:
-    """When the first stamped entry behind this one was; None if there is none nearby. Blocks.
-    **Raises** FailStop."""
-    for entry in _read(of, index + 1, STAMP_WITHIN_BYTES):
-        if entry.kind == KIND_COMMAND:
-            return decode_command(entry.payload).stamped_ms
-    return None
-
-
-def first_message(of: Entries, first_index: int) -> int | None:
-    """The log position of the oldest message, looked for near the log's beginning. Blocks.
-    **Raises** FailStop."""
-    for entry in _read(of, first_index, FIRST_MESSAGE_WITHIN_BYTES):
-        if entry.kind == KIND_COMMAND and (at := first_record_at(entry.payload)) is not None:
-            return int(entry.payload_position + at)
-    return None
-
-
-def _read(of: Entries, first_index: int, max_bytes: int) -> tuple[Any, ...]:
-    """Nothing if this entry is not there."""
-    try:
-        return of.read(first_index, max_bytes)
-    except LookupError:
-        return ()
-    except (Corrupt, OSError) as error:
-        raise as_fail_stop(error, f"the log cannot be read: {error}") from error

@@ -24,13 +24,13 @@ from dledger_py.broker.clients.client_table import (
     Heard,
 )
 from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
-from dledger_py.broker.clients.heartbeat_limits import body_size_error, heartbeat_error
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.shared_table import Identity
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
-from dledger_py.broker.consume.request_checks import filter_of, is_by_tag
+from dledger_py.broker.consume_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.heartbeats.limits import body_size_error, heartbeat_error
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.clients import (

@@ -1,0 +1,1 @@
+"""The handler for client heartbeats."""

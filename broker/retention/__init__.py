@@ -1,0 +1,1 @@
+"""Deletion of old messages from the beginning of the log."""
