@@ -19,7 +19,7 @@ import trio
 from dledger_py.broker.app import Broker
 from dledger_py.broker.monitoring.lag import REUSED_MS_PER_QUEUE
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.client.connection import Connection, open_connection
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.remoting.commands.groups import CreateGroup
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset

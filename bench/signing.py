@@ -7,8 +7,8 @@ from typing import Any, Final
 import trio
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.client.connection import open_connection
 from dledger_py.client.credentials import Credentials
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.access import (
     AclInfo,
     CreateAcl,

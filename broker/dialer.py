@@ -5,9 +5,9 @@ from contextlib import AbstractAsyncContextManager
 from attrs import frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.client.connection import Connection, open_connection
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import Dial, dial
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.runtime.client_tls import ClientTls
 
 

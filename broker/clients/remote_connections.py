@@ -13,8 +13,8 @@ import trio
 from attrs import define
 
 from dledger_py.broker.clients.client_calls import IN_HAND_BYTES_MAX, IN_HAND_MAX, OTHERS_S
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientError
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.shared_clients import CallSharedClient, SharedClient
 from dledger_py.remoting.wire.frame import RESPONSE, Frame
 from dledger_py.remoting.wire.message import pack_host

@@ -22,8 +22,8 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import pops as commands
 from dledger_py.broker.state.request_modes import POP
 from dledger_py.broker.state.request_modes import RequestMode as Mode
+from dledger_py.client.consume.rebalance import averaged
 from dledger_py.client.queues import Queue
-from dledger_py.client.rebalance import averaged
 from dledger_py.remoting.commands.assignments import (
     Assignment,
     AssignmentQuestion,

@@ -6,7 +6,7 @@ import structlog
 from attrs import define, field
 
 from dledger_py.broker.consume_checks import is_by_tag
-from dledger_py.client.tag_filters import SHOWN_MAX, tag_filter_advice
+from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 
 log = structlog.get_logger()
 

@@ -37,7 +37,6 @@ from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, Write
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
@@ -45,6 +44,7 @@ from dledger_py.client.errors import (
     Indefinite,
     Unreachable,
 )
+from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView

@@ -36,8 +36,8 @@ from dledger_py.broker.registration.name_server_addresses import (
 from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state.topics import Topics
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.registrations import crc_of, encode_registration
 from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply

@@ -15,13 +15,14 @@ from attrs import define, frozen
 
 from chaos.checkers.history import Outcome, Tried
 from chaos.recorder import Recorder
-from dledger_py.client import ClientError, Indefinite, ResponseError, retry
-from dledger_py.client.connection import OnRequest, Reply
-from dledger_py.client.members import Members
-from dledger_py.client.pool import Pool
-from dledger_py.client.route_tables import BrokerGroup
-from dledger_py.client.routes import Routes
-from dledger_py.client.unique_ids import UniqueIds
+from dledger_py.client import ClientError, Indefinite, ResponseError
+from dledger_py.client.produce.unique_ids import UniqueIds
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import OnRequest, Reply
+from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.route_tables import BrokerGroup
+from dledger_py.client.transport.routes import Routes
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.sending import SendMessage

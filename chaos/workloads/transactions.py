@@ -12,7 +12,7 @@ from attrs import define, field
 from chaos.checkers.history import Checked, Ended, Outcome
 from chaos.checkers.transactions import TOPIC
 from chaos.workloads.attempts import Attempts, now_ms
-from dledger_py.client.connection import Connection
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
     ROLLBACK,

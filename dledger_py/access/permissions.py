@@ -47,7 +47,9 @@ UPDATE_GROUP: Final = ("Update", Substitute("Create", instead_of="Update"))
 
 BODY_BYTES_MAX: Final = 2 << 20  # decoded before a normal user is known to be allowed anything
 _RETRY: Final = "%RETRY%"
-_HANDOVER: Final = "%HANDOVER%"  # `client.handover` locks queues under this name and the group's
+_HANDOVER: Final = (
+    "%HANDOVER%"  # `client.consume.handover` locks queues under this name and the group's
+)
 
 
 def needs_of(frame: Frame, cluster: str) -> list[Need]:

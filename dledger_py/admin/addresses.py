@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import anyio
 
-from dledger_py.client.connection import parse_address
+from dledger_py.client.transport.connection import parse_address
 
 RESOLVE_S = 2.0
 """After this time the name is used as it is, and the attempt to connect reports the problem."""

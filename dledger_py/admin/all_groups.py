@@ -16,8 +16,8 @@ from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.asking import Requester, decoded, side_by_side
 from dledger_py.admin.membership import merged
 from dledger_py.admin.records import UnknownName
-from dledger_py.client import retry
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
+from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode

@@ -12,7 +12,6 @@ from attrs import evolve, field, frozen
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.records import MEMBERS_HINT, UnknownName
-from dledger_py.client.connection import HeaderT, Reply, open_connection, parse_address
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
 from dledger_py.client.errors import (
     ClientError,
@@ -21,8 +20,9 @@ from dledger_py.client.errors import (
     ResponseError,
     Unreachable,
 )
-from dledger_py.client.routes import parse_name_servers
-from dledger_py.client.tls import Tls, find_context
+from dledger_py.client.transport.connection import HeaderT, Reply, open_connection, parse_address
+from dledger_py.client.transport.routes import parse_name_servers
+from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo

@@ -10,11 +10,11 @@ import anyio
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
 from dledger_py.client import Client, ClientError, Message, PullStatus, Queue, ResponseError
-from dledger_py.client._tasks import open_tasks
 from dledger_py.client.errors import (
     NOT_ADMITTED,
 )
 from dledger_py.client.subscriptions import Selection
+from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.wire.codes import ResponseCode
 
 WAIT_S: Final = 15.0

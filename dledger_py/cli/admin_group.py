@@ -57,7 +57,7 @@ class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic since
     name = "host:port"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        from dledger_py.client.connection import parse_address
+        from dledger_py.client.transport.connection import parse_address
 
         try:
             parse_address(str(value))

@@ -39,18 +39,18 @@ from dledger_py.client.queues import Queue
 
 if TYPE_CHECKING:
     from dledger_py.client.client import Client
-    from dledger_py.client.connecting import connect
     from dledger_py.client.consumer import Consumer
-    from dledger_py.client.popping import PopConsumer
+    from dledger_py.client.factory import connect
+    from dledger_py.client.pop_consumer import PopConsumer
     from dledger_py.client.pull import PullResult, PullStatus
     from dledger_py.client.subscriptions import Sql
     from dledger_py.client.transactions import Transaction, TransactionState
 else:  # loaded at their first use: servers and `Admin` need only the package's connections
     _MODULES = {
         "Client": "client",
-        "connect": "connecting",
+        "connect": "factory",
         "Consumer": "consumer",
-        "PopConsumer": "popping",
+        "PopConsumer": "pop_consumer",
         "PullResult": "pull",
         "PullStatus": "pull",
         "Sql": "subscriptions",

@@ -15,10 +15,7 @@ from typing import Literal
 import anyio
 import msgspec
 
-from dledger_py.client._tasks import Starter
-from dledger_py.client.asking import Asker
-from dledger_py.client.assignment import Services
-from dledger_py.client.connection import Connection
+from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consumer import Consumer, open_consumer
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
@@ -27,8 +24,6 @@ from dledger_py.client.errors import (
     NoRoute,
     SendUncertain,
 )
-from dledger_py.client.members import Members
-from dledger_py.client.membership import Membership
 from dledger_py.client.messages import (
     BODY_BYTES_MAX,
     Message,
@@ -40,16 +35,13 @@ from dledger_py.client.messages import (
     render_properties,
     within,
 )
-from dledger_py.client.metrics import ClientMetrics, MeasuredSender
-from dledger_py.client.pool import Pool
-from dledger_py.client.popping import PopConsumer, open_pop_consumer
-from dledger_py.client.producer import EncodedSend, Producer, Sender, receipt_of
+from dledger_py.client.pop_consumer import PopConsumer, open_pop_consumer
+from dledger_py.client.produce.producer import EncodedSend, Producer, Sender, receipt_of
+from dledger_py.client.produce.recall import recall
+from dledger_py.client.produce.request_reply import Replier, Requests
+from dledger_py.client.produce.unique_ids import UniqueIds
 from dledger_py.client.pull import Puller, PullResult
 from dledger_py.client.queues import Queue
-from dledger_py.client.recalling import recall
-from dledger_py.client.replying import Replier, Requests
-from dledger_py.client.routes import Routes
-from dledger_py.client.stable_addresses import StableConnections
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
     From,
@@ -58,11 +50,19 @@ from dledger_py.client.subscriptions import (
     checked_place,
     parse_subscriptions,
 )
-from dledger_py.client.trace_context import with_context
-from dledger_py.client.tracing import PRODUCER_GROUP as TRACE_GROUP
-from dledger_py.client.tracing import TracedProducer, Tracer
+from dledger_py.client.telemetry.message_trace import PRODUCER_GROUP as TRACE_GROUP
+from dledger_py.client.telemetry.message_trace import TracedProducer, Tracer
+from dledger_py.client.telemetry.metrics import ClientMetrics, MeasuredSender
+from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.client.transactions import Check, Transaction, Transactions
-from dledger_py.client.unique_ids import UniqueIds
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.stable_addresses import StableConnections
+from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body

@@ -35,16 +35,13 @@ import anyio
 import anyio.lowlevel
 from attrs import evolve
 
-from dledger_py.client import retry
-from dledger_py.client._tasks import Starter, open_tasks
-from dledger_py.client.advice import Stall
-from dledger_py.client.assignment import Assignment, Services
+from dledger_py.client.consume.advice import Stall
+from dledger_py.client.consume.assignment import Assignment, Services
+from dledger_py.client.consume.handover import IN_WORK_S
+from dledger_py.client.consume.in_order import InOrder
+from dledger_py.client.consume.queue_reader import QueueReader
 from dledger_py.client.errors import ClientError, ConsumerFailed
-from dledger_py.client.handover import IN_WORK_S
-from dledger_py.client.in_order import InOrder
 from dledger_py.client.messages import Message, Received, within
-from dledger_py.client.metrics import ClientMetrics
-from dledger_py.client.queue_reader import QueueReader
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
@@ -54,7 +51,10 @@ from dledger_py.client.subscriptions import (
     consumer_data,
     retries_of,
 )
-from dledger_py.client.watching import Activity, Probe, watched
+from dledger_py.client.telemetry.metrics import ClientMetrics
+from dledger_py.client.telemetry.probes import Activity, Probe, watched
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id
 

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from dledger_py.client.errors import UnsupportedCompression
 from dledger_py.client.queues import Queue
-from dledger_py.client.trace_context import ProcessSpan
+from dledger_py.client.telemetry.trace_context import ProcessSpan
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.message import (
     COMPRESSED,

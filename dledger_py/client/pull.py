@@ -5,8 +5,7 @@ from enum import Enum
 
 from attrs import frozen
 
-from dledger_py.client.advice import check_tag_filter
-from dledger_py.client.asking import Asker
+from dledger_py.client.consume.advice import check_tag_filter
 from dledger_py.client.errors import (
     MalformedAnswer,
     ResponseError,
@@ -15,8 +14,9 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.messages import Message, as_message, checked_text
 from dledger_py.client.queues import Queue
-from dledger_py.client.routes import Routes
 from dledger_py.client.subscriptions import From, Selection, Sql
+from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.routes import Routes
 from dledger_py.remoting.commands.heartbeats import SQL_EXPRESSION, TAG_EXPRESSION
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.offsets import (

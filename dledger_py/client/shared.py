@@ -26,13 +26,13 @@ from functools import partial
 from typing import Any, Literal
 from weakref import WeakSet
 
-from dledger_py.client import retry
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.errors import ClientClosed
-from dledger_py.client.metrics import Metrics
 from dledger_py.client.sync import Check, Client, connect
-from dledger_py.client.tls import Tls
+from dledger_py.client.telemetry.metrics import Metrics
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.tls import Tls
 
 _OF_THE_CONNECTION = frozenset({"_thread", "_client", "client_id"})
 """The attributes that `Client` sets when it connects. This class looks them up in the connected

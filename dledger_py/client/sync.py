@@ -39,14 +39,13 @@ import anyio
 import anyio.to_thread
 from attrs import field, fields, frozen
 
-from dledger_py.client import connecting, retry
 from dledger_py.client import consumer as async_consumer
+from dledger_py.client import factory
 from dledger_py.client import messages as async_messages
-from dledger_py.client import popping as async_popping
+from dledger_py.client import pop_consumer as async_popping
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
 from dledger_py.client.credentials import FilePath
-from dledger_py.client.loop_thread import LoopThread
 from dledger_py.client.messages import (
     MessageSource,
     Receipt,
@@ -54,13 +53,15 @@ from dledger_py.client.messages import (
     as_seconds,
     report_outcome,
 )
-from dledger_py.client.metrics import Metrics
 from dledger_py.client.pull import PullResult
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
-from dledger_py.client.tls import Tls
-from dledger_py.client.trace_context import ProcessSpan
+from dledger_py.client.telemetry.metrics import Metrics
+from dledger_py.client.telemetry.trace_context import ProcessSpan
 from dledger_py.client.transactions import Transaction, TransactionState
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.loop_thread import LoopThread
+from dledger_py.client.transport.tls import Tls
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -388,7 +389,7 @@ def connect(
         assert check is not None
         return await anyio.to_thread.run_sync(check, message)
 
-    opening = connecting.connect(
+    opening = factory.connect(
         name_servers,
         producer_group=producer_group,
         check=None if check is None else checked,

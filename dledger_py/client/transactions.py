@@ -29,17 +29,17 @@ from enum import Enum
 import anyio
 from attrs import define, evolve, field, frozen
 
-from dledger_py.client import retry
-from dledger_py.client._tasks import Starter
-from dledger_py.client.asking import Asker
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientError, CommitUncertain, ResponseError, SendUncertain
-from dledger_py.client.membership import Membership
 from dledger_py.client.messages import Message, Receipt, as_message
-from dledger_py.client.producer import EncodedSend, Sender, receipt_of
+from dledger_py.client.produce.producer import EncodedSend, Sender, receipt_of
 from dledger_py.client.queues import Queue
-from dledger_py.client.retry import Verdict
-from dledger_py.client.tracing import Tracer
+from dledger_py.client.telemetry.message_trace import Tracer
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.commands.transactions import (
     COMMIT,

@@ -44,7 +44,7 @@ class SecurityFiles:
     def admin(self, namesrv_address: str, timeout_s: float) -> "Admin":
         """An Admin that may do everything. **Raises** InvalidSetting."""
         from dledger_py.admin import Admin
-        from dledger_py.client.tls import make_context
+        from dledger_py.client.transport.tls import make_context
 
         tls = self.tls and make_context(self.ca, self.certificate, self.key)
         if self.key_file is None:

@@ -15,7 +15,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from dledger_py.client.errors import AccessDenied, ClientError
-from dledger_py.client.tls import Tls, find_context
+from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console import assets
 from dledger_py.console.checks import HEADERS, Rejected, is_own_host, read_form
 from dledger_py.console.pages import (

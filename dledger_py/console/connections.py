@@ -11,9 +11,9 @@ import trio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.admin import Admin, MemberState, NameServerState
-from dledger_py.client.connection import SILENT_S, HeaderT, Reply
 from dledger_py.client.errors import CallTimedOut, ClientError, Unreachable
-from dledger_py.client.pool import Pool
+from dledger_py.client.transport.connection import SILENT_S, HeaderT, Reply
+from dledger_py.client.transport.pool import Pool
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.schema import Request

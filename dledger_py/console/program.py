@@ -10,8 +10,8 @@ import structlog
 import trio
 from attrs import frozen
 
-from dledger_py.client.routes import parse_name_servers
-from dledger_py.client.tls import find_context
+from dledger_py.client.transport.routes import parse_name_servers
+from dledger_py.client.transport.tls import find_context
 from dledger_py.console.serving import load, serve
 from dledger_py.runtime import descriptors, logs, process
 from dledger_py.runtime.addresses import join_address

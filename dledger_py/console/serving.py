@@ -11,7 +11,7 @@ import trio
 if TYPE_CHECKING:
     import ssl
 
-    from dledger_py.client.tls import Tls
+    from dledger_py.client.transport.tls import Tls
 
 log = structlog.get_logger()
 

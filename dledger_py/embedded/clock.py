@@ -20,7 +20,7 @@ import trio
 
 from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import ClockOffset
-from dledger_py.client.watching import Caller, Watch
+from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import POLL_S, TIMEOUT_S, Group
 from dledger_py.embedded.journal import Journal

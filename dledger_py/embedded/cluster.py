@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from dledger_py.broker.environment import ClockOffset
-from dledger_py.client.watching import WATCHES
+from dledger_py.client.telemetry.probes import WATCHES
 from dledger_py.embedded.clock import Clock
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import Group

@@ -1,6 +1,6 @@
 """A thread with a Trio loop that holds a context manager open, and calls into it from outside.
 
-`client.loop_thread` does not serve here: its callers always block, and a failure inside the manager
+`client.transport.loop_thread` does not serve here: its callers always block, and a failure inside the manager
 reaches them only at the end.
 """
 
@@ -17,7 +17,7 @@ import anyio
 import anyio.lowlevel
 import trio
 
-from dledger_py.client.watching import Caller
+from dledger_py.client.telemetry.probes import Caller
 from dledger_py.embedded.clock import CALLER
 from dledger_py.embedded.errors import ClusterError
 

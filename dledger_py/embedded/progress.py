@@ -3,7 +3,7 @@
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.pops import Checkpoint, Held, PopQueue
 from dledger_py.client.messages import Message
-from dledger_py.client.watching import Watch
+from dledger_py.client.telemetry.probes import Watch
 from dledger_py.embedded.journal import is_for
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 

@@ -11,7 +11,7 @@ from attrs import field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.produce.half_records import read_half
-from dledger_py.client.watching import Caller, Watch
+from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.journal import Journal, failures, is_kept
 from dledger_py.embedded.progress import GroupProgress
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION, MessageModel

@@ -19,11 +19,11 @@ from typing import Final, Protocol
 import trio
 from attrs import frozen
 
-from dledger_py.client.connection import Connection, HeaderT, Reply
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import CallTimedOut, ClientError, ConnectionLost
-from dledger_py.client.members import Members
-from dledger_py.client.retry import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, BackOff
+from dledger_py.client.transport.connection import Connection, HeaderT, Reply
+from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, BackOff
 from dledger_py.proxy.clocks import BrokerClocks
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.name_servers import NameServers

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from google.protobuf.duration_pb2 import Duration
 
-from dledger_py.client.retry import DELAY_LEVELS_S
+from dledger_py.client.transport.retry import DELAY_LEVELS_S
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GroupConfig

@@ -5,10 +5,10 @@ from typing import Final
 import trio
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.client.connection import Connection, OnRequest
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Unreachable
-from dledger_py.client.pool import Pool
+from dledger_py.client.transport.connection import Connection, OnRequest
+from dledger_py.client.transport.pool import Pool
 from dledger_py.runtime.client_tls import ClientTls
 
 CONNECT_S: Final = 1.0  # then another server is tried, while this attempt goes on

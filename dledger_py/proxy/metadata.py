@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 import trio
 from attrs import evolve, field, frozen
 
-from dledger_py.client.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.cache import Cache
 from dledger_py.proxy.name_servers import NameServers

@@ -7,7 +7,7 @@ import structlog
 import trio
 
 from dledger_py.client.errors import ClientError
-from dledger_py.client.route_tables import BrokerGroup
+from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.statuses import Transient
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body

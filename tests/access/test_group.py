@@ -6,9 +6,9 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.access.users import User, Users
 from dledger_py.broker.state.feature_level import USERS
-from dledger_py.client.connection import open_connection
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.users import RegisteredUsers

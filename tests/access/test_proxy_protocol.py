@@ -10,9 +10,9 @@ from structlog.testing import capture_logs
 
 from dledger_py import native
 from dledger_py.access.refusals import FAILURES_MAX, Refusals
-from dledger_py.client.connection import open_connection
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig

@@ -7,7 +7,7 @@ from pathlib import Path
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.client.connection import open_connection
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig

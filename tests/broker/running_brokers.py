@@ -16,7 +16,7 @@ from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.state.feature_level import HIGHEST
-from dledger_py.client.connection import Connection, Reply, open_connection
+from dledger_py.client.transport.connection import Connection, Reply, open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.sending import SendMessage

@@ -10,9 +10,9 @@ from dledger_py.broker.consume import topic_queues
 from dledger_py.broker.consume.assignments import shared_by_pop
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.state.topics import TopicConfig, Topics
+from dledger_py.client.consume.rebalance import averaged
 from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.client.queues import Queue
-from dledger_py.client.rebalance import averaged
 from dledger_py.remoting.commands.assignments import (
     AssignmentQuestion,
     Assignments,

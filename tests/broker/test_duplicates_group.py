@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dledger_py.broker.retention import retention
-from dledger_py.client.connection import Connection
+from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger import snapshotter
 from dledger_py.remoting.commands.operations import TransferLeadership
 from dledger_py.remoting.commands.sending import SendMessage

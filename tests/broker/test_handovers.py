@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.locks import (

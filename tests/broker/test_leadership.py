@@ -14,7 +14,7 @@ from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.errors import DiskLow, NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership import leadership as module
 from dledger_py.broker.leadership.leadership import Leadership
-from dledger_py.client.connection import open_connection
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.router import RequestContext

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from dledger_py.broker.transaction.check_back import CheckTimes
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
 from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings

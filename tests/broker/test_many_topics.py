@@ -13,8 +13,9 @@ import trio
 
 import dledger_py
 from dledger_py.admin import Admin
-from dledger_py.client import connect, membership
-from dledger_py.client.connection import open_connection, parse_address
+from dledger_py.client import connect
+from dledger_py.client.transport import heartbeats
+from dledger_py.client.transport.connection import open_connection, parse_address
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import DeleteGroup
@@ -141,7 +142,7 @@ async def test_a_new_consumer_does_not_announce_the_other_groups_of_its_client(m
         announced.append([consumer.group_name for consumer in data.consumer_data_set])
         return encode_heartbeat(data)
 
-    monkeypatch.setattr(membership, "encode_heartbeat", encode)
+    monkeypatch.setattr(heartbeats, "encode_heartbeat", encode)
     async with open_cluster() as cluster, AsyncExitStack() as stack:
         mq = await stack.enter_async_context(connect(cluster.address, timeout_s=TIMEOUT_S))
         await mq.send("Orders", b"paid")

@@ -12,7 +12,7 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.app import Broker
 from dledger_py.broker.node import Node, serve
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings
-from dledger_py.client.connection import open_connection
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from tests.broker.running_brokers import LOOK_S, PATIENCE_S, send
 

@@ -12,8 +12,8 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.consume.long_polls import LongPolls
 from dledger_py.broker.formats import UNIT, UNIT_PLACE
 from dledger_py.broker.settings.config import LedgerSettings
-from dledger_py.client.connection import open_connection
 from dledger_py.client.errors import ConnectionLost, ResponseError
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.ledger.errors import Indefinite
 from dledger_py.remoting.commands.clients import GetConsumerIds, Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (

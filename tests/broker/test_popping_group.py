@@ -4,7 +4,7 @@ from typing import Any
 
 import trio
 
-from dledger_py.client.connection import Connection
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.popping import Handle, PopReply

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from dledger_py.broker.registration import registrar
-from dledger_py.client.connection import open_connection
 from dledger_py.client.errors import ClientError
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig

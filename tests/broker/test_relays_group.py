@@ -2,8 +2,8 @@
 
 import pytest
 
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,

@@ -12,8 +12,8 @@ from dledger_py.broker import listening
 from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
 from dledger_py.broker.produce import deduplication_loader
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import Connection
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.remoting.commands.clients import (
     ConsumerIds,

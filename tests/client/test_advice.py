@@ -6,8 +6,10 @@ from collections.abc import Callable
 import anyio
 import pytest
 
-from dledger_py.client import ClientIdTaken, advice, connect, membership
-from dledger_py.client.advice import LoopLag, Matches
+from dledger_py.client import ClientIdTaken, connect
+from dledger_py.client.consume import advice
+from dledger_py.client.consume.advice import LoopLag, Matches
+from dledger_py.client.transport import heartbeats
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import BEAT, FakeBroker, connected, running_cluster
 from tests.client.fake_servers import Peer, on_both_loops
@@ -125,7 +127,7 @@ async def test_a_new_member_fails_when_its_client_id_is_in_use() -> None:
 def test_a_member_that_has_worked_for_long_goes_on_and_logs_it(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(membership, "NEWCOMER_S", -1.0)
+    monkeypatch.setattr(heartbeats, "NEWCOMER_S", -1.0)
 
     async def main() -> None:
         async with running_cluster() as cluster:

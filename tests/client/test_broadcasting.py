@@ -4,8 +4,10 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from dledger_py.client import assignment, connect, retry
-from dledger_py.client.retry import BackOff
+from dledger_py.client import connect
+from dledger_py.client.consume import assignment
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.commands.heartbeats import MessageModel, decode_heartbeat
 from tests.client.fake_broker import BEAT, COMMIT, MEMBERS, QUERY_OFFSET, connected, running_cluster
 from tests.client.fake_servers import on_both_loops

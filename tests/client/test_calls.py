@@ -3,14 +3,14 @@
 import anyio
 import pytest
 
-from dledger_py.client import calls
+from dledger_py.client.transport import pending_call
 from dledger_py.remoting.wire.frame import Frame
 from tests.client.fake_servers import on_both_loops
 
 
 @on_both_loops
 async def test_an_answer_wakes_who_waits() -> None:
-    kind, now = calls.of_this_loop()
+    kind, now = pending_call.of_this_loop()
     call = kind(now(), now() + 1)
     got: list[Frame] = []
 
@@ -27,7 +27,7 @@ async def test_an_answer_wakes_who_waits() -> None:
 
 @on_both_loops
 async def test_a_failure_is_raised_where_it_is_waited_for() -> None:
-    kind, now = calls.of_this_loop()
+    kind, now = pending_call.of_this_loop()
     call = kind(now(), now() + 1)
 
     async def wait() -> None:
@@ -42,10 +42,10 @@ async def test_a_failure_is_raised_where_it_is_waited_for() -> None:
 
 @on_both_loops
 async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
-    kind, now = calls.of_this_loop()
+    kind, now = pending_call.of_this_loop()
     ended: list[str] = []
 
-    async def wait(call: calls.Call) -> None:
+    async def wait(call: pending_call.Call) -> None:
         try:
             await call.wait()
         except anyio.get_cancelled_exc_class():
@@ -66,7 +66,7 @@ async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
 
 @on_both_loops
 async def test_the_clock_is_the_loops() -> None:
-    _, now = calls.of_this_loop()
+    _, now = pending_call.of_this_loop()
 
     before, between, after = now(), anyio.current_time(), now()
 

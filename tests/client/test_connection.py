@@ -4,13 +4,6 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from dledger_py.client import connection as connection_module
-from dledger_py.client.connection import (
-    Connection,
-    ConnectionStatistics,
-    open_connection,
-    parse_address,
-)
 from dledger_py.client.errors import (
     CallTimedOut,
     ClientClosed,
@@ -20,6 +13,13 @@ from dledger_py.client.errors import (
     Refused,
     ResponseError,
     Unreachable,
+)
+from dledger_py.client.transport import connection as connection_module
+from dledger_py.client.transport.connection import (
+    Connection,
+    ConnectionStatistics,
+    open_connection,
+    parse_address,
 )
 from dledger_py.remoting.wire.frame import Frame, encode_request, encode_response
 from tests.client.fake_servers import FakeServer, Peer, on_both_loops, running

@@ -9,17 +9,10 @@ import anyio.abc
 import anyio.lowlevel
 import pytest
 
-from dledger_py.client import (
-    Client,
-    Consumer,
-    ConsumerFailed,
-    Message,
-    Queue,
-    assignment,
-    connect,
-    retry,
-)
-from dledger_py.client.retry import BackOff
+from dledger_py.client import Client, Consumer, ConsumerFailed, Message, Queue, connect
+from dledger_py.client.consume import assignment
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import (
     BEAT,

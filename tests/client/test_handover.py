@@ -3,8 +3,9 @@
 import anyio
 import pytest
 
-from dledger_py.client import assignment, connect, handover
-from dledger_py.client.handover import lock_group
+from dledger_py.client import connect
+from dledger_py.client.consume import assignment, handover
+from dledger_py.client.consume.handover import lock_group
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import COMMIT, MEMBERS, NOTIFY, FakeBroker, connected
 from tests.client.fake_locks import Locks, locking, nothing_comes

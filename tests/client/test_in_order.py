@@ -1,6 +1,6 @@
 """One message of each queue is handed out at a time."""
 
-from dledger_py.client.in_order import InOrder
+from dledger_py.client.consume.in_order import InOrder
 
 
 def test_the_next_of_a_queue_waits_for_the_one_before() -> None:

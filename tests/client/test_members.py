@@ -4,8 +4,8 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from dledger_py.client.members import AVOID_S, STALE_S, Members
-from dledger_py.client.route_tables import BrokerGroup
+from dledger_py.client.transport.member_choice import AVOID_S, STALE_S, Members
+from dledger_py.client.transport.route_tables import BrokerGroup
 
 GROUP = BrokerGroup("broker-a", {0: "h:0", 2: "h:2", 3: "h:3"})
 

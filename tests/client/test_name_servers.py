@@ -7,16 +7,10 @@ from collections.abc import Iterator
 import anyio
 import pytest
 
-from dledger_py.client import (
-    ClientError,
-    InvalidAddress,
-    NoNameServer,
-    Unreachable,
-    connect,
-    name_servers,
-)
-from dledger_py.client.other_protocols import spoken
-from dledger_py.client.routes import parse_name_servers
+from dledger_py.client import ClientError, InvalidAddress, NoNameServer, Unreachable, connect
+from dledger_py.client.transport import name_servers
+from dledger_py.client.transport.other_protocols import spoken
+from dledger_py.client.transport.routes import parse_name_servers
 from tests.client.fake_broker import FakeBroker, FakeNameServer
 from tests.client.fake_servers import FakeServer, on_both_loops, running
 

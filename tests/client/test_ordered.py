@@ -3,13 +3,10 @@
 import anyio
 import pytest
 
-from dledger_py.client import (
-    assignment,
-    connect,
-    queue_reader,
-    retry,
-)
-from dledger_py.client.retry import BackOff
+from dledger_py.client import connect
+from dledger_py.client.consume import assignment, queue_reader
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import NOTIFY, PULL
 from tests.client.fake_locks import LOCK, locking, nothing_comes, place

@@ -9,12 +9,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from dledger_py.client._tasks import open_tasks
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import checked_topic
-from dledger_py.client.popping import open_pop_consumer
+from dledger_py.client.pop_consumer import open_pop_consumer
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import parse_subscriptions
+from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.commands.popping import (
     AckMessage,
     AckMessages,

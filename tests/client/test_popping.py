@@ -7,8 +7,9 @@ import anyio
 import pytest
 from attrs import define, field
 
-from dledger_py.client import Client, ConsumerFailed, Sql, retry
-from dledger_py.client.retry import BackOff
+from dledger_py.client import Client, ConsumerFailed, Sql
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.commands.heartbeats import ConsumeType, decode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.popping import BatchAck, BatchAcks, decode_handle

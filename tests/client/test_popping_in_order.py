@@ -7,10 +7,11 @@ import anyio
 import pytest
 from attrs import define, field
 
-from dledger_py.client import Client, retry
-from dledger_py.client.pop_order import PopOrder
+from dledger_py.client import Client
+from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.queues import Queue
-from dledger_py.client.retry import BackOff
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.popping import BatchAcks, decode_handle
 from dledger_py.remoting.wire.frame import Frame, encode_response

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.client.progress import Progress
+from dledger_py.client.consume.offset_tracker import Progress
 
 
 def test_with_nothing_in_hand_the_next_offset_is_committed() -> None:

@@ -1,6 +1,6 @@
 """Which queue a message goes to: tables."""
 
-from dledger_py.client.queue_choice import RoundRobin, by_key
+from dledger_py.client.produce.queue_choice import RoundRobin, by_key
 from dledger_py.client.queues import Queue
 
 A = [Queue("t", "broker-a", number) for number in range(2)]

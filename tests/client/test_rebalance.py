@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dledger_py.client.consume.rebalance import averaged, change
 from dledger_py.client.queues import Queue
-from dledger_py.client.rebalance import averaged, change
 
 
 def queues_of(count: int, topic: str = "orders", broker: str = "broker-a") -> list[Queue]:

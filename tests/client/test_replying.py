@@ -8,7 +8,8 @@ import anyio.lowlevel
 import pytest
 from attrs import define, field
 
-from dledger_py.client import Client, Message, NoReply, ResponseError, SendRefused, assignment
+from dledger_py.client import Client, Message, NoReply, ResponseError, SendRefused
+from dledger_py.client.consume import assignment
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.wire.frame import Frame, encode_request, encode_response
 from dledger_py.remoting.wire.properties import append, decode

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dledger_py.client import retry
-from dledger_py.client.retry import BackOff, Verdict
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff, Verdict
 
 
 @pytest.mark.parametrize(

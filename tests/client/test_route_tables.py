@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dledger_py.client.queues import Queue
-from dledger_py.client.route_tables import inherit, parse_route
+from dledger_py.client.transport.route_tables import inherit, parse_route
 
 
 def route_body(members: dict[str, str], *, read: int = 2, write: int = 3, perm: int = 6) -> bytes:

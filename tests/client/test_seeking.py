@@ -5,7 +5,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from dledger_py.client import Consumer, NoQueue, Queue, ResponseError, assignment
+from dledger_py.client import Consumer, NoQueue, Queue, ResponseError
+from dledger_py.client.consume import assignment
 from dledger_py.client.subscriptions import From
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected

@@ -4,9 +4,11 @@ import anyio
 import pytest
 from attrs import define, field
 
-from dledger_py.client import Client, Message, assignment, retry
+from dledger_py.client import Client, Message
 from dledger_py.client import consumer as consumer_module
-from dledger_py.client.retry import BackOff, delay_level
+from dledger_py.client.consume import assignment
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff, delay_level
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from dledger_py.client import ConsumerFailed, Sql, assignment
+from dledger_py.client import ConsumerFailed, Sql
+from dledger_py.client.consume import assignment
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.wire.frame import encode_response
 from tests.client.fake_broker import BEAT, PULL, connected

@@ -7,10 +7,11 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from dledger_py.client import TransactionState, connect, retry, stable_addresses
-from dledger_py.client import connection as connection_module
-from dledger_py.client.connection import open_connection
+from dledger_py.client import TransactionState, connect
 from dledger_py.client.errors import CallTimedOut, ConnectionLost, ResponseError, Unreachable
+from dledger_py.client.transport import connection as connection_module
+from dledger_py.client.transport import retry, stable_addresses
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.wire.codes import CLOSING, RequestCode
 from dledger_py.remoting.wire.frame import encode_response

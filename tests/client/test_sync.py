@@ -22,13 +22,13 @@ from dledger_py.client import (
     Sql,
     TransactionState,
     Unreachable,
-    assignment,
     connect,
-    retry,
     sync,
 )
+from dledger_py.client.consume import assignment
 from dledger_py.client.consumer import Consumer
-from dledger_py.client.retry import BackOff
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.wire.frame import encode_response
 from tests.client.fake_broker import BEAT, SEND, Cluster, running_cluster
 from tests.client.test_replying import SEND_REPLY

@@ -5,8 +5,8 @@ import ssl
 import pytest
 
 from dledger_py.client import InvalidSetting, TlsFailed, Unreachable, connect
-from dledger_py.client.connection import open_connection
-from dledger_py.client.tls import find_context
+from dledger_py.client.transport.connection import open_connection
+from dledger_py.client.transport.tls import find_context
 from dledger_py.runtime.client_tls import ClientTls
 from tests.remoting.test_server import serving
 from tests.remoting.test_server_tls import OTHER_CA, trusting

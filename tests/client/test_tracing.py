@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from dledger_py.admin.traces import Trace, trace_of
-from dledger_py.client import Client, Outgoing, SendRefused, assignment, connect, tracing
-from dledger_py.client.tracing import TOPIC
+from dledger_py.client import Client, Outgoing, SendRefused, connect
+from dledger_py.client.consume import assignment
+from dledger_py.client.telemetry import message_trace
+from dledger_py.client.telemetry.message_trace import TOPIC
 from dledger_py.remoting.wire.frame import encode_response
 from dledger_py.remoting.wire.message import decode_record
 from dledger_py.remoting.wire.properties import decode
@@ -122,7 +124,7 @@ async def test_many_records_go_in_several_messages() -> None:
         for each in cluster.store.queues[TOPIC, 0]
     ]
     assert len(keys) > 2
-    assert max(keys) <= tracing.KEYS_CHARACTERS
+    assert max(keys) <= message_trace.KEYS_CHARACTERS
 
 
 @on_both_loops

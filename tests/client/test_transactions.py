@@ -17,9 +17,9 @@ from dledger_py.client import (
     SendUncertain,
     TransactionState,
     connect,
-    retry,
 )
 from dledger_py.client import transactions as transactions_module
+from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request, encode_response
 from dledger_py.remoting.wire.message import decode_record

@@ -5,7 +5,7 @@ import os
 from attrs import evolve
 
 from dledger_py.client.environment import THIS_MACHINE
-from dledger_py.client.unique_ids import UniqueIds
+from dledger_py.client.produce.unique_ids import UniqueIds
 
 
 def test_the_layout_is_javas() -> None:

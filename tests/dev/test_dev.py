@@ -10,7 +10,7 @@ from attrs import evolve, fields
 
 from dledger_py.actors import FailStop
 from dledger_py.client import connect
-from dledger_py.client.connection import parse_address
+from dledger_py.client.transport.connection import parse_address
 from dledger_py.dev.app import serve
 from dledger_py.dev.arguments import Arguments
 from dledger_py.proxy.proto import service_pb2 as rpc

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from dledger_py.client.connection import open_connection
 from dledger_py.client.errors import ConnectionLost
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.state import known_stable_ports
 from dledger_py.ledger.config import split_address

@@ -9,7 +9,7 @@ from __future__ import annotations
 import trio
 from security import Access
 
-from dledger_py.client.connection import Connection
+from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import decode_body, parse
 from dledger_py.remoting.commands.operations import GetConsumerConnections
 from dledger_py.remoting.commands.queries import ViewMessage

@@ -12,7 +12,7 @@ import trio
 from starlette.applications import Starlette
 from structlog.testing import capture_logs
 
-from dledger_py.client.connection import open_connection
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.console.web_server import serve_app
 from dledger_py.ledger import peer_listener

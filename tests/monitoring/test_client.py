@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry, generate_latest
 
 from dledger_py.client import SendRefused, connect, sync
-from dledger_py.client.trace_context import with_context
+from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.embedded import open_cluster
 from tests.monitoring.scraping import PATIENCE_S, Scraped
 

@@ -9,7 +9,7 @@ CODE = (
     "broker/monitoring/*.py",
     "namesrv/monitor.py",
     "dledger_py/monitoring/*.py",
-    "dledger_py/client/metrics.py",
+    "dledger_py/client/telemetry/metrics.py",
 )
 
 

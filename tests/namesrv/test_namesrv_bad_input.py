@@ -7,7 +7,7 @@ from typing import Any
 import structlog
 import trio
 
-from dledger_py.client.connection import open_connection
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.routing import GetClusterInfo

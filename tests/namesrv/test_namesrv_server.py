@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from dledger_py.actors import FailStop
-from dledger_py.client.connection import Connection, open_connection
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.cluster.errors import ServerFailed
 from dledger_py.cluster.servers import ServerProcess
 from dledger_py.namesrv.app import NameServer

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dledger_py.client.route_tables import BrokerGroup
+from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.statuses import ProxyError
@@ -71,7 +71,7 @@ async def test_a_held_request_leaves_a_deposed_leader_that_is_silent(nursery, mo
 
 async def test_a_pop_outlasts_the_timeouts_of_other_requests(nursery, monkeypatch):
     monkeypatch.setattr("dledger_py.proxy.brokers.ATTEMPT_TIMEOUT_S", 0)
-    monkeypatch.setattr("dledger_py.client.connection.SILENT_S", 0)
+    monkeypatch.setattr("dledger_py.client.transport.connection.SILENT_S", 0)
     asked = trio.Event()
     brokers = brokers_of(nursery, {"a": await start_member(nursery, [], asked)})
     once = SimpleNamespace(deadline=0, signed=SENDER.signed)

@@ -5,7 +5,7 @@ import gzip
 import pytest
 import trio
 
-from dledger_py.client.connection import Connection
+from dledger_py.client.transport.connection import Connection
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from tests.proxy.consumers import (

@@ -31,8 +31,8 @@ BROAD_EXCEPT_ALLOWED = {
     "broker/monitoring/monitor.py",
     "dledger_py/actors/incarnation.py",
     "dledger_py/cli/main.py",
-    "dledger_py/client/connection.py",
-    "dledger_py/client/loop_thread.py",
+    "dledger_py/client/transport/connection.py",
+    "dledger_py/client/transport/loop_thread.py",
     "dledger_py/client/transactions.py",  # what a user's `check` raises
     "dledger_py/console/app.py",
     "dledger_py/console/serving.py",

@@ -11,8 +11,8 @@ import pytest
 
 def test_no_broker_is_imported_before_a_fixture_is_used():
     assert "dledger_py.broker" not in sys.modules
-    import dledger_py.client.pool
-    assert "@pytest_ar" not in vars(dledger_py.client.pool)  # not rewritten
+    import dledger_py.client.transport.pool
+    assert "@pytest_ar" not in vars(dledger_py.client.transport.pool)  # not rewritten
 
 @pytest.mark.trio
 async def test_forgets_await(rocketmq):

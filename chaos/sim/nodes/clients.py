@@ -31,7 +31,7 @@ from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.members import CLIENT_PORT, NAME_SERVER, address_of, only_cancelled
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.client import Client, ClientError, SendRefused, SendUncertain, connect
-from dledger_py.client.connection import open_connection
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.operations import ChangeMembers, TransferLeadership
 from dledger_py.remoting.wire.schema import Request
 

@@ -21,7 +21,7 @@ from chaos.sim.nodes.members import CLIENT_PORT, address_of
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.client import ClientError
-from dledger_py.client.connection import Connection, open_connection
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.popping import (
     ANY_QUEUE,

@@ -15,8 +15,8 @@ from attrs import define, field
 
 from dledger_py.access.forwarding import proxied_fields
 from dledger_py.access.permissions import PUB, SUB, on_group, on_topic
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import ClientError
+from dledger_py.client.transport.connection import Connection
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.name_servers import NameServers

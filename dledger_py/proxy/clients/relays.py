@@ -13,7 +13,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.access.permissions import PUB, SUB, on_group, on_topic
-from dledger_py.client.connection import Connection
+from dledger_py.client.transport.connection import Connection
 from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import message_of

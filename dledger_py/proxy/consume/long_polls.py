@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import trio
 from attrs import define, field
 
-from dledger_py.client.retry import CALL_TIMEOUT_S
+from dledger_py.client.transport.retry import CALL_TIMEOUT_S
 from dledger_py.proxy.brokers import RESERVE_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import LONG_POLLING_S

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.client.retry import CALL_TIMEOUT_S
+from dledger_py.client.transport.retry import CALL_TIMEOUT_S
 from dledger_py.proxy.brokers import RESERVE_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.receipts import Delivery

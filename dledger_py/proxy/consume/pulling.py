@@ -6,8 +6,8 @@ import trio
 from attrs import define, evolve
 
 from dledger_py.access.permissions import SUB, on_topic
-from dledger_py.client.connection import Reply
 from dledger_py.client.pull import PULL_CODES
+from dledger_py.client.transport.connection import Reply
 from dledger_py.grpc.calls import Call
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of

@@ -13,8 +13,8 @@ from typing import Final
 from attrs import evolve, frozen
 from google.protobuf.duration_pb2 import Duration
 
-from dledger_py.client.connection import Reply
 from dledger_py.client.subscriptions import RETRY_PREFIX
+from dledger_py.client.transport.connection import Reply
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb

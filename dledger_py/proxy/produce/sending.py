@@ -17,7 +17,7 @@ import trio
 from attrs import define
 
 from dledger_py.access.permissions import PUB
-from dledger_py.client.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import type_of

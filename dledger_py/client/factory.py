@@ -3,20 +3,20 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from dledger_py.client import retry
-from dledger_py.client._tasks import open_tasks
 from dledger_py.client.client import PRODUCER_GROUP, Client
-from dledger_py.client.connection import Connection
 from dledger_py.client.credentials import FilePath, find_credentials
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
 from dledger_py.client.messages import checked_text, within
-from dledger_py.client.metrics import Metrics, open_metrics
-from dledger_py.client.name_servers import find_name_server
-from dledger_py.client.pool import Pool
-from dledger_py.client.routes import Routes, parse_name_servers
 from dledger_py.client.subscriptions import checked_group
-from dledger_py.client.tls import Tls, find_context
+from dledger_py.client.telemetry.metrics import Metrics, open_metrics
 from dledger_py.client.transactions import Check
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.name_servers import find_name_server
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.routes import Routes, parse_name_servers
+from dledger_py.client.transport.tasks import open_tasks
+from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.wire.frame import Frame
 
 

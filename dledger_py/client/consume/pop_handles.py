@@ -5,13 +5,13 @@ import math
 import anyio
 from attrs import define, evolve
 
-from dledger_py.client.asking import Asker
-from dledger_py.client.connection import Reply
+from dledger_py.client.consume.pop_acks import COMPLETE_S
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import Message
-from dledger_py.client.pop_acks import COMPLETE_S
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.queue_requests import Asker
 from dledger_py.remoting.commands.popping import (
     ChangeInvisibleTime,
     Handle,

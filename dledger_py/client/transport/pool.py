@@ -11,12 +11,17 @@ from collections.abc import Callable
 
 import anyio
 
-from dledger_py.client._tasks import Starter
-from dledger_py.client.connection import Connection, OnRequest, open_connection, parse_address
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
 from dledger_py.client.errors import ClientClosed, ClientError, Unreachable
-from dledger_py.client.watching import WATCHES, Watch
+from dledger_py.client.telemetry.probes import WATCHES, Watch
+from dledger_py.client.transport.connection import (
+    Connection,
+    OnRequest,
+    open_connection,
+    parse_address,
+)
+from dledger_py.client.transport.tasks import Starter
 
 FLUSH_S = 1.0
 """How long a client that closes waits until its last bytes are sent."""

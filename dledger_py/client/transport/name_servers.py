@@ -15,8 +15,6 @@ from collections.abc import Mapping, Sequence
 
 import anyio
 
-from dledger_py.client import retry
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     AccessDenied,
@@ -28,9 +26,11 @@ from dledger_py.client.errors import (
     ResponseError,
     Unreachable,
 )
-from dledger_py.client.pool import Pool
-from dledger_py.client.route_tables import DEFAULT_TOPIC
-from dledger_py.client.routes import DEFAULT_PORT
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
+from dledger_py.client.transport.routes import DEFAULT_PORT
 from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 

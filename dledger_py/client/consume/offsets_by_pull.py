@@ -7,11 +7,11 @@ and the next offset, too, and a binary search finds a time.
 from datetime import datetime
 from typing import Final
 
-from dledger_py.client.asking import Asker
-from dledger_py.client.connection import Reply
 from dledger_py.client.pull import PULL_CODES, PullReply, as_timestamp_ms, pull_request, records
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
+from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.queue_requests import Asker
 
 BEYOND_THE_END: Final = 2**53
 """A pull from here reads no message."""

@@ -22,21 +22,21 @@ from contextlib import asynccontextmanager
 import anyio
 from attrs import define, field, frozen
 
-from dledger_py.client import retry
-from dledger_py.client.asking import Asker
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import (
     AccessDenied,
     NoRoute,
     ResponseError,
 )
-from dledger_py.client.membership import Membership
 from dledger_py.client.messages import Message, Received, as_datetime, render_properties
 from dledger_py.client.queues import Queue
-from dledger_py.client.retry import Verdict
-from dledger_py.client.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
-from dledger_py.client.routes import Routes
-from dledger_py.client.trace_context import with_context
+from dledger_py.client.telemetry.trace_context import with_context
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
+from dledger_py.client.transport.routes import Routes
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire import schema

@@ -17,7 +17,6 @@ from typing import TypeVar
 
 import anyio
 
-from dledger_py.client.connection import parse_address
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     AccessDenied,
@@ -27,8 +26,9 @@ from dledger_py.client.errors import (
     NoRoute,
     ResponseError,
 )
-from dledger_py.client.pool import Pool
-from dledger_py.client.route_tables import DEFAULT_TOPIC, TopicRoute, inherit, parse_route
+from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, TopicRoute, inherit, parse_route
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute

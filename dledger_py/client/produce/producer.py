@@ -25,8 +25,6 @@ import anyio
 import msgspec
 from attrs import define
 
-from dledger_py.client import calls, queue_choice, retry
-from dledger_py.client.connection import Connection
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import (
     NOT_ADMITTED,
@@ -42,14 +40,17 @@ from dledger_py.client.errors import (
     no_such_queue,
     worded,
 )
-from dledger_py.client.members import Members
 from dledger_py.client.messages import Receipt
-from dledger_py.client.pool import Pool
+from dledger_py.client.produce import queue_choice
+from dledger_py.client.produce.signed_sends import SendSigner
 from dledger_py.client.queues import Queue
-from dledger_py.client.retry import Verdict
-from dledger_py.client.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES, TopicRoute
-from dledger_py.client.routes import Routes
-from dledger_py.client.signed_sends import SendSigner
+from dledger_py.client.transport import pending_call, retry
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES, TopicRoute
+from dledger_py.client.transport.routes import Routes
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
 
@@ -161,7 +162,7 @@ class Producer:
         self._members = members
         self._group = group
         self._now_s = now_s
-        _, self._now = calls.of_this_loop()
+        _, self._now = pending_call.of_this_loop()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
         self._heads: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
             defaultdict(dict)

@@ -1,6 +1,6 @@
 """Taking back a message that was sent with a delay."""
 
-from dledger_py.client.assignment import Services
+from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import Receipt
 from dledger_py.client.queues import Queue

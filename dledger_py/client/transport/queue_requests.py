@@ -9,8 +9,6 @@ from collections.abc import Callable
 
 import anyio
 
-from dledger_py.client import retry
-from dledger_py.client.connection import HeaderT, Reply
 from dledger_py.client.errors import (
     CallTimedOut,
     ClientClosed,
@@ -19,12 +17,14 @@ from dledger_py.client.errors import (
     ResponseError,
     Unreachable,
 )
-from dledger_py.client.members import Members
-from dledger_py.client.pool import Pool
 from dledger_py.client.queues import Queue
-from dledger_py.client.retry import Verdict
-from dledger_py.client.route_tables import BrokerGroup
-from dledger_py.client.routes import Routes
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import HeaderT, Reply
+from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.route_tables import BrokerGroup
+from dledger_py.client.transport.routes import Routes
 from dledger_py.remoting.wire.schema import Request
 
 

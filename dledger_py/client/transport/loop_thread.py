@@ -22,7 +22,7 @@ import anyio
 from anyio.from_thread import BlockingPortal
 
 from dledger_py.client.errors import ClientClosed, ClientForked
-from dledger_py.client.unique_ids import forks
+from dledger_py.client.produce.unique_ids import forks
 
 T = TypeVar("T")
 

@@ -17,13 +17,13 @@ from typing import Final
 
 import anyio
 
-from dledger_py.client import retry
-from dledger_py.client._tasks import Starter
-from dledger_py.client.connection import SILENT_S, Connection
 from dledger_py.client.errors import ClientClosed, ClientError
-from dledger_py.client.membership import Membership
-from dledger_py.client.pool import Pool
-from dledger_py.client.routes import REFRESH_S, Routes
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import SILENT_S, Connection
+from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.routes import REFRESH_S, Routes
+from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 logger = logging.getLogger(__name__)

@@ -30,11 +30,13 @@ import anyio
 import anyio.lowlevel
 from attrs import evolve
 
-from dledger_py.client import retry
-from dledger_py.client._tasks import Starter, open_tasks
-from dledger_py.client.advice import Stall
-from dledger_py.client.assignment import Services
-from dledger_py.client.connection import Reply
+from dledger_py.client.consume.advice import Stall
+from dledger_py.client.consume.assignment import Services
+from dledger_py.client.consume.handover import IN_WORK_S
+from dledger_py.client.consume.pop_acks import COMPLETE_S, Acknowledger
+from dledger_py.client.consume.pop_handles import Popped, StoredQueue, handles_of
+from dledger_py.client.consume.pop_order import PopOrder
+from dledger_py.client.consume.pop_prefetch import CHECK_PART, Prefetch
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     ClientClosed,
@@ -45,17 +47,15 @@ from dledger_py.client.errors import (
     consumer_not_admitted,
     subscription_refused,
 )
-from dledger_py.client.handover import IN_WORK_S
 from dledger_py.client.messages import Message, Received, as_message, within
-from dledger_py.client.metrics import ClientMetrics
-from dledger_py.client.pop_acks import COMPLETE_S, Acknowledger
-from dledger_py.client.pop_handles import Popped, StoredQueue, handles_of
-from dledger_py.client.pop_order import PopOrder
-from dledger_py.client.pop_prefetch import CHECK_PART, Prefetch
 from dledger_py.client.pull import HELD_SLACK_S, records
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
-from dledger_py.client.watching import Activity, Probe, watched
+from dledger_py.client.telemetry.metrics import ClientMetrics
+from dledger_py.client.telemetry.probes import Activity, Probe, watched
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 from dledger_py.remoting.commands.popping import (
     ANY_QUEUE,

@@ -35,9 +35,9 @@ def of_this_loop() -> tuple[type[Call], Callable[[], float]]:
     `anyio.current_time`."""
     trio = sys.modules.get("trio")
     if trio is not None and trio.lowlevel.in_trio_run():
-        from dledger_py.client import calls_trio
+        from dledger_py.client.transport import pending_call_trio
 
-        return calls_trio.Call, calls_trio.clock()
-    from dledger_py.client import calls_asyncio
+        return pending_call_trio.Call, pending_call_trio.clock()
+    from dledger_py.client.transport import pending_call_asyncio
 
-    return calls_asyncio.Call, calls_asyncio.clock()
+    return pending_call_asyncio.Call, pending_call_asyncio.clock()

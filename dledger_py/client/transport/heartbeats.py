@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterable
 import anyio
 from attrs import Factory, frozen
 
-from dledger_py.client.connection import Connection
 from dledger_py.client.errors import (
     AccessDenied,
     ClientClosed,
@@ -30,8 +29,9 @@ from dledger_py.client.errors import (
     ResponseError,
     worded,
 )
-from dledger_py.client.pool import Pool
-from dledger_py.client.routes import Routes
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.routes import Routes
 from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,

@@ -27,9 +27,11 @@ from contextlib import suppress
 import anyio
 from attrs import frozen
 
-from dledger_py.client._tasks import Starter
-from dledger_py.client.advice import LoopLag, Matches
-from dledger_py.client.asking import Asker
+from dledger_py.client.consume.advice import LoopLag, Matches
+from dledger_py.client.consume.handover import IN_WORK_S, Handover
+from dledger_py.client.consume.queue_locks import QueueLocks
+from dledger_py.client.consume.queue_reader import Deliver, QueueReader
+from dledger_py.client.consume.rebalance import averaged, change
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     ClientClosed,
@@ -41,18 +43,16 @@ from dledger_py.client.errors import (
     consumer_not_admitted,
     subscription_refused,
 )
-from dledger_py.client.handover import IN_WORK_S, Handover
-from dledger_py.client.membership import Membership
-from dledger_py.client.pool import Pool
-from dledger_py.client.queue_locks import QueueLocks
-from dledger_py.client.queue_reader import Deliver, QueueReader
+from dledger_py.client.produce.request_reply import Replier
 from dledger_py.client.queues import Queue
-from dledger_py.client.rebalance import averaged, change
-from dledger_py.client.replying import Replier
-from dledger_py.client.route_tables import TopicRoute
-from dledger_py.client.routes import Routes
 from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
-from dledger_py.client.tracing import Tracer
+from dledger_py.client.telemetry.message_trace import Tracer
+from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.pool import Pool
+from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.route_tables import TopicRoute
+from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.clients import (
     CheckClientConfig,
     CheckClientRequestBody,

@@ -24,7 +24,7 @@ from attrs import frozen
 
 from dledger_py.client.errors import ClientError
 from dledger_py.client.messages import Message, Receipt, Received, render_properties
-from dledger_py.client.producer import EncodedSend, Producer, receipt_of
+from dledger_py.client.produce.producer import EncodedSend, Producer, receipt_of
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import RequestCode

@@ -19,11 +19,11 @@ from collections.abc import Callable, Sequence
 import anyio
 from attrs import define, field
 
-from dledger_py.client._tasks import Starter
-from dledger_py.client.asking import Asker
+from dledger_py.client.consume.pop_handles import Popped, StoredQueue
+from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.errors import ClientError
-from dledger_py.client.pop_handles import Popped, StoredQueue
-from dledger_py.client.pop_order import PopOrder
+from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.tasks import Starter
 
 logger = logging.getLogger(__name__)
 

@@ -21,11 +21,11 @@ from collections.abc import Iterable, Sequence
 
 import anyio
 
-from dledger_py.client.asking import Asker
+from dledger_py.client.consume.queue_locks import QueueLocks
+from dledger_py.client.consume.rebalance import averaged
 from dledger_py.client.errors import ClientClosed, ClientError
-from dledger_py.client.queue_locks import QueueLocks
 from dledger_py.client.queues import Queue
-from dledger_py.client.rebalance import averaged
+from dledger_py.client.transport.queue_requests import Asker
 
 logger = logging.getLogger(__name__)
 

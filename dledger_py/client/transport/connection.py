@@ -39,8 +39,6 @@ import msgspec
 from anyio.abc import ByteStream, SocketAttribute
 from attrs import frozen
 
-from dledger_py.client import calls
-from dledger_py.client._tasks import open_tasks
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import Dial, dial
 from dledger_py.client.errors import (
@@ -58,8 +56,15 @@ from dledger_py.client.errors import (
     Unreachable,
     is_denial,
 )
-from dledger_py.client.other_protocols import spoken
-from dledger_py.client.tls import CA_HINT, handshake_failure, refuses_certificate, start_tls
+from dledger_py.client.transport import pending_call
+from dledger_py.client.transport.other_protocols import spoken
+from dledger_py.client.transport.tasks import open_tasks
+from dledger_py.client.transport.tls import (
+    CA_HINT,
+    handshake_failure,
+    refuses_certificate,
+    start_tls,
+)
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import CLOSING, ResponseCode
 from dledger_py.remoting.wire.frame import (
@@ -157,8 +162,8 @@ class Connection:
         self._on_request = on_request
         self._credentials = credentials
         self._opaque = 0
-        self._make_call, self._now = calls.of_this_loop()
-        self._pending: dict[int, calls.Call] = {}
+        self._make_call, self._now = pending_call.of_this_loop()
+        self._pending: dict[int, pending_call.Call] = {}
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._to_write = anyio.Event()

@@ -16,9 +16,9 @@ from collections.abc import Iterable, Sequence
 
 import anyio
 
-from dledger_py.client.asking import Asker
 from dledger_py.client.errors import ClientClosed, ClientError, MalformedAnswer
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport.queue_requests import Asker
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.locks import (
     LockQueues,

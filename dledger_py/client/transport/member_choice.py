@@ -13,7 +13,7 @@ the failure.
 import anyio
 from attrs import define, field
 
-from dledger_py.client.route_tables import BrokerGroup
+from dledger_py.client.transport.route_tables import BrokerGroup
 
 AVOID_S = 10.0
 """How long a member that failed is avoided: longer than an election, shorter than the refresh of

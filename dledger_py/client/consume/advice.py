@@ -7,7 +7,7 @@ import logging
 
 import anyio
 
-from dledger_py.client.tag_filters import SHOWN_MAX, tag_filter_advice
+from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 
 logger = logging.getLogger(__name__)
 

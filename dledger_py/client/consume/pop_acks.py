@@ -18,9 +18,9 @@ from itertools import islice
 import anyio
 from attrs import define, field
 
-from dledger_py.client.asking import Asker
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport.queue_requests import Asker
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.popping import (
     BATCH_BYTES_MAX,

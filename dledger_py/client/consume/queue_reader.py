@@ -28,10 +28,11 @@ from typing import Protocol
 
 import anyio
 
-from dledger_py.client import retry
-from dledger_py.client.advice import Matches
-from dledger_py.client.asking import Asker
-from dledger_py.client.connection import Reply
+from dledger_py.client.consume.advice import Matches
+from dledger_py.client.consume.handover import Handover
+from dledger_py.client.consume.offset_tracker import Progress
+from dledger_py.client.consume.offsets_by_pull import find_by_pulls
+from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     AccessDenied,
@@ -42,10 +43,7 @@ from dledger_py.client.errors import (
     consumer_not_admitted,
     subscription_refused,
 )
-from dledger_py.client.handover import Handover
 from dledger_py.client.messages import Message, MessageSource, as_message
-from dledger_py.client.offsets_by_pull import find_by_pulls
-from dledger_py.client.progress import Progress
 from dledger_py.client.pull import (
     HELD_SLACK_S,
     PULL_CODES,
@@ -53,9 +51,11 @@ from dledger_py.client.pull import (
     pull_request,
     records,
 )
-from dledger_py.client.queue_locks import QueueLocks
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.queue_requests import Asker
 from dledger_py.remoting.commands.offsets import (
     GetMaxOffset,
     GetMinOffset,

@@ -1,0 +1,1 @@
+"""Internal: queue assignment, queue readers and pop bookkeeping."""

@@ -1,0 +1,1 @@
+"""Internal: the send path, recalls, and request-reply."""

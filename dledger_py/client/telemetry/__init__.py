@@ -1,0 +1,1 @@
+"""Internal: metrics, traces, and the probes that an embedded cluster reads."""

@@ -1,0 +1,1 @@
+"""Internal: connections, routes, heartbeats and retries."""
