@@ -20,8 +20,8 @@ from typing import Any
 
 import msgspec
 
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import encode_request

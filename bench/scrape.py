@@ -23,8 +23,8 @@ from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.remoting.commands.groups import CreateGroup
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
-from dledger_py.remoting.commands.pulling import PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.runtime import process
 
 QUEUES: Final = 4

@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-import dledger_py.runtime.lean  # noqa: F401 (comes first)
+import dledger_py.runtime.import_tuning  # noqa: F401 (comes first)
 
 # isort: split
 from dledger_py.broker.node import serve

@@ -50,10 +50,11 @@ from dledger_py.actors import (
     TreeNode,
     fail_stop_in,
 )
+from dledger_py.broker.client_listener import Listening
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
-from dledger_py.broker.clock.watch import ClockWatch
+from dledger_py.broker.clock.monitor import ClockWatch
 from dledger_py.broker.context import BrokerContext, open_context
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.effects import EffectPerformer
@@ -64,7 +65,6 @@ from dledger_py.broker.leadership.feature_levels import LevelKeeper
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
-from dledger_py.broker.listening import Listening
 from dledger_py.broker.monitoring.monitor import Monitor
 from dledger_py.broker.pop.future_pops import FuturePops
 from dledger_py.broker.pop.owners import PopOwners
@@ -75,7 +75,7 @@ from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
 from dledger_py.broker.store.key_index import KeyIndex
-from dledger_py.broker.ticking import Ticking
+from dledger_py.broker.ticker import Ticking
 from dledger_py.broker.transaction.check_back import CheckBack
 from dledger_py.ledger.credentials import Credentials
 from dledger_py.ledger.errors import Reopen

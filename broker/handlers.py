@@ -2,12 +2,12 @@
 the codes of RocketMQ that this broker does not serve.
 """
 
-from dledger_py.broker.admin.cleaning import Cleaning
+from dledger_py.broker.admin.cleanup import Cleaning
 from dledger_py.broker.admin.groups import Groups
 from dledger_py.broker.admin.lookups import Lookups
 from dledger_py.broker.admin.members import Consensus
 from dledger_py.broker.admin.operations import Operations
-from dledger_py.broker.admin.progress import Progress
+from dledger_py.broker.admin.queue_statistics import Progress
 from dledger_py.broker.admin.relays import Relays
 from dledger_py.broker.admin.replication import Replication
 from dledger_py.broker.admin.resets import Resets
@@ -20,29 +20,29 @@ from dledger_py.broker.admin.whole_group import for_whole_group
 from dledger_py.broker.consume.assignments import QueueAssignment
 from dledger_py.broker.consume.locks import Locks
 from dledger_py.broker.consume.offsets import Offsets
-from dledger_py.broker.consume.pulling import Pulling
-from dledger_py.broker.consume.sending_back import SendingBack
+from dledger_py.broker.consume.pull_handler import Pulling
+from dledger_py.broker.consume.send_back import SendingBack
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.recalling import Recalling
+from dledger_py.broker.delay.recall import Recalling
 from dledger_py.broker.heartbeats.handler import Heartbeats
 from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.pop.acknowledging import Acknowledging
+from dledger_py.broker.pop.acknowledgements import Acknowledging
 from dledger_py.broker.pop.owners import PopOwners
-from dledger_py.broker.pop.peeking import Peeking
-from dledger_py.broker.pop.popping import Popping
+from dledger_py.broker.pop.peek import Peeking
+from dledger_py.broker.pop.pop_handler import Popping
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_sends import FastSends
 from dledger_py.broker.produce.replies import Replies
-from dledger_py.broker.produce.sending import Sending
+from dledger_py.broker.produce.send_handler import Sending
 from dledger_py.broker.produce.topic_checks import TopicChecks
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_search import KeySearch
-from dledger_py.broker.transaction.ending import EndingTransactions
-from dledger_py.broker.transaction.resuming import Resuming
+from dledger_py.broker.transaction.end_handler import EndingTransactions
+from dledger_py.broker.transaction.resume_handler import Resuming
 from dledger_py.remoting.router import Routes, routes
 
 

@@ -2,7 +2,7 @@
 
 The guard checks the topic that a request names. That is sufficient for an ordinary topic, whose
 messages are not inspected. Here each message is checked if the topic holds messages of others
-(`own_topics`), or if the request names a message by its log position.
+(`original_topics`), or if the request names a message by its log position.
 
 See also: the requests that need this check (`access.permissions.MESSAGE_RULES`);
 docs/decisions/messages-keep-their-topics-permissions.md.
@@ -20,14 +20,14 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NotPermitted
 from dledger_py.broker.filters.conditions import Properties
 from dledger_py.broker.filters.sql import SqlFilter
-from dledger_py.broker.own_topics import (
+from dledger_py.broker.original_topics import (
     UNKNOWN,
     OwnTopics,
     holds_other_topics,
     is_retry_topic_of,
     is_trace_topic,
 )
-from dledger_py.remoting.commands.popping import PopMessage
+from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, decode_records, tags_code

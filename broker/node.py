@@ -35,7 +35,7 @@ from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.founders import note_founders
+from dledger_py.broker.settings.group_identity import note_founders
 from dledger_py.broker.settings.start_checks import (
     check_start,
     open_metrics_port,
@@ -49,11 +49,11 @@ from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_listener import open_listener
 from dledger_py.monitoring.endpoint import Endpoint
-from dledger_py.proxy import hosting
+from dledger_py.proxy import app
 from dledger_py.runtime import process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.inherited_listeners import inherited_listeners
-from dledger_py.runtime.listening import CannotListen
+from dledger_py.runtime.port_checks import CannotListen
 
 log = structlog.get_logger()
 
@@ -219,11 +219,11 @@ async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
         log.warning("proxy.not_started", reason=reason)
         return
     try:
-        listener = await trio.to_thread.run_sync(hosting.open_port, proxy, "grpc.listen")
+        listener = await trio.to_thread.run_sync(app.open_port, proxy, "grpc.listen")
     except CannotListen as error:
         log.warning("proxy.not_started", reason=str(error))
     else:
-        nursery.start_soon(hosting.serve_in_broker, proxy, listener)
+        nursery.start_soon(app.serve_in_broker, proxy, listener)
 
 
 def _make_folder(config: BrokerConfig) -> None:

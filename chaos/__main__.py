@@ -17,10 +17,10 @@ from chaos.apache import programs
 from chaos.apache import scenario as apache
 from chaos.apache.limits import FAULTS, Setup
 from chaos.apache.report import Report
-from chaos.judging import Verdict, report
 from chaos.load import Say
 from chaos.machines import faults, guide, network
 from chaos.machines import scenario as machines
+from chaos.verdict import Verdict, report
 from dledger_py.runtime import logs
 
 Run = Callable[[Path, Say], Awaitable[Verdict | Report]]

@@ -14,10 +14,10 @@ from typing import Final
 
 from attrs import frozen
 
-from chaos.judging import Verdict, judge
 from chaos.load import Load, Say, under_load
 from chaos.nemesis.network import Network, open_network
 from chaos.recorder import Recorder
+from chaos.verdict import Verdict, judge
 from dledger_py.cluster.local import LocalCluster
 
 ELECTION_TIMEOUT_MS: Final = 1000  # the default; silence is noticed after one of them

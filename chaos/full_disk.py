@@ -19,10 +19,10 @@ import trio
 from attrs import define, field, frozen
 
 from chaos.checkers.history import OffsetCommitted
-from chaos.judging import Verdict, judge
 from chaos.load import RECOVERY_TIMEOUT_S, TOPIC, Load, Say, under_load
 from chaos.nemesis.disks import SmallDisk, small_disks
 from chaos.recorder import Recorder
+from chaos.verdict import Verdict, judge
 from dledger_py.actors.incarnation import EXIT_FAIL_STOP
 from dledger_py.admin import Admin
 from dledger_py.cluster.layout import node_names

@@ -9,10 +9,10 @@ from pathlib import Path
 
 from attrs import frozen
 
-from chaos.judging import Verdict, judge
 from chaos.load import Say, under_load
 from chaos.nemesis.members import kill, recover
 from chaos.recorder import Recorder
+from chaos.verdict import Verdict, judge
 from dledger_py.cluster.local import LocalCluster
 
 

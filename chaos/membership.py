@@ -14,9 +14,9 @@ from typing import Final
 import trio
 from attrs import frozen
 
-from chaos.judging import Verdict, judge
 from chaos.load import RECOVERY_TIMEOUT_S, Load, Say, under_load
 from chaos.recorder import Recorder
+from chaos.verdict import Verdict, judge
 from dledger_py.admin import Admin
 from dledger_py.cluster.local import LocalCluster
 

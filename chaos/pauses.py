@@ -11,10 +11,10 @@ from typing import Final
 
 from attrs import frozen
 
-from chaos.judging import Verdict, judge
 from chaos.load import Say, under_load
 from chaos.nemesis.members import pause
 from chaos.recorder import Recorder
+from chaos.verdict import Verdict, judge
 from dledger_py.cluster.local import LocalCluster
 
 ELECTION_TIMEOUT_MS: Final = 1000

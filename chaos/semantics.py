@@ -16,22 +16,22 @@ from typing import Final
 import trio
 from attrs import define, frozen
 
-from chaos.checkers import order, places, pops, retries, timers, transactions
+from chaos.checkers import order, pops, positions, retries, timers, transactions
 from chaos.checkers.history import History
-from chaos.judging import Checker, Verdict, judge
 from chaos.load import RECOVERY_TIMEOUT_S, Load, Say, under_load
 from chaos.nemesis.members import hand_over, kill, pause, recover
 from chaos.recorder import Recorder
+from chaos.verdict import Checker, Verdict, judge
 from chaos.workloads.attempts import open_attempts
 from chaos.workloads.order import LONG_STINT_S, STINT_S, Order
 from chaos.workloads.order import QUEUES as ORDER_QUEUES
 from chaos.workloads.pops import QUEUES as POP_QUEUES
 from chaos.workloads.pops import Pops
-from chaos.workloads.reading import Follower
 from chaos.workloads.retries import QUEUES as RETRY_QUEUES
 from chaos.workloads.retries import Retries
 from chaos.workloads.timers import QUEUES as TIMER_QUEUES
 from chaos.workloads.timers import Timers
+from chaos.workloads.topic_reader import Follower
 from chaos.workloads.transactions import GROUP as TRANSACTION_GROUP
 from chaos.workloads.transactions import QUEUES as TRANSACTION_QUEUES
 from chaos.workloads.transactions import Transactions, taken_by
@@ -89,7 +89,7 @@ HEARTBEAT: Final = HeartbeatData(
     ),
 )
 CHECKERS: Final[tuple[Checker, ...]] = (
-    *places.CHECKERS,
+    *positions.CHECKERS,
     *timers.CHECKERS,
     *transactions.CHECKERS,
     *order.CHECKERS,

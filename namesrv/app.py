@@ -31,7 +31,7 @@ from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host, RealHost
-from dledger_py.runtime.listening import CannotListen, Wanted, check_listening
+from dledger_py.runtime.port_checks import CannotListen, Wanted, check_listening
 
 log = structlog.get_logger()
 

@@ -8,9 +8,9 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.access.permissions import CREATE_GROUP, UPDATE_GROUP, on_group
-from dledger_py.broker.admin.rehearsal import naming, rehearse_groups
-from dledger_py.broker.clients.fresh_starts import fresh_starts
+from dledger_py.broker.admin.dry_run import naming, rehearse_groups
 from dledger_py.broker.clients.group_creation import recreate_group
+from dledger_py.broker.clients.offset_restarts import fresh_starts
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.consume.retry_policies import policy_of
 from dledger_py.broker.context import BrokerContext

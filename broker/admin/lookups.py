@@ -10,15 +10,15 @@ from typing import Final
 from attrs import define
 
 from dledger_py.access.permissions import LOOK_UP, on_topic
-from dledger_py.broker.admission import destination_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, MessageNotFound, NotSupported, SearchGivenUp
 from dledger_py.broker.message_access import MessageAccess, require_own_topics
+from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.store.key_ranges import is_key
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.store.message_lookup import record_at
 from dledger_py.broker.store.stored_records import LOG_POSITION_MAX, Wanted
-from dledger_py.remoting.commands.popping import NUMBER_MAX
+from dledger_py.remoting.commands.pop import NUMBER_MAX
 from dledger_py.remoting.commands.queries import (
     BY_TAG,
     BY_UNIQUE_KEY,

@@ -11,7 +11,6 @@ from attrs import define, evolve
 from dledger_py.access.guard import AccessDenied
 from dledger_py.access.permissions import SUB, on_consumed_topic, on_topic
 from dledger_py.broker.admin.lookups import Lookups
-from dledger_py.broker.admission import destination_of
 from dledger_py.broker.clients.client_calls import ClientCalls, handed_on
 from dledger_py.broker.clients.client_table import Client
 from dledger_py.broker.context import BrokerContext
@@ -24,6 +23,7 @@ from dledger_py.broker.errors import (
     TooManyCalls,
 )
 from dledger_py.broker.message_access import needs_of_record
+from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.queries import ViewMessage

@@ -12,7 +12,7 @@ from attrs import define
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.upkeep import (
+from dledger_py.remoting.commands.maintenance import (
     Epoch,
     Epochs,
     FollowerStatus,

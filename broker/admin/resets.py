@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from dledger_py.broker.admission import known_queue, known_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, NotOnline
+from dledger_py.broker.request_checks import known_queue, known_topic
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import Boundary

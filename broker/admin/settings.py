@@ -15,7 +15,7 @@ from attrs import define, field
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
-from dledger_py.broker.settings.shown import shown_settings
+from dledger_py.broker.settings.apache_view import shown_settings
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
     GetBrokerConfig,

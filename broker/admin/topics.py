@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from attrs import define
 
-from dledger_py.broker.admin.rehearsal import naming, rehearse_topics
-from dledger_py.broker.admission import known_topic
+from dledger_py.broker.admin.dry_run import naming, rehearse_topics
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported
+from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import Change, InvalidAttributes, parse_changes
 from dledger_py.broker.state.commands import topics_and_groups as commands

@@ -36,7 +36,7 @@ from dledger_py.remoting.commands.assignments import (
 )
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.popping import ANY_QUEUE
+from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
 

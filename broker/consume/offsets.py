@@ -11,9 +11,9 @@ from typing import Final
 
 from attrs import define
 
-from dledger_py.broker.admission import known_queue
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
+from dledger_py.broker.request_checks import known_queue
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.remoting.commands.offsets import (
     GetEarliestTime,

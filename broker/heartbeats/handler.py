@@ -17,7 +17,6 @@ import structlog
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST
-from dledger_py.broker.admission import client_host
 from dledger_py.broker.clients.client_table import (
     WATCHED,
     Client,
@@ -32,6 +31,7 @@ from dledger_py.broker.consume_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.limits import body_size_error, heartbeat_error
 from dledger_py.broker.pop.owners import PopOwners
+from dledger_py.broker.request_checks import client_host
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.clients import (
     CheckClientConfig,

@@ -26,7 +26,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.clock.watch import ClockWatch
+from dledger_py.broker.clock.monitor import ClockWatch
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.ledger import LedgerStatistics

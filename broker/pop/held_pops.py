@@ -17,7 +17,7 @@ from attrs import define, field
 from dledger_py.broker.consume.long_polls import ANY_QUEUE, HOLD_MS_MAX, HeldPull, LongPolls
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.state import names
-from dledger_py.remoting.commands.popping import Notification, PopMessage
+from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
 
 _WATCHED: Final = "held pops watch"

@@ -27,7 +27,7 @@ from dledger_py.broker.pop.selection import PopSelection, QueueQuery
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.state import names
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     Notification,
     Origin,

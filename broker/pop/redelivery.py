@@ -24,7 +24,7 @@ from attrs import define, evolve, field, frozen
 from dledger_py.broker.consume.retry_filters import own_retries
 from dledger_py.broker.formats import UNIT_PLACE
 from dledger_py.broker.leadership.scheduler import Scheduler
-from dledger_py.broker.own_topics import origin_digest, retried_topic
+from dledger_py.broker.original_topics import origin_digest, retried_topic
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.record_copies import OLD_TIMES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names

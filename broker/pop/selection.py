@@ -10,7 +10,7 @@ that costs time, never a message.
 Messages that the filter does not match are skipped. That advances the group like any pop, but is
 proposed only with the next match, after a long range, or when a held pop ends.
 
-See also: which messages may be taken (`state.pops`); waiting, reading and answering (`popping`).
+See also: which messages may be taken (`state.pops`); waiting, reading and answering (`pop_handler`).
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +25,7 @@ from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_pop_offset
 from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, runs_of
 from dledger_py.broker.store.message_reader import Fetched, matching
-from dledger_py.remoting.commands.popping import FROM_FIRST, Origin
+from dledger_py.remoting.commands.pop import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
 
 MessageFilter = frozenset[int] | SqlFilter | None

@@ -25,7 +25,7 @@ from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
-from dledger_py.broker.produce.fast_answers import FastAnswers
+from dledger_py.broker.produce.fast_responses import FastAnswers
 from dledger_py.broker.produce.message_encoding import properties_of_broker
 from dledger_py.broker.produce.message_types import takes_all
 from dledger_py.broker.produce.put_batch import PutBatch

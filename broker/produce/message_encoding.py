@@ -34,7 +34,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.client.produce.unique_ids import UniqueIds
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 

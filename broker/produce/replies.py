@@ -18,7 +18,6 @@ from typing import Any, Final
 import trio
 from attrs import define
 
-from dledger_py.broker.admission import client_host, known_topic
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import Client
 from dledger_py.broker.context import BrokerContext
@@ -31,9 +30,10 @@ from dledger_py.broker.errors import (
     QueueNotFound,
 )
 from dledger_py.broker.produce.message_encoding import REGION
+from dledger_py.broker.request_checks import client_host, known_topic
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
-from dledger_py.remoting.commands.sending import SendReply
+from dledger_py.remoting.commands.send import SendReply
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode

@@ -11,7 +11,7 @@ from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.request_modes import POP
 from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
 from dledger_py.remoting.commands.heartbeats import ConsumeType
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 
 

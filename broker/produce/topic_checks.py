@@ -32,7 +32,7 @@ from dledger_py.broker.state.topics import (
     retry_topic,
     topic_from_template,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.router import Refused, RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import VERSION_MAX_RECONSUME_TIMES

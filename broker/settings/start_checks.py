@@ -19,15 +19,15 @@ import trio
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.founders import WrongSettings, check_founders
+from dledger_py.broker.settings.group_identity import WrongSettings, check_founders
 from dledger_py.broker.settings.membership import same_host
 from dledger_py.ledger.config import split_address
 from dledger_py.monitoring.endpoint import open_name_waiter
 from dledger_py.proxy.config import DEFAULT_PORT
 from dledger_py.runtime.addresses import advertised_address_of, is_ip
 from dledger_py.runtime.certificates import lacks_host
-from dledger_py.runtime.holders import holder_of_lock
-from dledger_py.runtime.listening import (
+from dledger_py.runtime.owner_lookup import holder_of_lock
+from dledger_py.runtime.port_checks import (
     CannotListen,
     Wanted,
     check_listening,

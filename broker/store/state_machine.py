@@ -18,7 +18,7 @@ from dledger_py.broker.state.machine import Machine
 from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
 from dledger_py.broker.store.checkpoints import CannotResume, Checkpoint, Reached
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.rebuilding import index_again
+from dledger_py.broker.store.rebuild import index_again
 from dledger_py.ledger.machine import Applied, Committed, StatePlace
 
 log = structlog.get_logger()

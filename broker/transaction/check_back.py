@@ -20,7 +20,7 @@ Invariants:
 This task remembers only what it can derive again: when to look at which half message, and whose it
 is.
 
-See also: the answer, which is an ordinary END_TRANSACTION (`ending`).
+See also: the answer, which is an ordinary END_TRANSACTION (`end_handler`).
 
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
 """

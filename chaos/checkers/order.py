@@ -9,7 +9,7 @@ from collections import defaultdict
 from typing import Final
 
 from chaos.checkers.history import Consumed, Found, History, Outcome, QueueLeft, QueueTaken
-from chaos.checkers.places import copies, outcomes
+from chaos.checkers.positions import copies, outcomes
 
 TOPIC: Final = "ChaosOrder"
 GROUP: Final = "chaos-in-order"

@@ -11,7 +11,7 @@ from itertools import pairwise
 from typing import Final
 
 from chaos.checkers.history import History, Outcome, PopAcknowledged, Popped
-from chaos.checkers.places import outcomes
+from chaos.checkers.positions import outcomes
 
 TOPIC: Final = "ChaosPops"
 GROUP: Final = "chaos-pops"

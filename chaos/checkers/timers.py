@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from chaos.checkers.history import Found, History, Outcome, Recalled, Timed, Tried
-from chaos.checkers.places import copies, outcomes
+from chaos.checkers.positions import copies, outcomes
 
 TOPIC: Final = "ChaosTimers"
 APART_MS: Final = 50

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from chaos.checkers.history import Checked, Ended, Found, History, Outcome
-from chaos.checkers.places import copies, outcomes
+from chaos.checkers.positions import copies, outcomes
 
 TOPIC: Final = "ChaosTransactions"
 EXPIRED_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"

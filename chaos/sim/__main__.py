@@ -4,7 +4,7 @@ import argparse
 import sys
 from itertools import product
 
-from chaos.sim.hours import Totals, results
+from chaos.sim.campaign import Totals, results
 from chaos.sim.profiles import PROFILES
 
 REPORT_RUNS = 500

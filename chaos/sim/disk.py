@@ -17,7 +17,7 @@ from attrs import frozen
 from dledger_py.raft.far_behind import hard_state_with
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import Configuration, decode
-from dledger_py.raft.vocabulary import Entry, HardState, Index, Kind, NodeId, Persist, Term
+from dledger_py.raft.types import Entry, HardState, Index, Kind, NodeId, Persist, Term
 
 
 @frozen(kw_only=True)

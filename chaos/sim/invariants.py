@@ -24,7 +24,7 @@ from chaos.sim.disk import Copy
 from chaos.sim.node import Node
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AddLearner,
     AppendAccepted,
     AppendEntries,

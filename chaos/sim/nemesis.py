@@ -10,7 +10,7 @@ from chaos.sim.node import Node
 from chaos.sim.retention import Retention
 from chaos.sim.world import World
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AddLearner,
     Change,
     ClockStalled,

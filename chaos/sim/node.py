@@ -8,7 +8,7 @@ from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import Change, Entry, HardState, Index, Kind, NodeId, Term
+from dledger_py.raft.types import Change, Entry, HardState, Index, Kind, NodeId, Term
 
 
 class Node:

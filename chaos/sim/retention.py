@@ -14,7 +14,7 @@ from chaos.sim.disk import Copy, State
 from chaos.sim.node import Node
 from chaos.sim.world import World
 from dledger_py.raft.far_behind import may_replace
-from dledger_py.raft.vocabulary import FellBehind, Index, NodeId, Trimmed
+from dledger_py.raft.types import FellBehind, Index, NodeId, Trimmed
 
 COPY_US = 400_000
 """A copy takes up to this long; leaders come and go meanwhile."""

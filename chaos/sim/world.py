@@ -29,7 +29,7 @@ from chaos.sim.profiles import (
 from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendEntries,
     Change,
     ChangeMembers,

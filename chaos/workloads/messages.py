@@ -25,7 +25,7 @@ from chaos.checkers.history import (
     Unknown,
 )
 from chaos.recorder import Recorder, now_ns
-from chaos.workloads.reading import read_to_end
+from chaos.workloads.topic_reader import read_to_end
 from dledger_py.client import Client, ClientError, SendRefused, SendUncertain, connect
 
 log = structlog.get_logger()

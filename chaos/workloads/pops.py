@@ -10,7 +10,7 @@ from attrs import define
 from chaos.checkers.history import Outcome, PopAcknowledged, Popped
 from chaos.checkers.pops import GROUP, TOPIC
 from chaos.workloads.attempts import Attempts, now_ms
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     AckMessage,
     Handle,

@@ -8,7 +8,7 @@ from attrs import define
 from chaos.checkers.history import Outcome, SentBack
 from chaos.checkers.retries import GROUP, RETRY_TOPIC, TOPIC
 from chaos.workloads.attempts import Attempts, now_ms
-from chaos.workloads.reading import found
+from chaos.workloads.topic_reader import found
 from dledger_py.client import Client, ClientError, Message
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id

@@ -9,7 +9,7 @@ from attrs import define, field
 from chaos.checkers.history import Outcome, Recalled, Timed
 from chaos.checkers.timers import TOPIC
 from chaos.workloads.attempts import Attempts, now_ms
-from dledger_py.remoting.commands.sending import RecallMessage
+from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.wire import properties as props
 
 QUEUES = 2

@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.groups import GroupConfig, GroupConfigs
 from dledger_py.remoting.commands.heartbeats import HeartbeatData
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.locks import QueuesOfClient
-from dledger_py.remoting.commands.popping import BatchAcks
+from dledger_py.remoting.commands.pop import BatchAcks
 from dledger_py.remoting.commands.topics import TopicConfigs
 from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame

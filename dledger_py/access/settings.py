@@ -6,7 +6,7 @@ import structlog
 from attrs import frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.runtime.listening import is_loopback
+from dledger_py.runtime.port_checks import is_loopback
 from dledger_py.runtime.settings import SettingsError, setting
 
 log = structlog.get_logger()

@@ -13,7 +13,7 @@ from attrs import frozen
 
 from dledger_py.access.users import check_secret
 from dledger_py.admin.all_groups import BrokerGroup, all_groups, change_all
-from dledger_py.admin.asking import Requester, decoded, side_by_side
+from dledger_py.admin.requester import Requester, decoded, side_by_side
 from dledger_py.remoting.commands.access import (
     AclInfo,
     CreateAcl,

@@ -23,18 +23,18 @@ from typing import TypeVar
 
 from attrs import frozen
 
-from dledger_py.admin.asking import (
-    decoded,
-    groups_of,
-    side_by_side,
-    speaker_of,
-)
 from dledger_py.admin.members import MemberAdmin
 from dledger_py.admin.records import (
     GroupProgress,
     QueueLag,
     QueueState,
     UnknownName,
+)
+from dledger_py.admin.requester import (
+    decoded,
+    groups_of,
+    side_by_side,
+    speaker_of,
 )
 from dledger_py.client.errors import (
     NoRoute,

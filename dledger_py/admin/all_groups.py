@@ -13,9 +13,9 @@ import anyio
 from attrs import frozen
 
 from dledger_py.admin.addresses import expand_names
-from dledger_py.admin.asking import Requester, decoded, side_by_side
 from dledger_py.admin.membership import merged
 from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requester import Requester, decoded, side_by_side
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.routes import ClusterInfo

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Final
 
-from dledger_py.admin.reading import read_range
+from dledger_py.admin.topic_reader import read_range
 from dledger_py.client import Client, Message, Receipt
 from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.wire import properties as props

@@ -17,7 +17,6 @@ from typing import Any, Final
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import decoded, side_by_side
 from dledger_py.admin.definition_files import (
     GROUP,
     TOPIC,
@@ -26,6 +25,7 @@ from dledger_py.admin.definition_files import (
     Kind,
     Settings,
 )
+from dledger_py.admin.requester import decoded, side_by_side
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroups,

@@ -10,8 +10,8 @@ from typing import Any
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import decoded, groups_of, leader_of, side_by_side, speaker_of
 from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requester import decoded, groups_of, leader_of, side_by_side, speaker_of
 from dledger_py.client.errors import NoRoute, ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,

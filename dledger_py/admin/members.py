@@ -12,16 +12,6 @@ from attrs import evolve, frozen
 from dledger_py.admin import stable_addresses
 from dledger_py.admin.access import AccessAdmin
 from dledger_py.admin.addresses import expand_names
-from dledger_py.admin.asking import (
-    decoded,
-    groups_of,
-    leader_of,
-    masters_of,
-    side_by_side,
-    speaker_of,
-    stable_addresses_in,
-    with_members,
-)
 from dledger_py.admin.events import merged_events
 from dledger_py.admin.health import Health, judge
 from dledger_py.admin.membership import by_group, identified, leader_among, merged, unregistered
@@ -34,6 +24,16 @@ from dledger_py.admin.records import (
     StableAddressState,
     UnknownName,
     raft_states,
+)
+from dledger_py.admin.requester import (
+    decoded,
+    groups_of,
+    leader_of,
+    masters_of,
+    side_by_side,
+    speaker_of,
+    stable_addresses_in,
+    with_members,
 )
 from dledger_py.client.errors import (
     NOT_ADMITTED,

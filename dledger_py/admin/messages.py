@@ -13,7 +13,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.addresses import is_at
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import decoded, side_by_side, speaker_of
+from dledger_py.admin.requester import decoded, side_by_side, speaker_of
 from dledger_py.admin.traces import Trace, trace_of
 from dledger_py.client.errors import (
     ClientError,

@@ -3,8 +3,8 @@
 from attrs import frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import decoded, side_by_side, speaker_of
 from dledger_py.admin.groups import THE_END_MS
+from dledger_py.admin.requester import decoded, side_by_side, speaker_of
 from dledger_py.remoting.commands.offsets import SearchOffset
 from dledger_py.remoting.commands.operations import GetConsumeStats
 from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, QueueProgress

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import groups_of, leader_of, side_by_side, speaker_of
 from dledger_py.admin.messages import place_of
 from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requester import groups_of, leader_of, side_by_side, speaker_of
 from dledger_py.client.errors import MalformedAnswer
 from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from attrs import frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import decoded, side_by_side, speaker_of
 from dledger_py.admin.records import QueueLag
+from dledger_py.admin.requester import decoded, side_by_side, speaker_of
 from dledger_py.remoting.commands.operations import (
     GetConsumeStats,
     GetTopicStats,

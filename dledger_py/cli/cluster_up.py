@@ -21,7 +21,7 @@ from dledger_py.cluster.local import FixedPorts, FreePorts, LocalCluster
 from dledger_py.cluster.security import SecurityFiles
 from dledger_py.cluster.servers import describe_exit
 from dledger_py.runtime import descriptors, process
-from dledger_py.runtime.listening import CannotListen, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, Wanted, listen_at
 from dledger_py.runtime.signals import Signals, open_signals
 
 LEADER_WATCH_S = 0.5

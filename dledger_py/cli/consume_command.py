@@ -12,8 +12,8 @@ import click
 
 from dledger_py.cli.connection import name_servers_option, security_options
 from dledger_py.cli.message_commands import body_bytes, message_as_json
-from dledger_py.cli.moments import MOMENT
 from dledger_py.cli.output import printable
+from dledger_py.cli.timestamps import MOMENT
 
 if TYPE_CHECKING:
     from dledger_py.client import ClientError, Message
@@ -63,7 +63,7 @@ def consume(
     """
     import trio
 
-    from dledger_py.admin.following import following
+    from dledger_py.admin.topic_tail import following
     from dledger_py.client import Sql, connect
 
     if tag is not None and sql is not None:

@@ -8,9 +8,9 @@ import click
 from dledger_py.cli.admin_group import GROUP, admin, ask, common
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.message_commands import BODY_SHOWN_CHARACTERS, body_text
-from dledger_py.cli.moments import when
 from dledger_py.cli.output import columns, print_json, print_table, say
 from dledger_py.cli.progress import shown_progress
+from dledger_py.cli.timestamps import when
 
 if TYPE_CHECKING:
     from dledger_py.client import Client, Message

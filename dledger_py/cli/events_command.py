@@ -3,8 +3,8 @@
 import click
 
 from dledger_py.cli.admin_group import ask, common
-from dledger_py.cli.moments import when
 from dledger_py.cli.output import Field, print_records
+from dledger_py.cli.timestamps import when
 
 EVENT = (
     Field("timestamp", "Time", "at_ms", lambda event: when(event.at_ms)),

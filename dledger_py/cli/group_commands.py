@@ -16,7 +16,6 @@ from dledger_py.cli.admin_group import (
     where,
 )
 from dledger_py.cli.exits import fail
-from dledger_py.cli.moments import MOMENT, when
 from dledger_py.cli.output import (
     Field,
     as_document,
@@ -27,6 +26,7 @@ from dledger_py.cli.output import (
     print_table,
     say,
 )
+from dledger_py.cli.timestamps import MOMENT, when
 from dledger_py.cli.topic_commands import tell_unread
 
 if TYPE_CHECKING:

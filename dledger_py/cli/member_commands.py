@@ -194,7 +194,7 @@ def replace_member(
 def _follow(name_servers: str, as_json: bool, wait_s: int | None, **which: Any) -> None:
     if wait_s is None:
         return
-    from dledger_py.cli.catching_up import wait_caught_up
+    from dledger_py.cli.catch_up import wait_caught_up
 
     with shown_progress(as_json=as_json) as progress:
         if not ask(name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **which)):

@@ -10,7 +10,6 @@ import click
 from dledger_py.cli.admin_group import TOPIC, admin, ask, common
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.exits import FAILED
-from dledger_py.cli.moments import MOMENT, MOMENT_MS_MAX, when
 from dledger_py.cli.output import (
     Field,
     as_document,
@@ -23,6 +22,7 @@ from dledger_py.cli.output import (
     say,
 )
 from dledger_py.cli.send_command import run_sender
+from dledger_py.cli.timestamps import MOMENT, MOMENT_MS_MAX, when
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
@@ -214,7 +214,7 @@ def print_messages(
     name_servers: str, as_json: bool, topic: str, tags: str, begin_ms: int, end_ms: int, most: int
 ) -> None:
     """The messages of a topic that were stored in a span of time, queue by queue."""
-    from dledger_py.admin.reading import stored_between
+    from dledger_py.admin.topic_reader import stored_between
 
     found: list[Message] = []
 

@@ -14,8 +14,8 @@ from dledger_py.cli.admin_group import (
     one_place,
 )
 from dledger_py.cli.exits import fail
-from dledger_py.cli.moments import when
 from dledger_py.cli.output import Field, columns, hint, print_json, print_records, print_table, say
+from dledger_py.cli.timestamps import when
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin, QueueState

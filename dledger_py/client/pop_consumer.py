@@ -57,7 +57,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     FROM_FIRST,
     FROM_LAST,

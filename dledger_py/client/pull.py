@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.offsets import (
     SearchOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.pulling import (
+from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
     MAY_SUSPEND,
     PullMessage,

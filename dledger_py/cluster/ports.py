@@ -19,7 +19,7 @@ from attrs import define, field
 
 from dledger_py.cluster.errors import PortTaken
 from dledger_py.remoting.listeners import BACKLOG
-from dledger_py.runtime.holders import holder_of
+from dledger_py.runtime.owner_lookup import holder_of
 
 VIP_BELOW = 2
 """RocketMQ clients with the "VIP channel" connect to the broker's port minus two."""

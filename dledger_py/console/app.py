@@ -18,6 +18,7 @@ from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console import assets
 from dledger_py.console.checks import HEADERS, Rejected, is_own_host, read_form
+from dledger_py.console.page_request import Visit
 from dledger_py.console.pages import (
     cluster,
     errors,
@@ -25,12 +26,11 @@ from dledger_py.console.pages import (
     members,
     messages,
     resets,
-    sending,
+    send,
     sign_in,
     topics,
 )
 from dledger_py.console.sessions import Sessions, new_cookie
-from dledger_py.console.visit import Visit
 
 log = structlog.get_logger()
 
@@ -45,11 +45,11 @@ PAGES: Final[Mapping[str, Page]] = {
     "/topics": topics.listing,
     "/topic": topics.topic,
     "/topic/queue": topics.queue,
-    "/topic/send": sending.form,
+    "/topic/send": send.form,
     "/groups": groups.listing,
     "/group": groups.group,
     "/group/reset": resets.preview,
-    "/group/resend": sending.preview_resending,
+    "/group/resend": send.preview_resending,
     "/messages": messages.search,
     "/message": messages.message,
     "/message/body": messages.download,
@@ -61,9 +61,9 @@ FORMS: Final[Mapping[str, Page]] = {
     "/consensus/transfer": members.transfer,
     "/consensus/add": members.add,
     "/consensus/remove": members.remove,
-    "/topic/send": sending.send,
+    "/topic/send": send.send,
     "/group/reset": resets.reset,
-    "/group/resend": sending.resend,
+    "/group/resend": send.resend,
     "/sign-in": sign_in.sign_in,
     "/sign-out": sign_in.sign_out,
 }

@@ -11,8 +11,8 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.admin import Admin, messages
-from dledger_py.admin.asking import side_by_side
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger_py.admin.requester import side_by_side
 from dledger_py.client import Message
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console.formats import reason

@@ -12,12 +12,12 @@ from attrs import frozen
 
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import find_context
-from dledger_py.console.serving import load, serve
+from dledger_py.console.server import load, serve
 from dledger_py.runtime import descriptors, logs, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.certificates import Expiry, WatchedFiles, first_expiry
 from dledger_py.runtime.host import RealHost
-from dledger_py.runtime.listening import CannotListen, NameWaiter, Wanted, is_loopback, listen_at
+from dledger_py.runtime.port_checks import CannotListen, NameWaiter, Wanted, is_loopback, listen_at
 
 log = structlog.get_logger()
 

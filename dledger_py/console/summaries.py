@@ -6,8 +6,8 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName
-from dledger_py.admin.asking import decoded, side_by_side, speaker_of
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
+from dledger_py.admin.requester import decoded, side_by_side, speaker_of
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console.formats import reason
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable

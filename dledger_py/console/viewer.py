@@ -21,9 +21,9 @@ from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.pool import Pool
+from dledger_py.console.cluster_status import Survey
 from dledger_py.console.connections import Connections, Reader
 from dledger_py.console.history import KEPT_S, SAMPLE_S, History
-from dledger_py.console.survey import Survey
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 T = TypeVar("T")

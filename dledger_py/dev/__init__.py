@@ -24,7 +24,7 @@ def load() -> None:
     """Import the servers. An installer calls this where users cannot write the `code_cache`."""
     _import_crc32c()
     with cached_compilation():
-        import_module("dledger_py.runtime.lean")
+        import_module("dledger_py.runtime.import_tuning")
         import_module("dledger_py.dev.app")
 
 

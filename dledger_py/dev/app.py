@@ -20,7 +20,7 @@ from dledger_py.embedded.options import LOOPBACK, address
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.runtime import logs, process
 from dledger_py.runtime.interfaces import own_address
-from dledger_py.runtime.listening import CannotListen, Wanted, is_loopback, listen_at
+from dledger_py.runtime.port_checks import CannotListen, Wanted, is_loopback, listen_at
 from dledger_py.runtime.settings import SettingsError
 
 METRICS_PORT: Final = 5557

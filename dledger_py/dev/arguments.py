@@ -9,7 +9,7 @@ from attrs import frozen
 
 from dledger_py.embedded import Options
 from dledger_py.embedded.options import NODE_COUNTS
-from dledger_py.runtime.listening import CannotListen, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, Wanted, listen_at
 
 log = structlog.get_logger()
 

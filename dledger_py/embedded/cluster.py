@@ -21,8 +21,8 @@ from dledger_py.embedded.member import Member
 from dledger_py.embedded.network import Network
 from dledger_py.embedded.options import LOOPBACK, Layout, Options, address
 from dledger_py.namesrv.app import NameServer
-from dledger_py.proxy import hosting
-from dledger_py.runtime.listening import CannotListen
+from dledger_py.proxy import app
+from dledger_py.runtime.port_checks import CannotListen
 
 NAME_SERVER: Final = "name server"
 PROXY: Final = "gRPC"
@@ -122,7 +122,7 @@ class Cluster:
         assert listener is not None
         with listener:
             await trio.lowlevel.wait_readable(listener)  # until then it needs no thread
-            await hosting.serve_in_broker(config, listener)
+            await app.serve_in_broker(config, listener)
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import ClockOffset, Environment
 from dledger_py.broker.node import Node, live
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.founders import check_founders, note_founders
+from dledger_py.broker.settings.group_identity import check_founders, note_founders
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.host import EmbeddedHost

@@ -8,7 +8,7 @@ from typing import Any, Final
 import trio
 from attrs import define, field
 
-from dledger_py.runtime.listening import Wanted, listen_at
+from dledger_py.runtime.port_checks import Wanted, listen_at
 
 ATTEMPTS_MAX: Final = 20
 

@@ -31,7 +31,7 @@ from attrs import frozen
 from dledger_py.ledger import details
 from dledger_py.ledger.details import Details
 from dledger_py.raft.membership import Configuration, decode, encode
-from dledger_py.raft.vocabulary import NodeId
+from dledger_py.raft.types import NodeId
 
 INITIAL_MEMBERS_MAX_BYTES: Final = 600
 """Of the initial members in a hello, which has 1024 bytes at most. A longer list is sent without

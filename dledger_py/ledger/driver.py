@@ -46,7 +46,7 @@ from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
 from dledger_py.ledger.ticker import Ticker
-from dledger_py.raft import vocabulary as raft
+from dledger_py.raft import types as raft
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
 from dledger_py.storage import Batch, Log

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dledger_py.actors import Inbox
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.ledger.log_tail import LogTail
-from dledger_py.raft.vocabulary import EntriesRead, Entry, Index, ReadEntries
+from dledger_py.raft.types import EntriesRead, Entry, Index, ReadEntries
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log
 

@@ -4,7 +4,7 @@ One connection, one request at a time. Every failure (no answer, a refusal, byte
 answer, an answer to another request) is `FetchFailed`: the caller tries another member, or this one
 again later, and goes on at the byte that it has reached.
 
-See also: what is done with the bytes (`repairing`, `installing`), the answering side
+See also: what is done with the bytes (`log_repairer`, `log_installer`), the answering side
 (`fetch_server`).
 """
 

@@ -29,7 +29,7 @@ from dledger_py.ledger.details import Details
 from dledger_py.ledger.details import decode as decode_details
 from dledger_py.ledger.details import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
-from dledger_py.raft.vocabulary import Entry, Kind, NodeId
+from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.runtime.progress import SILENT, Progress
 from dledger_py.storage import Corrupt, DirectoryId, FileSystem, Identity, recover
 from dledger_py.storage.backup import read_manifest

@@ -38,17 +38,17 @@ from dledger_py.ledger.errors import (
 )
 from dledger_py.ledger.fetch_client import dial_channel
 from dledger_py.ledger.frame_stream import FrameStream
+from dledger_py.ledger.log_opener import Opening
 from dledger_py.ledger.log_writer import WriterStatistics
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView
 from dledger_py.ledger.members import Members
-from dledger_py.ledger.opening import Opening
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_frames import Hello
 from dledger_py.ledger.peer_link import LinkStatistics
 from dledger_py.ledger.peer_listener import RequestServer, open_listener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
 from dledger_py.ledger.snapshotter import restore_machine
-from dledger_py.raft import vocabulary as raft
+from dledger_py.raft import types as raft
 from dledger_py.raft.statistics import RaftStatistics
 from dledger_py.runtime.histogram import Distribution, Histogram
 from dledger_py.runtime.host import Host, RealHost, Socket

@@ -19,7 +19,7 @@ from dledger_py.ledger.details import decode, encode
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.members import Members
-from dledger_py.raft.vocabulary import Describe, NodeId, Promote
+from dledger_py.raft.types import Describe, NodeId, Promote
 
 log = structlog.get_logger()
 

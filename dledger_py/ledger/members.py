@@ -51,7 +51,7 @@ from dledger_py.ledger.details import Details, decode
 from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, FrameError, Hello, encode_hello
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import decode as decode_configuration
-from dledger_py.raft.vocabulary import NodeId
+from dledger_py.raft.types import NodeId
 from dledger_py.runtime.host import Socket
 from dledger_py.storage import DirectoryId
 

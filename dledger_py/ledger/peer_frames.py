@@ -30,7 +30,7 @@ from attrs import astuple, fields, frozen
 from msgspec import structs
 
 from dledger_py import native
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
     AppendRefused,

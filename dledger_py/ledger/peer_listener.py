@@ -36,7 +36,7 @@ from dledger_py.ledger.peer_link import prepare
 from dledger_py.runtime.addresses import own_address_of
 from dledger_py.runtime.descriptors import FIRST_REQUEST_S
 from dledger_py.runtime.host import Host, RealHost, Socket
-from dledger_py.runtime.listening import bind_and_listen
+from dledger_py.runtime.port_checks import bind_and_listen
 from dledger_py.runtime.tls import NotTls, TlsError, listed
 
 log = structlog.get_logger()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.machine import StatePlace
-from dledger_py.raft import vocabulary as raft
+from dledger_py.raft import types as raft
 from dledger_py.raft.config import SLACK_TICKS, RaftConfig
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import decode

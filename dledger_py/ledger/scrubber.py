@@ -5,7 +5,7 @@ Where it finds damage, a leader steps down, and the ledger stops to be opened ag
 what is missing. A member that is alone goes on: no other member could repair it, and the rest of
 its log is still of use.
 
-See also: verifying (`Log.scrub`), repairing (`repairing`).
+See also: verifying (`Log.scrub`), repairing (`log_repairer`).
 """
 
 from __future__ import annotations

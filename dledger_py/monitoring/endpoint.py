@@ -22,7 +22,7 @@ from dledger_py.actors import FailStop
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.inbound import ServerStatistics
 from dledger_py.runtime.descriptors import connection_budget
-from dledger_py.runtime.listening import NameWaiter
+from dledger_py.runtime.port_checks import NameWaiter
 
 log = structlog.get_logger()
 

@@ -8,7 +8,7 @@ from attrs import frozen
 
 from dledger_py.actors import FailStop
 from dledger_py.runtime.addresses import join_address
-from dledger_py.runtime.listening import CannotListen, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, Wanted, listen_at
 from dledger_py.runtime.settings import setting
 
 log = structlog.get_logger()

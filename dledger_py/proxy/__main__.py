@@ -3,11 +3,11 @@
 import sys
 from collections.abc import Sequence
 
-import dledger_py.runtime.lean  # noqa: F401 (comes first)
+import dledger_py.runtime.import_tuning  # noqa: F401 (comes first)
 
 # isort: split
+from dledger_py.proxy.app import serve
 from dledger_py.proxy.config import ProxyConfig
-from dledger_py.proxy.hosting import serve
 from dledger_py.runtime.program import run_server
 
 

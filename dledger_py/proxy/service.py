@@ -19,10 +19,10 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.methods import Method, Unary
 from dledger_py.proxy.name_servers import NameServers
-from dledger_py.proxy.produce.sending import Sending
+from dledger_py.proxy.produce.send_handler import Sending
 from dledger_py.proxy.produce.transactions import Transactions
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.routing import Routing
+from dledger_py.proxy.route_handler import Routing
 from dledger_py.proxy.sessions import Sessions
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.proxy.users import UserTables

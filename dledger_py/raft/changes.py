@@ -25,7 +25,7 @@ from dledger_py.raft import membership
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import Progress, ProgressState
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     ChangeMembers,
     ChangeRefused,
     Complete,

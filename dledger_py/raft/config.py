@@ -4,7 +4,7 @@ long a tick lasts.
 
 from attrs import frozen
 
-from dledger_py.raft.vocabulary import NodeId
+from dledger_py.raft.types import NodeId
 
 SLACK_TICKS = 2
 """By how much a lease is shorter than half an election timeout: a tick may be late by one, and by

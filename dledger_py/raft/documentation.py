@@ -3,7 +3,7 @@ dledger_py.raft.documentation` prints them."""
 
 from dledger_py.raft.roles import ROLES
 from dledger_py.raft.rules import RULES, STALE
-from dledger_py.raft.vocabulary import MESSAGES
+from dledger_py.raft.types import MESSAGES
 
 
 def rule_table() -> str:

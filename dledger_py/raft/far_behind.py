@@ -29,7 +29,7 @@ a leader hold: replacing it would take back an acknowledgement. So `may_replace`
 *at the time of the replacement*, not at the time of `FellBehind`.
 
 See also: followers that lack other entries (replication.py), trimming (`Raft` and
-`LogView.trim_before`), how the copy is made (`ledger.installing`).
+`LogView.trim_before`), how the copy is made (`ledger.log_installer`).
 """
 
 from typing import TYPE_CHECKING
@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.progress import Progress, ProgressState
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import FellBehind, HardState, Index, NodeId, Term, TooFarBehind
+from dledger_py.raft.types import FellBehind, HardState, Index, NodeId, Term, TooFarBehind
 
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft

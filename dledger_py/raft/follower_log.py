@@ -7,7 +7,7 @@ See also: the leader's side (replication.py), which rule applies when (rules.py)
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import far_behind
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
     AppendRefused,
@@ -57,7 +57,7 @@ def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     leader's entries (`Persist`; `Log.truncate` in storage/log.py).
 
     Retention trims the other end (broker/retention/retention.py), and a member that is too far
-    behind replaces its whole log (ledger/installing.py).
+    behind replaces its whole log (ledger/log_installer.py).
     """
     if conflicting.index <= raft.commit:
         raise Impossible(f"{conflicting} contradicts what is committed up to {raft.commit}")

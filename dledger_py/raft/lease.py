@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 from attrs import define, field
 
 from dledger_py.raft.config import RaftConfig
-from dledger_py.raft.vocabulary import NodeId, Round
+from dledger_py.raft.types import NodeId, Round
 
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
 from dledger_py.raft.membership import Configuration, decode
-from dledger_py.raft.vocabulary import Entry, Index, Kind, NodeId, Term
+from dledger_py.raft.types import Entry, Index, Kind, NodeId, Term
 
 ENTRY_OVERHEAD_BYTES = 64
 """Counted per entry besides its payload, so that a flood of empty entries is bounded as well. About

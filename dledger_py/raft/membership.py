@@ -28,7 +28,7 @@ from struct import error as struct_error
 from attrs import define, evolve, frozen
 
 from dledger_py.raft import quorum
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AddLearner,
     Change,
     Describe,

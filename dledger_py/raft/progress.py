@@ -17,7 +17,7 @@ from enum import StrEnum
 
 from attrs import define, field
 
-from dledger_py.raft.vocabulary import Index, NodeId, Round
+from dledger_py.raft.types import Index, NodeId, Round
 
 
 class ProgressState(StrEnum):

@@ -6,7 +6,7 @@ stricter answer: `all(is_majority(...))`, `min(agreed(...))`.
 
 from collections.abc import Container, Mapping, Sequence
 
-from dledger_py.raft.vocabulary import NodeId
+from dledger_py.raft.types import NodeId
 
 
 def is_majority(members: Sequence[NodeId], granted: Container[NodeId]) -> bool:

@@ -33,7 +33,7 @@ from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate, Rol
 from dledger_py.raft.rules import RULES, STALE
 from dledger_py.raft.statistics import RaftStatistics
 from dledger_py.raft.timer import ElectionTimer
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     REQUESTS,
     Busy,
     ChangeMembers,

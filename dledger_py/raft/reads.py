@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from dledger_py.raft import lease, replication
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import ClockStalled, Complete, NotLeader, ReadReady, Ticket
+from dledger_py.raft.types import ClockStalled, Complete, NotLeader, ReadReady, Ticket
 
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from dledger_py.raft import far_behind
 from dledger_py.raft.progress import SERVED, Progress, ProgressState
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendEntries,
     EntriesRead,
     Entry,

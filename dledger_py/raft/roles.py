@@ -8,7 +8,7 @@ from attrs import define, field
 from dledger_py.raft.lease import Lease
 from dledger_py.raft.progress import Progress
 from dledger_py.raft.statistics import PeerStatistics
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     Index,
     NodeId,
     RoleName,

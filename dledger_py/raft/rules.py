@@ -23,7 +23,7 @@ from dledger_py.raft.follower_log import (
     refuse_stale_append,
 )
 from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
     AppendRefused,

@@ -2,7 +2,7 @@
 
 from attrs import frozen
 
-from dledger_py.raft.vocabulary import Index, NodeId, RoleName, Term
+from dledger_py.raft.types import Index, NodeId, RoleName, Term
 
 
 @frozen(kw_only=True)

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from attrs import define
 
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     Complete,
     NodeId,
     NotLeader,

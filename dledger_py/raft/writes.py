@@ -18,7 +18,7 @@ See also: which messages are held (rules.py), what follows from durability (raft
 
 from collections import deque
 
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     Index,
     Message,

@@ -10,7 +10,7 @@ from typing import Final
 
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.host import Host, Socket
-from dledger_py.runtime.listening import bind_and_listen
+from dledger_py.runtime.port_checks import bind_and_listen
 
 BACKLOG: Final = 1024  # as RocketMQ's Netty server
 

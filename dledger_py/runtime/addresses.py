@@ -3,7 +3,7 @@
 Invariant: all listeners of a process use the same address for one name. IPv4 is preferred, as
 Java's clients prefer it, and because ali-ons and C++ clients cannot read records of IPv6 hosts.
 
-See also: waiting for a name (`listening`), names of other servers (`resolver`).
+See also: waiting for a name (`port_checks`), names of other servers (`resolver`).
 """
 
 import errno

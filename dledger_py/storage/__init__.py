@@ -14,6 +14,11 @@ from dledger_py.storage.formats import Corrupt, HardState, Identity, LogFailed, 
 from dledger_py.storage.hard_state import HardStateFile
 from dledger_py.storage.incoming import BadSnapshot, Incoming, begin_incoming, open_incoming
 from dledger_py.storage.log import Log, LogStatistics, Truncation
+from dledger_py.storage.log_replacement import (
+    drop_installation,
+    installation_wanted,
+    want_installation,
+)
 from dledger_py.storage.recovery import Recovered, TornTail, recover
 from dledger_py.storage.refusal import drop_refusal_note, note_refusal, refusal_note
 from dledger_py.storage.repair import Contradicted, Repair, SegmentRepair, open_repair
@@ -26,11 +31,6 @@ from dledger_py.storage.snapshots import (
     open_snapshots,
 )
 from dledger_py.storage.summaries import forget_summaries
-from dledger_py.storage.switching import (
-    drop_installation,
-    installation_wanted,
-    want_installation,
-)
 
 __all__ = [
     "NO_SNAPSHOT",

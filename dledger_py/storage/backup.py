@@ -58,6 +58,7 @@ from dledger_py.storage.formats import (
 )
 from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
 from dledger_py.storage.inspection import NoLog
+from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 from dledger_py.storage.manifest import (
     MANIFEST_MAX_BYTES,
     MANIFEST_NAME,
@@ -69,15 +70,7 @@ from dledger_py.storage.manifest import (
     encode_manifest,
 )
 from dledger_py.storage.recovery import LOCK_NAME
-from dledger_py.storage.snapshot_format import (
-    HEADER_BLOCK_BYTES,
-    decode_header,
-    snapshot_index,
-    snapshot_name,
-)
-from dledger_py.storage.start_configuration import configuration_name, read_start_configuration
-from dledger_py.storage.start_configuration import encode as encode_configuration
-from dledger_py.storage.survey import (
+from dledger_py.storage.scan import (
     SCAN_BYTES,
     SegmentFound,
     check_continues,
@@ -86,7 +79,14 @@ from dledger_py.storage.survey import (
     read_at,
     walks,
 )
-from dledger_py.storage.switching import SNAPSHOTS_NAME
+from dledger_py.storage.snapshot_format import (
+    HEADER_BLOCK_BYTES,
+    decode_header,
+    snapshot_index,
+    snapshot_name,
+)
+from dledger_py.storage.start_configuration import configuration_name, read_start_configuration
+from dledger_py.storage.start_configuration import encode as encode_configuration
 
 if TYPE_CHECKING:
     from hashlib import _Hash

@@ -11,8 +11,8 @@ created, it starts anew: its configuration is written last.
 
 Blocking; one thread at a time.
 
-See also: which member sends the bytes, and that they are committed (`ledger.installing`); how the
-copy becomes the log (`switching`).
+See also: which member sends the bytes, and that they are committed (`ledger.log_installer`); how the
+copy becomes the log (`log_replacement`).
 """
 
 from __future__ import annotations
@@ -37,6 +37,12 @@ from dledger_py.storage.formats import (
 )
 from dledger_py.storage.hard_state import create_hard_state
 from dledger_py.storage.install_format import Marker, Phase
+from dledger_py.storage.log_replacement import (
+    INCOMING_NAME,
+    SNAPSHOTS_NAME,
+    begin_switch,
+    finish_switch,
+)
 from dledger_py.storage.recovery import Recovered, recover
 from dledger_py.storage.retention import mark_start
 from dledger_py.storage.snapshot_format import snapshot_name
@@ -45,12 +51,6 @@ from dledger_py.storage.start_configuration import (
     configuration_index,
     configuration_name,
     write_start_configuration,
-)
-from dledger_py.storage.switching import (
-    INCOMING_NAME,
-    SNAPSHOTS_NAME,
-    begin_switch,
-    finish_switch,
 )
 
 BODY_NAME: Final = "body"  # of the snapshot, as far as it is here

@@ -44,7 +44,7 @@ from dledger_py.storage.formats import (
 )
 from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
 from dledger_py.storage.recovery import LOCK_NAME
-from dledger_py.storage.survey import (
+from dledger_py.storage.scan import (
     SCAN_BYTES,
     SegmentFound,
     Survey,

@@ -12,7 +12,7 @@
     48      …     start position of each (8)
     …       4     CRC-32C of all before
 
-See also: its use (`switching`, `incoming`).
+See also: its use (`log_replacement`, `incoming`).
 """
 
 from __future__ import annotations

@@ -65,18 +65,9 @@ from dledger_py.storage.hard_state import (
     read_hard_state,
 )
 from dledger_py.storage.log import Log
+from dledger_py.storage.log_replacement import finish_switch
 from dledger_py.storage.retention import mark_start, remove_trimmed
-from dledger_py.storage.segment import Segments
-from dledger_py.storage.start_configuration import read_start_configuration
-from dledger_py.storage.summaries import (
-    Summary,
-    fits,
-    read_summary,
-    remove_summaries,
-    summary_starts,
-    write_summary,
-)
-from dledger_py.storage.survey import (
+from dledger_py.storage.scan import (
     SCAN_BYTES,
     SegmentFound,
     Survey,
@@ -90,7 +81,16 @@ from dledger_py.storage.survey import (
     read_header_block,
     survey_segment,
 )
-from dledger_py.storage.switching import finish_switch
+from dledger_py.storage.segment import Segments
+from dledger_py.storage.start_configuration import read_start_configuration
+from dledger_py.storage.summaries import (
+    Summary,
+    fits,
+    read_summary,
+    remove_summaries,
+    summary_starts,
+    write_summary,
+)
 
 LOCK_NAME = "LOCK"
 

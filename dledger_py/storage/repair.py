@@ -29,7 +29,7 @@ Invariants:
 5. A file that lost its header, and one that is missing, become part of the file before: what the
    header said follows from the chain. Files need not have one size.
 
-See also: which members supply the bytes, and that they are committed (`ledger.repairing`).
+See also: which members supply the bytes, and that they are committed (`ledger.log_repairer`).
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ from dledger_py.storage.formats import (
 )
 from dledger_py.storage.hard_state import HARD_STATE_NAME, HardStateFile, read_hard_state
 from dledger_py.storage.recovery import LOCK_NAME
-from dledger_py.storage.survey import (
+from dledger_py.storage.scan import (
     SCAN_BYTES,
     SegmentFound,
     has_no_entry,

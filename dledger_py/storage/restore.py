@@ -36,22 +36,22 @@ from dledger_py.storage.formats import (
     watermark_offset,
 )
 from dledger_py.storage.hard_state import create_hard_state
+from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 from dledger_py.storage.manifest import BackupFile, BadBackup, Manifest
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.retention import mark_start
-from dledger_py.storage.snapshots import open_snapshots
-from dledger_py.storage.start_configuration import (
-    read_start_configuration,
-    write_start_configuration,
-)
-from dledger_py.storage.survey import (
+from dledger_py.storage.scan import (
     SCAN_BYTES,
     SegmentFound,
     check_continues,
     find_segments,
     walks,
 )
-from dledger_py.storage.switching import SNAPSHOTS_NAME
+from dledger_py.storage.snapshots import open_snapshots
+from dledger_py.storage.start_configuration import (
+    read_start_configuration,
+    write_start_configuration,
+)
 
 
 def restore(

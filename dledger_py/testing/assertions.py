@@ -12,8 +12,8 @@ from dledger_py.client import Message
 from dledger_py.client.messages import checked_body, checked_topic
 from dledger_py.embedded.clock import span_ms
 from dledger_py.embedded.journal import destination, failures, is_for
-from dledger_py.testing.sites import Site, Stored
-from dledger_py.testing.ways import describe
+from dledger_py.testing.backends import Site, Stored
+from dledger_py.testing.message_history import describe
 
 
 @frozen

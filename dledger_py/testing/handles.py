@@ -9,7 +9,7 @@ import pytest
 from dledger_py.embedded import AsyncCluster, BlockingCluster, ClusterError
 from dledger_py.embedded.cluster_thread import ClusterThread, Handle, awaitable, blocking
 from dledger_py.testing.assertions import Assertions
-from dledger_py.testing.sites import Site
+from dledger_py.testing.backends import Site
 
 
 class _Fixture(Handle):

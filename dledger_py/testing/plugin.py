@@ -67,8 +67,8 @@ def rocketmq_cluster(request: pytest.FixtureRequest) -> Iterator["RocketMQ | Asy
 
 def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ | AsyncRocketMQ"]:
     from dledger_py.embedded import Options
+    from dledger_py.testing.backends import open_embedded, open_external
     from dledger_py.testing.handles import running
-    from dledger_py.testing.sites import open_embedded, open_external
 
     config, settings = request.config, _settings_of(request.node)
     if not (address := config.getoption("rocketmq")):

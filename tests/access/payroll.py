@@ -4,9 +4,9 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.formats import UNIT
 from dledger_py.client.credentials import Credentials
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records

@@ -26,8 +26,8 @@ from dledger_py.remoting.commands.access import (
 )
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.queries import ViewMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame

@@ -7,16 +7,16 @@ import pytest
 from structlog.testing import capture_logs
 
 from dledger_py.access.permissions import SUB, on_consumed_topic, on_topic
-from dledger_py.broker.own_topics import UNKNOWN, OwnTopics
+from dledger_py.broker.original_topics import UNKNOWN, OwnTopics
 from dledger_py.client.errors import is_denial
 from dledger_py.remoting.commands.access import CreateAcl
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.popping import PeekMessage
+from dledger_py.remoting.commands.pop import PeekMessage
 from dledger_py.remoting.commands.progress import QueryConsumeQueue
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, MAY_SUSPEND
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.relays import ConsumeDirectly
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import COMPRESSED, decode_records, offset_message_id

@@ -16,7 +16,7 @@ from dledger_py.client.transport.connection import open_connection
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
-from dledger_py.proxy import hosting
+from dledger_py.proxy import app
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import PATH
@@ -140,7 +140,7 @@ async def test_the_grpc_port_of_a_broker_uses_the_address_of_the_client(tmp_path
             (await site.broker()).config.proxy_config(),
             socket.create_server(("127.0.0.1", 0)),
         )
-        site.nursery.start_soon(hosting.serve_in_broker, config, listener)
+        site.nursery.start_soon(app.serve_in_broker, config, listener)
         metadata = {"x-mq-client-id": "c"} | signed("shop", SHOP.secret_key)
         sending = rpc.SendMessageRequest(messages=[message()]).SerializeToString()
         with ExitStack() as sockets:

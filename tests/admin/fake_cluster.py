@@ -42,7 +42,7 @@ from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
 from dledger_py.remoting.commands.resets import CloneOffsets, OffsetsByQueue, ResetOffsets
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.routing import RegisterBroker
-from dledger_py.remoting.commands.sending import SendMessage, SendReply
+from dledger_py.remoting.commands.send import SendMessage, SendReply
 from dledger_py.remoting.commands.statistics import (
     ClientConnection,
     ConsumerConnections,

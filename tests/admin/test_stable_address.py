@@ -8,7 +8,7 @@ import trio
 from attrs import define, frozen
 
 from dledger_py.admin import Admin, MembersOutOfReach, Severity, groups, messages, settings
-from dledger_py.admin.asking import decoded
+from dledger_py.admin.requester import decoded
 from dledger_py.broker.statistics.histories import NOTED_EVERY_S
 from dledger_py.client import connect
 from dledger_py.client.errors import Unreachable

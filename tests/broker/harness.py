@@ -42,7 +42,7 @@ from dledger_py.remoting.commands.heartbeats import (
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.relays import SendReplyMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext
 from dledger_py.remoting.wire.codes import OUR_VERSION, RequestCode
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request

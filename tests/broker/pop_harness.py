@@ -8,7 +8,7 @@ from attrs import define
 from dledger_py.broker.state.topics import Topics
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.assignments import QueryAssignment
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     AckMessage,
     ChangeInvisibleTime,
     Handle,
@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.popping import (
     decode_handle,
     parse_popped,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import Record, decode_records

@@ -18,8 +18,8 @@ from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.transport.connection import Connection, Reply, open_connection
 from dledger_py.cluster.ports import PortReservations
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 
 PATIENCE_S = 90.0  # an election that fails is repeated after 10 to 20 s
 LOOK_S = 0.05

@@ -10,7 +10,7 @@ from attrs import define
 
 from dledger_py.admin import Admin, UnknownName, groups, messages, settings
 from dledger_py.admin.messages import Standing
-from dledger_py.admin.reading import stored_between
+from dledger_py.admin.topic_reader import stored_between
 from dledger_py.client import Client, connect
 from dledger_py.client.errors import ResponseError
 from dledger_py.namesrv.app import NameServer

@@ -12,7 +12,7 @@ from dledger_py.remoting.commands.offsets import (
     UpdateConsumerOffset,
 )
 from dledger_py.remoting.commands.operations import ChangeMembers, TransferLeadership
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic
 from dledger_py.remoting.wire.frame import Framer, encode_request
 from dledger_py.remoting.wire.message import decode_records

@@ -26,8 +26,8 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.commands.json_bodies import encode_body, parse
 from dledger_py.remoting.commands.operations import GetConsumerConnections
-from dledger_py.remoting.commands.pulling import PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from tests.broker.harness import BrokerHarness
 
 FULL_BEATS = {

@@ -20,8 +20,8 @@ from dledger_py.broker.state.timer_wheel import LEVELS_MS, WHEEL_QUEUES, until
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.progress import GetDelayOffsets
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.sending import RecallMessage, SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body, tags_code
 from dledger_py.remoting.wire.properties import decode as properties_of

@@ -4,8 +4,8 @@ import pytest
 
 from dledger_py.broker.errors import LASTING
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.harness import BrokerHarness
 

@@ -10,9 +10,9 @@ from dledger_py.broker.produce import duplicate_lookup
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.sending import RecallMessage, SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT
 from dledger_py.remoting.wire.message import BatchItem, Record, decode_records, encode_batch_body

@@ -8,7 +8,7 @@ from dledger_py.broker.retention import retention
 from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger import snapshotter
 from dledger_py.remoting.commands.operations import TransferLeadership
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.running_brokers import BrokerGroup, brokers, dial, pull, send
 from tests.broker.test_reopening import Dialled, Nodes

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from dledger_py.broker.produce import message_encoding, sending
+from dledger_py.broker.produce import message_encoding, send_handler
 from dledger_py.broker.produce.fast_batches import fast_batch
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Framer, encode_request
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
@@ -145,7 +145,7 @@ def test_the_fast_path_leaves_multi_tag_topics_and_ipv6_hosts_to_the_handler(
     body = encode_batch_body([COMMON])
     assert 0 == pair.send(body, topic="several").code
     with monkeypatch.context() as patched:
-        patched.setattr(sending, "client_host", lambda _context: bytes(20))
+        patched.setattr(send_handler, "client_host", lambda _context: bytes(20))
         assert 0 == pair.send(body).code
     for harness in (pair.fast_path, pair.plain):
         harness.context.store_host = bytes(20)

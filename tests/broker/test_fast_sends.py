@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.router import Routes
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request

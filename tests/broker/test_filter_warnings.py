@@ -3,7 +3,7 @@
 import pytest
 from structlog.testing import capture_logs
 
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from tests.broker.pop_harness import PopHarness
 
 

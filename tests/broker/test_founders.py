@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
-from dledger_py.broker.settings.founders import WrongSettings, check_founders, note_founders
+from dledger_py.broker.settings.group_identity import WrongSettings, check_founders, note_founders
 from dledger_py.raft.membership import Configuration, encode
-from dledger_py.raft.vocabulary import Entry, Kind, NodeId
+from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.storage import Identity, RealFiles, recover
 
 MEMBERS = {"n0": "127.0.0.1:10911", "n1": "127.0.0.1:10921", "n2": "127.0.0.1:10931"}

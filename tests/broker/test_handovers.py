@@ -12,8 +12,8 @@ from dledger_py.remoting.commands.locks import (
     QueuesOfClient,
     UnlockQueues,
 )
-from dledger_py.remoting.commands.popping import ChangeInvisibleTime, Handle
-from dledger_py.remoting.commands.sending import RecallMessage
+from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Handle
+from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.properties import encode as properties_text
 from tests.broker.pop_harness import GROUP

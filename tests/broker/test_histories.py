@@ -7,7 +7,7 @@ from dledger_py.broker.statistics.histories import Histories, History, Passed
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.operations import ViewStatistic
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from tests.broker.harness import CLUSTER, BrokerHarness
 

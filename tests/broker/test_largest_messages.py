@@ -7,8 +7,8 @@ from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.client.messages import render_properties
 from dledger_py.remoting.commands.groups import CreateGroup
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import BatchItem, Record, decode_records, encode_batch_body

@@ -8,12 +8,12 @@ from dledger_py.remoting.commands.offsets import (
     QueryConsumerOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.pulling import (
+from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
     COMMITS_OFFSET,
     PullMessage,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.remoting.wire.properties import encode as properties_text

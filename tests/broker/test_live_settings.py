@@ -9,7 +9,7 @@ from dledger_py.broker.transaction.check_back import CheckTimes
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire import schema

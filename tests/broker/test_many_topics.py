@@ -21,7 +21,7 @@ from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
-from dledger_py.remoting.commands.popping import ANY_QUEUE, PopMessage
+from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 
 SOURCES = tuple(
     str(Path(dledger_py.__file__).parent / folder)

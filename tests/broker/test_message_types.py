@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, CreateTopics, TopicConfig, TopicConfigs
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from dledger_py.remoting.wire.properties import encode

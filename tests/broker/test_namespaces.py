@@ -9,11 +9,11 @@ from dledger_py.remoting.commands.locks import LockQueues
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
 from dledger_py.remoting.commands.operations import GetConsumeStats, QueryTopicGroups
 from dledger_py.remoting.commands.progress import QueryGroupTopics
-from dledger_py.remoting.commands.pulling import PullMessage
+from dledger_py.remoting.commands.pull import PullMessage
 from dledger_py.remoting.commands.resets import ResetOffsets
 from dledger_py.remoting.commands.routes import TopicList
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.commands.statistics import ConsumeStats, GroupList
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import Record, decode_records

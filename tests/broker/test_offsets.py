@@ -11,7 +11,7 @@ from dledger_py.remoting.commands.offsets import (
     SearchOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.harness import BrokerHarness
 

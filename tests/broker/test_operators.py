@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.operations import (
     GetTopicStats,
     QueryTopicGroups,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic, GetAllTopics, GetTopic
 from dledger_py.remoting.wire.codes import OUR_VERSION
 from tests.broker.harness import BrokerHarness

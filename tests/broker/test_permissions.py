@@ -9,9 +9,9 @@ from dledger_py.admin import Admin
 from dledger_py.client import SendRefused, connect
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
-from dledger_py.remoting.commands.pulling import PullMessage
+from dledger_py.remoting.commands.pull import PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.commands.sending import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
 from dledger_py.remoting.wire.properties import encode

@@ -3,7 +3,7 @@
 import pytest
 from attrs import asdict, evolve, fields
 
-from dledger_py.broker.pop.acknowledging import BATCH_MAX
+from dledger_py.broker.pop.acknowledgements import BATCH_MAX
 from dledger_py.broker.pop.batch import ACKS_MAX
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import AcknowledgeMessages
@@ -13,7 +13,7 @@ from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     RENEWABLE,
     AckMessages,
     BatchAck,
@@ -25,7 +25,7 @@ from dledger_py.remoting.commands.popping import (
     ack_bits,
 )
 from dledger_py.remoting.commands.resets import ResetOffsets
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.schema import decode

@@ -7,8 +7,8 @@ from dledger_py.broker.state.codec import COMMANDS
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.popping import Notification
-from dledger_py.remoting.commands.pulling import MAY_SUSPEND, PullMessage
+from dledger_py.remoting.commands.pop import Notification
+from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.pop_harness import GROUP, INVISIBLE_MS, Got, PopHarness, pop
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dledger_py.broker.pop.popping import SEARCH_MS_MAX
+from dledger_py.broker.pop.pop_handler import SEARCH_MS_MAX
 from dledger_py.broker.pop.selection import PopSelection
-from dledger_py.remoting.commands.popping import PopMessage
+from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.pop_harness import Got, PopHarness, pop
 

@@ -8,9 +8,9 @@ from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.groups import DeleteGroup
-from dledger_py.remoting.commands.popping import ChangeInvisibleTime, InvisibleTimeReply, Origin
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pop import ChangeInvisibleTime, InvisibleTimeReply, Origin
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records

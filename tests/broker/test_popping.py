@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dledger_py.broker.pop import batch as pop_batch
-from dledger_py.broker.pop import popping as handler
+from dledger_py.broker.pop import pop_handler as handler
 from dledger_py.broker.pop import selection as pop_selection
 from dledger_py.broker.state import pops as table
 from dledger_py.broker.state.codec import decode_command
@@ -15,13 +15,13 @@ from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     Notification,
     PeekMessage,
     PollingInfo,
 )
 from dledger_py.remoting.commands.resets import ResetOffsets
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.harness import FakeLedger, header

@@ -7,7 +7,7 @@ import trio
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
-from dledger_py.remoting.commands.popping import Handle, PopReply
+from dledger_py.remoting.commands.pop import Handle, PopReply
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.pop_harness import GROUP, RETRIES, Got, ack, pop
 from tests.broker.running_brokers import PATIENCE_S, BrokerGroup, Member, brokers, dial, send

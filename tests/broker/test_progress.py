@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.progress import (
     QuerySubscription,
     QueryTimeSpans,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import (
     CreateTopic,
     CreateTopics,
@@ -216,7 +216,7 @@ def test_entries_that_are_not_there(harness, fields, code) -> None:
 
 
 def test_an_answer_holds_so_many_entries_and_no_more(harness, monkeypatch) -> None:
-    monkeypatch.setattr("dledger_py.broker.admin.progress.ENTRIES_MAX", 2)
+    monkeypatch.setattr("dledger_py.broker.admin.queue_statistics.ENTRIES_MAX", 2)
 
     assert 2 == len(parse(entries(harness).body)["queueData"])
 

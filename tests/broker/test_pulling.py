@@ -7,13 +7,13 @@ from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset
-from dledger_py.remoting.commands.pulling import (
+from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
     COMMITS_OFFSET,
     MAY_SUSPEND,
     PullMessage,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.harness import BrokerHarness, header

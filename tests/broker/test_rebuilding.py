@@ -31,7 +31,7 @@ from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.rebuilding import index_again
+from dledger_py.broker.store.rebuild import index_again
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send

@@ -24,7 +24,7 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.offsets import GetMinOffset
 from dledger_py.remoting.commands.routing import GetRoute, RegisterBroker
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.broker.running_brokers import PATIENCE_S, brokers, dial, send

@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.relays import (
     GetConsumerStatus,
     GetStatusFromClient,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.router import Answer, Refused
 from dledger_py.remoting.wire.frame import Frame

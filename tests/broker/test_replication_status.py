@@ -3,7 +3,7 @@
 from attrs import evolve
 
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.upkeep import (
+from dledger_py.remoting.commands.maintenance import (
     CleanExpiredConsumeQueues,
     CleanUnusedTopics,
     DeleteExpiredCommitLog,

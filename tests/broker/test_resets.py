@@ -7,7 +7,7 @@ from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
-from dledger_py.remoting.commands.pulling import (
+from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
     COMMITS_OFFSET,
     MAY_SUSPEND,
@@ -19,7 +19,7 @@ from dledger_py.remoting.commands.resets import (
     ResetClientOffsets,
     ResetOffsets,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from tests.broker.harness import BrokerHarness, header
 

@@ -7,8 +7,8 @@ from dledger_py.broker.produce.message_encoding import BATCH_MESSAGES_MAX
 from dledger_py.broker.proposing.pipeline import ENTRIES_IN_FLIGHT_MAX
 from dledger_py.broker.state.locks import LEASE_MS
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.wire.message import (
     MULTI_TAGS,

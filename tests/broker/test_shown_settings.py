@@ -3,9 +3,9 @@
 from pathlib import Path
 
 from dledger_py.broker.settings.apache import MEANINGS
+from dledger_py.broker.settings.apache_view import shown_settings
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import CHANGEABLE
-from dledger_py.broker.settings.shown import shown_settings
 
 EXPORTED = {
     *("brokerClusterName", "brokerId", "brokerName", "brokerRole", "fileReservedTime"),

@@ -4,8 +4,8 @@ import pytest
 
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.ledger.errors import Reopen
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
 from dledger_py.remoting.wire.properties import encode

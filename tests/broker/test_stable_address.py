@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from dledger_py.broker import listening
+from dledger_py.broker import client_listener
 from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
 from dledger_py.broker.produce import deduplication_loader
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
@@ -31,9 +31,9 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
 from dledger_py.remoting.commands.operations import PrepareToLead, TransferLeadership
-from dledger_py.remoting.commands.pulling import MAY_SUSPEND, PullMessage
+from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.relays import GetConsumerRunningInfo
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.shared_clients import CallSharedClient
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
@@ -55,7 +55,7 @@ HELD_PULL = PullMessage(
 
 @pytest.fixture(autouse=True)
 def short_steps(monkeypatch) -> None:
-    monkeypatch.setattr(listening, "STEP_S", 0.01)
+    monkeypatch.setattr(client_listener, "STEP_S", 0.01)
 
 
 @asynccontextmanager
@@ -351,7 +351,7 @@ async def test_a_go_consumer_is_left_alone_after_a_planned_stop(tmp_path) -> Non
 async def test_a_stopping_member_refuses_the_next_pull_and_then_resets_the_connection(
     tmp_path, monkeypatch, language, version, code
 ) -> None:
-    monkeypatch.setattr(listening, "STEP_S", PATIENCE_S)
+    monkeypatch.setattr(client_listener, "STEP_S", PATIENCE_S)
     async with stable_group(tmp_path, 1) as group:
         member = await group.wait_leader()
         async with raw_client(member, language, version) as client:
@@ -373,7 +373,7 @@ async def test_a_stopping_member_refuses_the_next_pull_and_then_resets_the_conne
 async def test_a_member_without_contact_to_its_group_sends_its_clients_away(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(listening, "ISOLATED_S", (1,))
+    monkeypatch.setattr(client_listener, "ISOLATED_S", (1,))
     async with brokers(tmp_path, 3, stable_address=STABLE, drain_ms=0, join_wait_ms=0) as group:
         group.ledger_settings["election_timeout_ms"] = 200
         await group.start("n0")

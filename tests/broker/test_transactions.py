@@ -12,7 +12,7 @@ from dledger_py.broker.transaction import half_messages
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK, UNKNOWN
 from dledger_py.remoting.wire.message import (

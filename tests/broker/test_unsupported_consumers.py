@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.pulling import PullMessage
+from dledger_py.remoting.commands.pull import PullMessage
 from tests.broker.harness import BrokerHarness
 
 HEARTBEAT = (

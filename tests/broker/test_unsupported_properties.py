@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.frame import encode_request
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body

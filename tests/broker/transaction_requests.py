@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.transactions import COMMIT, EndTransaction
 from dledger_py.remoting.wire.message import Record, decode_records, parse_offset_message_id
 from dledger_py.remoting.wire.properties import encode as properties_text

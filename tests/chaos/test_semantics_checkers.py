@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from chaos.checkers import order, places, pops, retries, timers, transactions
+from chaos.checkers import order, pops, positions, retries, timers, transactions
 from chaos.checkers.history import (
     Checked,
     Consumed,
@@ -255,11 +255,11 @@ def test_a_good_history_passes(checker) -> None:
 @pytest.mark.parametrize(
     ("checker", "events"),
     [
-        (places.moved, [evolve(delivered("a"), at_end=False)]),
-        (places.moved, [evolve(delivered("a"), at_end=False), delivered("b")]),
-        (places.gaps, [delivered("a", 0), delivered("b", 2)]),
-        (places.uninvited, [delivered("a")]),
-        (places.uninvited, [*delayed("a", outcome=REFUSED), delivered("a")]),
+        (positions.moved, [evolve(delivered("a"), at_end=False)]),
+        (positions.moved, [evolve(delivered("a"), at_end=False), delivered("b")]),
+        (positions.gaps, [delivered("a", 0), delivered("b", 2)]),
+        (positions.uninvited, [delivered("a")]),
+        (positions.uninvited, [*delayed("a", outcome=REFUSED), delivered("a")]),
         (timers.timers_lost, delayed("a")),
         (timers.timers_lost, [*delayed("a"), recalled("a", REFUSED)]),
         (timers.timers_repeated, [*delayed("a"), delivered("a", 0), delivered("a", 1)]),

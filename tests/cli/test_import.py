@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dledger_py.admin import definitions
-from dledger_py.broker.admin import rehearsal
+from dledger_py.broker.admin import dry_run
 
 INVOICES = {"readQueueNums": 8, "writeQueueNums": 8, "attributes": {"message.type": "FIFO"}}
 
@@ -93,7 +93,7 @@ def test_nothing_is_changed_if_a_topic_is_refused(run_import, dledger, monkeypat
 
 def test_nothing_is_changed_if_the_topics_do_not_fit(run_import, dledger, monkeypatch):
     monkeypatch.setattr(definitions, "AT_ONCE", 10)
-    monkeypatch.setattr(rehearsal, "TOPICS_MAX", 50)
+    monkeypatch.setattr(dry_run, "TOPICS_MAX", 50)
     before = dledger("export").out
 
     ended = run_import(topics={f"t{n}": {} for n in range(50)})

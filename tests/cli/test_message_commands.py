@@ -6,7 +6,7 @@ from typing import Any
 import click
 import pytest
 
-from dledger_py.cli.moments import MOMENT
+from dledger_py.cli.timestamps import MOMENT
 from tests.admin.fake_cluster import FakeCluster
 
 UNIQUE_ID = "0A000009162E18B4AAC2000000000000"

@@ -7,7 +7,7 @@ import pytest
 
 from dledger_py.admin import MemberState
 from dledger_py.cli import progress
-from dledger_py.cli.catching_up import wait_caught_up
+from dledger_py.cli.catch_up import wait_caught_up
 from tests.cli.test_backup_commands import made
 from tests.runtime.test_progress import Recorded
 

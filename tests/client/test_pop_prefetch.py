@@ -15,7 +15,7 @@ from dledger_py.client.pop_consumer import open_pop_consumer
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import parse_subscriptions
 from dledger_py.client.transport.tasks import open_tasks
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     AckMessage,
     AckMessages,
     InvisibleTimeReply,

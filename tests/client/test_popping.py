@@ -12,7 +12,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.commands.heartbeats import ConsumeType, decode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.popping import BatchAck, BatchAcks, decode_handle
+from dledger_py.remoting.commands.pop import BatchAck, BatchAcks, decode_handle
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import BEAT, Cluster, connected
 from tests.client.fake_locks import nothing_comes

@@ -13,7 +13,7 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.popping import BatchAcks, decode_handle
+from dledger_py.remoting.commands.pop import BatchAcks, decode_handle
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops

@@ -11,7 +11,7 @@ from structlog.testing import LogCapture
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, groups
 from dledger_py.client import connect
-from dledger_py.console import app, viewer, visit
+from dledger_py.console import app, page_request, viewer
 from dledger_py.console.formats import link
 from dledger_py.embedded import Options, open_cluster
 from tests.console.visitor import Visitor, open_console
@@ -30,7 +30,7 @@ def _no_server_counts_as_silent(monkeypatch):
 def changes(monkeypatch):
     capture = LogCapture()
     logger = structlog.wrap_logger(None, [capture], wrapper_class=structlog.BoundLogger)
-    monkeypatch.setattr(visit, "log", logger)
+    monkeypatch.setattr(page_request, "log", logger)
     return capture.entries
 
 
@@ -105,7 +105,7 @@ async def test_a_reset_does_what_its_preview_says():
 
 
 async def test_lists_are_paged_and_filtered(monkeypatch):
-    monkeypatch.setattr(visit, "ROWS_MAX", 1)
+    monkeypatch.setattr(page_request, "ROWS_MAX", 1)
     async with open_orders() as (visitor, admin):
         await admin.update_topic("Payments")
         page = await visitor.wait_for("/topics?page=9", "2 to 2 of 2")

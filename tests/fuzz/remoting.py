@@ -16,7 +16,7 @@ import attrs
 
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     Handle,
     PoppedQueue,
     PopReply,

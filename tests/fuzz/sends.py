@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from dledger_py.remoting.commands.pulling import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.wire.frame import FrameError, Framer, encode_request
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
 from dledger_py.remoting.wire.signatures import SIGNATURE, signature_of

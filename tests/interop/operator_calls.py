@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.relays import (
     GetConsumerRunningInfo,
     GetConsumerStatus,
 )
-from dledger_py.remoting.commands.sending import SendMessage
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.statistics import ConsumerConnections
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from dledger_py.remoting.wire.properties import KEYS, TAGS, encode

@@ -6,7 +6,7 @@ import trio
 
 from dledger_py.actors import fail_stop_in
 from dledger_py.ledger.peer_frames import encode_head
-from dledger_py.raft.vocabulary import AppendEntries, Entry
+from dledger_py.raft.types import AppendEntries, Entry
 from dledger_py.storage import batch
 from dledger_py.storage.formats import EMPTY
 from tests.polling import wait_next_poll

@@ -16,7 +16,7 @@ from dledger_py.ledger.group_recovery import (
     restore_member,
 )
 from dledger_py.raft.membership import Configuration, decode, encode
-from dledger_py.raft.vocabulary import Entry, Kind
+from dledger_py.raft.types import Entry, Kind
 from dledger_py.storage import Corrupt, Identity, RealFiles, recover
 from dledger_py.storage.backup import back_up
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut

@@ -9,7 +9,7 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import installing, snapshotter
+from dledger_py.ledger import log_installer, snapshotter
 from dledger_py.ledger.errors import FellBehind, Reopen
 from dledger_py.ledger.fetch_client import Fetch, FetchFailed
 from dledger_py.raft.membership import Configuration, encode
@@ -31,7 +31,7 @@ SETTINGS = {"machine": Diary, "segment_size_bytes": SEGMENT_BYTES}
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
-    monkeypatch.setattr(installing, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_installer, "RETRY_S", 0.01)
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.005)
 
 
@@ -180,7 +180,7 @@ async def test_a_member_that_no_other_can_repair_gets_a_copy(open_group):
 async def test_a_damaged_log_is_not_replaced_by_a_copy_that_may_lack_what_it_held(
     open_group, monkeypatch
 ):
-    monkeypatch.setattr(installing, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_installer, "LOG_DELAY_S", 0.0)
     disks = Trimmed()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks, before=60, after=0)
@@ -361,7 +361,7 @@ async def test_what_a_machine_derives_from_the_log_is_made_anew_from_what_the_lo
 
 
 async def test_an_installation_that_waits_says_so_and_can_be_stopped(open_group, monkeypatch):
-    monkeypatch.setattr(installing, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_installer, "LOG_DELAY_S", 0.0)
     disks = Trimmed()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)

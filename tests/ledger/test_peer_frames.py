@@ -23,7 +23,7 @@ from dledger_py.ledger.peer_frames import (
     encode_head,
     encode_hello,
 )
-from dledger_py.raft.vocabulary import MESSAGES, AppendAccepted, AppendEntries, Entry, PreVote
+from dledger_py.raft.types import MESSAGES, AppendAccepted, AppendEntries, Entry, PreVote
 from dledger_py.storage import batch
 from dledger_py.storage.formats import EMPTY, ENTRY_HEADER_BYTES, End
 

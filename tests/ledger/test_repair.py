@@ -9,7 +9,7 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import repairing
+from dledger_py.ledger import log_repairer
 from dledger_py.ledger.fetch_client import Fetch, FetchFailed
 from dledger_py.storage import fault_injection
 from dledger_py.storage.fault_injection import FaultyFiles
@@ -34,7 +34,7 @@ BYTE_CLASSES = {
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch):
-    monkeypatch.setattr(repairing, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_repairer, "RETRY_S", 0.01)
 
 
 class Disks:
@@ -224,7 +224,7 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
     open_group, tmp_path, monkeypatch
 ):
     """All were stopped: no member knows that the last entries are committed before one leads."""
-    monkeypatch.setattr(repairing, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_repairer, "LOG_DELAY_S", 0.0)
     disks = Disks()
     async with open_group(3, files=disks) as group:
         _leader, name = await filled(group)
@@ -246,7 +246,7 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
 
 
 async def test_a_repair_that_waits_can_be_stopped(open_group, tmp_path, monkeypatch):
-    monkeypatch.setattr(repairing, "LOG_DELAY_S", 0.0)
+    monkeypatch.setattr(log_repairer, "LOG_DELAY_S", 0.0)
     disks = Disks()
     async with open_group(3, files=disks) as group:
         _leader, name = await filled(group)

@@ -14,7 +14,7 @@ import trio
 import trustme
 from structlog.testing import capture_logs
 
-from dledger_py.ledger import repairing
+from dledger_py.ledger import log_repairer
 from dledger_py.ledger.credentials import Credentials
 from dledger_py.ledger.fetch_client import FetchFailed, open_fetch
 from dledger_py.ledger.fetch_frames import decode_refusal
@@ -74,7 +74,7 @@ async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certif
 
 
 async def test_a_member_repairs_itself_over_tls(open_group, certified, tmp_path, monkeypatch):
-    monkeypatch.setattr(repairing, "RETRY_S", 0.01)
+    monkeypatch.setattr(log_repairer, "RETRY_S", 0.01)
     disks = Disks()
     async with open_group(3, files=disks, own_settings=certified) as group:
         _leader, name = await filled(group)

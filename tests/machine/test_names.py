@@ -19,10 +19,10 @@ from dledger_py.monitoring import endpoint
 from dledger_py.namesrv import apache_settings
 from dledger_py.namesrv import app as namesrv
 from dledger_py.namesrv.config import NamesrvConfig
-from dledger_py.runtime import interfaces, listening, process
+from dledger_py.runtime import interfaces, port_checks, process
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.host import RealHost
-from dledger_py.runtime.listening import CannotListen, NameWaiter, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, NameWaiter, Wanted, listen_at
 from dledger_py.runtime.resolver import SharedResolver
 from dledger_py.runtime.settings import load_with_origins
 from tests.broker.running_brokers import brokers
@@ -34,7 +34,7 @@ NOT_HERE = "192.0.2.1"
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(listening, "RESOLVE_PAUSE_S", 0.01)
+    monkeypatch.setattr(port_checks, "RESOLVE_PAUSE_S", 0.01)
     monkeypatch.setattr(endpoint, "WAITING_S", 0)
     monkeypatch.setattr(name_server_addresses, "RESOLVE_S", 0.02)
     monkeypatch.setattr(name_server_addresses, "RESOLVE_MIN_S", 0.01)
@@ -98,7 +98,7 @@ async def test_a_name_with_its_old_address_is_waited_for_and_then_kept(hosts):
 
 
 async def test_the_name_of_another_machine_is_refused_in_the_end(hosts, monkeypatch):
-    monkeypatch.setattr(listening, "STALE_S", 0.02)
+    monkeypatch.setattr(port_checks, "STALE_S", 0.02)
     hosts["other.test"] = [NOT_HERE]
     wanted = Wanted(setting="listen", host="other.test", port=0)
     await NameWaiter().wait_local(wanted)

@@ -3,16 +3,16 @@
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.proxy import hosting
+from dledger_py.proxy import app
 from dledger_py.proxy.config import ProxyConfig
-from dledger_py.runtime import descriptors, listening, process
+from dledger_py.runtime import descriptors, port_checks, process
 from tests.machine.servers import until
 
 
 async def test_a_proxy_waits_for_its_name_and_reserves_descriptors(
     hosts, tmp_path, monkeypatch, reserved_port
 ):
-    monkeypatch.setattr(listening, "RESOLVE_PAUSE_S", 0.01)
+    monkeypatch.setattr(port_checks, "RESOLVE_PAUSE_S", 0.01)
     monkeypatch.setattr(descriptors, "file_limit", lambda: 1024)
     monkeypatch.setattr(process, "freeze_heap", lambda: None)
     monkeypatch.setattr(process, "return_freed_memory", trio.sleep_forever)
@@ -20,7 +20,7 @@ async def test_a_proxy_waits_for_its_name_and_reserves_descriptors(
     config = ProxyConfig(listen="late.test:0", namesrv=namesrv, data_dir=tmp_path)
     with capture_logs() as logs:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(hosting.serve, config)
+            nursery.start_soon(app.serve, config)
             await until(lambda: any(line["event"] == "address.waiting" for line in logs))
             hosts["late.test"] = ["127.0.0.1"]
             await until(lambda: any(line["event"] == "proxy.started" for line in logs))

@@ -18,7 +18,7 @@ from dledger_py.cluster.servers import ServerProcess
 from dledger_py.cluster.state import known_ports
 from dledger_py.grpc import frames
 from dledger_py.grpc.calls import GrpcStatus
-from dledger_py.proxy import hosting, service
+from dledger_py.proxy import app, service
 from dledger_py.proxy.config import GrpcSettings, ProxyConfig
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -68,7 +68,7 @@ async def test_a_taken_port_that_was_asked_for_ends_the_start(taken_port, reserv
     with pytest.raises(FailStop, match=r"\(grpc.listen\): the port is in use"):
         check_start(BrokerConfig(listen=free, vip=False, data_dir=tmp_path, grpc=grpc))
     with pytest.raises(FailStop, match="the port is in use"):
-        await hosting.serve(ProxyConfig(listen=taken))
+        await app.serve(ProxyConfig(listen=taken))
 
 
 async def test_a_failed_proxy_starts_again_and_a_stop_lets_calls_finish(monkeypatch, mock_clock):
@@ -81,12 +81,12 @@ async def test_a_failed_proxy_starts_again_and_a_stop_lets_calls_finish(monkeypa
         yield Echo()
 
     monkeypatch.setattr(service, "open_service", open_service)
-    monkeypatch.setattr(hosting, "RESTART_MIN_S", 0)
+    monkeypatch.setattr(app, "RESTART_MIN_S", 0)
     config = ProxyConfig(listen="127.0.0.1:0")
-    listener = hosting.open_port(config, "listen")
+    listener = app.open_port(config, "listen")
     with ExitStack() as sockets, capture_logs() as lines:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(hosting.serve_in_broker, config, listener)
+            nursery.start_soon(app.serve_in_broker, config, listener)
             client = await Running(listener.getsockname()[1], sockets).connect(HELLO + opening(1))
             await client.check()
             nursery.cancel_scope.cancel()
@@ -139,5 +139,5 @@ async def test_a_broker_and_a_separate_proxy_store_messages(tmp_path, reserved_p
         await cluster.start("n0")  # with the certificate in its folder
 
         assert 0 == proxy.exit_code
-        assert (tmp_path / "n0" / hosting.SELF_SIGNED_FILE).exists()
+        assert (tmp_path / "n0" / app.SELF_SIGNED_FILE).exists()
         assert f"127.0.0.1:{known_ports(tmp_path)['n0'].grpc_port}" == cluster.grpc_endpoints

@@ -8,7 +8,7 @@ from attrs import evolve
 
 from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy.messages import PRIORITY, message_of
-from dledger_py.proxy.produce.sending import MESSAGES_MAX, consistent_hash
+from dledger_py.proxy.produce.send_handler import MESSAGES_MAX, consistent_hash
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK

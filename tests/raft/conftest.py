@@ -12,7 +12,7 @@ from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     MESSAGES,
     AddLearner,
     AppendEntries,

@@ -12,7 +12,7 @@ from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import ProgressState
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     Commit,
     EntriesRead,

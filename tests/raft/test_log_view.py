@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView
 from dledger_py.raft.membership import Configuration, encode
-from dledger_py.raft.vocabulary import Entry, Kind, NodeId
+from dledger_py.raft.types import Entry, Kind, NodeId
 
 TERMS = st.lists(st.integers(1, 4), max_size=12).map(sorted)
 

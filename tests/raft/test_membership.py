@@ -12,7 +12,7 @@ from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import Configuration, Forbidden, decode, encode
 from dledger_py.raft.raft import Raft
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AddLearner,
     AppendAccepted,
     Change,

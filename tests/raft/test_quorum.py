@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.raft.quorum import agreed, is_majority
-from dledger_py.raft.vocabulary import NodeId
+from dledger_py.raft.types import NodeId
 
 MEMBERS = tuple(NodeId(f"n{number}") for number in range(7))
 

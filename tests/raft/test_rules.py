@@ -5,7 +5,7 @@ from pathlib import Path
 from dledger_py.raft.documentation import rule_table
 from dledger_py.raft.roles import ROLES
 from dledger_py.raft.rules import RULES, STALE
-from dledger_py.raft.vocabulary import MESSAGES
+from dledger_py.raft.types import MESSAGES
 
 
 def test_every_role_has_one_rule_for_every_message() -> None:

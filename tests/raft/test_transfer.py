@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     Complete,
     Effect,
     NodeId,

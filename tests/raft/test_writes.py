@@ -1,6 +1,6 @@
 """Durability by write number, and messages that wait for it."""
 
-from dledger_py.raft.vocabulary import AppendAccepted, NodeId, VoteGranted
+from dledger_py.raft.types import AppendAccepted, NodeId, VoteGranted
 from dledger_py.raft.writes import HELD_MESSAGES_MAX, HeldMessages, Writes
 
 LEADER = NodeId("n1")

@@ -23,7 +23,7 @@ from dledger_py.admin.groups import update as update_group
 from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
-from dledger_py.remoting.commands.popping import ANY_QUEUE, PopMessage
+from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 
 TOPIC = "Kept"
 FAR = datetime(2099, 1, 1, tzinfo=UTC)

@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     BatchAck,
     BatchAcks,
     Handle,

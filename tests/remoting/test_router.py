@@ -8,7 +8,7 @@ import pytest
 
 from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.commands.offsets import GetMaxOffset, GetMinOffset, OffsetReply
-from dledger_py.remoting.commands.sending import (
+from dledger_py.remoting.commands.send import (
     SendMessage,
     SendReply,
     render_send_reply,

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.offsets import GetMaxOffset, OffsetReply
-from dledger_py.remoting.commands.pulling import PullMessage, PullReply
+from dledger_py.remoting.commands.pull import PullMessage, PullReply
 from dledger_py.remoting.commands.routing import RegisterBroker
-from dledger_py.remoting.commands.sending import SendMessage, SendReply
+from dledger_py.remoting.commands.send import SendMessage, SendReply
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import (

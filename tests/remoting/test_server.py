@@ -18,7 +18,7 @@ from dledger_py.actors.incarnation import FailStop
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.offsets import GetMaxOffset, GetMinOffset, OffsetReply
 from dledger_py.remoting.commands.queries import ViewMessage
-from dledger_py.remoting.commands.sending import SendMessage, SendReply
+from dledger_py.remoting.commands.send import SendMessage, SendReply
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.inbound import REPLIES_AWAITED_MAX
 from dledger_py.remoting.memory_budget import MemoryBudget

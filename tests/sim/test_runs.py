@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from chaos.sim.hours import Totals, results
+from chaos.sim.campaign import Totals, results
 from chaos.sim.run import run
 
 RUNS = tuple(

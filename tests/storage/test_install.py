@@ -16,13 +16,13 @@ from dledger_py.storage.install_format import (
     decode_marker,
     encode_marker,
 )
-from dledger_py.storage.snapshots import SnapshotPlace, SnapshotSummary
-from dledger_py.storage.switching import (
+from dledger_py.storage.log_replacement import (
     INSTALL_NAME,
     drop_installation,
     installation_wanted,
     want_installation,
 )
+from dledger_py.storage.snapshots import SnapshotPlace, SnapshotSummary
 from tests.storage.log_harness import DIRECTORY, ME, Life, all_entries, open_log
 
 BEFORE = (3, b"others")

@@ -35,7 +35,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/client/transport/loop_thread.py",
     "dledger_py/client/transactions.py",  # what a user's `check` raises
     "dledger_py/console/app.py",
-    "dledger_py/console/serving.py",
+    "dledger_py/console/server.py",
     "dledger_py/console/web_server.py",
     "dledger_py/embedded/cluster_thread.py",
     "dledger_py/embedded/member.py",
@@ -43,7 +43,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/grpc/stream.py",
     "dledger_py/monitoring/endpoint.py",
     "dledger_py/monitoring/http.py",
-    "dledger_py/proxy/hosting.py",
+    "dledger_py/proxy/app.py",
     "dledger_py/remoting/connections.py",
     "dledger_py/remoting/router.py",
     "dledger_py/remoting/server.py",

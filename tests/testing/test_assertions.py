@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from dledger_py.client.sync import connect
+from dledger_py.testing.backends import open_external
 from dledger_py.testing.handles import running
-from dledger_py.testing.sites import open_external
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.lease import LeaderStickiness, Lease
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.vocabulary import ClockStalled, NodeId
+from dledger_py.raft.types import ClockStalled, NodeId
 
 
 def believe_the_clock(raft: Raft, event: ClockStalled) -> None:

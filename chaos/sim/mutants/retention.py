@@ -15,7 +15,7 @@ from dledger_py.raft.progress import Progress
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Follower, Leader
 from dledger_py.raft.rules import RULES, STALE
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     AppendRefused,
     HardState,

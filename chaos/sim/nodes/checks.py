@@ -33,7 +33,7 @@ from dledger_py.ledger.peer_frames import (
     decode_hello,
     decode_message,
 )
-from dledger_py.raft.vocabulary import (
+from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
     Message,

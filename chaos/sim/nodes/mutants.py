@@ -15,7 +15,7 @@ from chaos.sim.mutants.mutant import Patch, planted
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import Result, run
 from dledger_py.broker.clock.group_clock import GroupClock
-from dledger_py.broker.clock.watch import ClockWatch
+from dledger_py.broker.clock.monitor import ClockWatch
 from dledger_py.broker.store import checkpoints
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.driver import Driver

@@ -23,7 +23,7 @@ from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.remoting.commands.operations import GetFeatureLevel
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     AckMessage,
     ChangeInvisibleTime,

@@ -22,7 +22,7 @@ from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import Asker
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     BATCH_BYTES_MAX,
     AckMessage,
     AckMessages,

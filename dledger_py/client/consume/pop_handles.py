@@ -12,7 +12,7 @@ from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import Asker
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     ChangeInvisibleTime,
     Handle,
     Origin,

@@ -64,7 +64,7 @@ from dledger_py.remoting.commands.offsets import (
     SearchOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.pulling import PullReply
+from dledger_py.remoting.commands.pull import PullReply
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 

@@ -4,7 +4,7 @@ from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import Receipt
 from dledger_py.client.queues import Queue
-from dledger_py.remoting.commands.sending import RecallMessage
+from dledger_py.remoting.commands.send import RecallMessage
 
 
 async def recall(receipt: Receipt, services: Services, timeout_s: float) -> None:

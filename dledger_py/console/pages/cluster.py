@@ -10,8 +10,8 @@ from dledger_py.admin import Event
 from dledger_py.admin.health import LAG_ENTRIES_MAX
 from dledger_py.client.errors import ClientError
 from dledger_py.console import charts
-from dledger_py.console.survey import BrokerGroup, Survey
-from dledger_py.console.visit import Visit
+from dledger_py.console.cluster_status import BrokerGroup, Survey
+from dledger_py.console.page_request import Visit
 
 EVENTS_REUSED_S: Final = 5.0
 SHOWN_FOR_A_DAY: Final = ("tls.certificate_expiring", "retention.deleted_unread")

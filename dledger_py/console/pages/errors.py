@@ -16,7 +16,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import link, reason
-from dledger_py.console.visit import Visit
+from dledger_py.console.page_request import Visit
 from dledger_py.remoting.wire.codes import ResponseCode
 
 _TITLES: Final = {

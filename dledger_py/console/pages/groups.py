@@ -6,8 +6,8 @@ from starlette.responses import Response
 from dledger_py.admin import UnknownName, groups
 from dledger_py.console import summaries
 from dledger_py.console.history import largest_first
+from dledger_py.console.page_request import Visit
 from dledger_py.console.pages.names import show_list
-from dledger_py.console.visit import Visit
 from dledger_py.remoting.commands.statistics import ConsumerConnections
 
 

@@ -11,9 +11,9 @@ from dledger_py.admin import RaftState, Severity
 from dledger_py.admin.health import LAG_ENTRIES_MAX
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import parse_address
+from dledger_py.console.cluster_status import BrokerGroup
 from dledger_py.console.formats import counted, link, reason
-from dledger_py.console.survey import BrokerGroup
-from dledger_py.console.visit import Visit
+from dledger_py.console.page_request import Visit
 
 REGISTRATION_S: Final = 3.0
 

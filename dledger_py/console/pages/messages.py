@@ -5,12 +5,12 @@ from typing import Final
 import trio
 from starlette.responses import Response
 
-from dledger_py.admin import Admin, browsing, messages
+from dledger_py.admin import Admin, messages, queue_browser
 from dledger_py.client import Message
 from dledger_py.client.errors import NoRoute, UnsupportedCompression
 from dledger_py.console import bodies, lifecycle
 from dledger_py.console.formats import queue_link, reason
-from dledger_py.console.visit import Visit
+from dledger_py.console.page_request import Visit
 
 FOUND_MAX: Final = 32
 
@@ -18,7 +18,7 @@ FOUND_MAX: Final = 32
 async def search(visit: Visit) -> Response:
     reader, topic, wanted = visit.viewer.reader, visit.text("topic", ""), visit.text("q", "")
     found, problem = None, ""
-    if one := await browsing.by_offset_id(reader, wanted):
+    if one := await queue_browser.by_offset_id(reader, wanted):
         return visit.go_to(queue_link("/message", one.queue, offset=one.queue_offset))
     if wanted and not topic:
         problem = "Give the topic, too. Only an offset message id is found without it."
@@ -62,7 +62,9 @@ async def _by_key_or_id(admin: Admin, topic: str, wanted: str) -> messages.Keyed
 
 
 async def _wanted(visit: Visit) -> Message:
-    return await browsing.message_at(visit.viewer.reader, visit.queue(), visit.number("offset"))
+    return await queue_browser.message_at(
+        visit.viewer.reader, visit.queue(), visit.number("offset")
+    )
 
 
 def _whole_body(found: Message) -> bytes:

@@ -7,7 +7,7 @@ from starlette.responses import Response
 
 from dledger_py.admin import Admin
 from dledger_py.client.errors import AccessDenied
-from dledger_py.console.visit import Visit
+from dledger_py.console.page_request import Visit
 
 NAMES_REUSED_S = 15.0
 

@@ -9,7 +9,7 @@ from dledger_py.admin.reset_preview import Move, preview_reset
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
-from dledger_py.console.visit import Visit
+from dledger_py.console.page_request import Visit
 
 
 async def preview(visit: Visit) -> Response:

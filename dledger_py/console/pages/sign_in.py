@@ -8,8 +8,8 @@ import structlog
 from starlette.responses import Response
 
 from dledger_py.client.credentials import Credentials
+from dledger_py.console.page_request import Visit
 from dledger_py.console.sessions import new_cookie
-from dledger_py.console.visit import Visit
 
 log = structlog.get_logger()
 

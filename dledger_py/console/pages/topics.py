@@ -4,11 +4,11 @@ from typing import Final
 
 from starlette.responses import Response
 
-from dledger_py.admin import UnknownName, browsing
+from dledger_py.admin import UnknownName, queue_browser
 from dledger_py.console import summaries
+from dledger_py.console.page_request import Visit
 from dledger_py.console.pages.names import show_list
-from dledger_py.console.pages.sending import RESENT_MAX
-from dledger_py.console.visit import Visit
+from dledger_py.console.pages.send import RESENT_MAX
 
 NEWEST_MESSAGES: Final = 8
 QUEUE_MESSAGES: Final = 20
@@ -29,7 +29,7 @@ async def topic(visit: Visit) -> Response:
         fullest=max((each.max_offset - each.min_offset for each in summary.queues), default=0),
         groups=groups,
         group_rows=await summaries.group_rows(reader, groups.rows, name),
-        newest=await browsing.newest(reader, name, summary.queues, NEWEST_MESSAGES),
+        newest=await queue_browser.newest(reader, name, summary.queues, NEWEST_MESSAGES),
     )
 
 
@@ -46,7 +46,7 @@ async def queue(visit: Visit) -> Response:
         "queue",
         queue=wanted,
         state=state,
-        listed=await browsing.read(reader, wanted, first, QUEUE_MESSAGES),
+        listed=await queue_browser.read(reader, wanted, first, QUEUE_MESSAGES),
         older=visit.here(offset=older) if first > state.min_offset else None,
         newer=visit.here(offset=newer) if newer < state.max_offset else None,
         resent_max=RESENT_MAX,

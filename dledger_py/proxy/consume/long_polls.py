@@ -20,7 +20,7 @@ from dledger_py.client.transport.retry import CALL_TIMEOUT_S
 from dledger_py.proxy.brokers import RESERVE_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import LONG_POLLING_S
-from dledger_py.proxy.consume.assigning import readable_queues
+from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.polls import Batch, Poll, Receive
 from dledger_py.proxy.consume.pops import Pops
 from dledger_py.proxy.context import ProxyContext
@@ -28,7 +28,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.sessions import Session
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.remoting.commands.popping import Notification
+from dledger_py.remoting.commands.pop import Notification
 
 HOLD_S: Final = 3.0  # of one request: a member that has gone silent is noticed only after it
 ROUND_S_MIN: Final = 0.05  # notifications ignore filters, so a pop may find nothing after each

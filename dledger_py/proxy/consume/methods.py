@@ -3,12 +3,12 @@
 from typing import NoReturn
 
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.acknowledging import Acknowledging
-from dledger_py.proxy.consume.assigning import Assigning
+from dledger_py.proxy.consume.acknowledgements import Acknowledging
+from dledger_py.proxy.consume.assignments import Assigning
 from dledger_py.proxy.consume.long_polls import LongPolls
 from dledger_py.proxy.consume.pops import Pops
-from dledger_py.proxy.consume.pulling import Pulling
-from dledger_py.proxy.consume.receiving import Receiving
+from dledger_py.proxy.consume.pull_handler import Pulling
+from dledger_py.proxy.consume.receive_handler import Receiving
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.methods import Method, Streaming, Unary

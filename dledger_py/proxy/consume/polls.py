@@ -18,7 +18,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
-from dledger_py.remoting.commands.popping import ANY_QUEUE, FROM_LAST, PopMessage
+from dledger_py.remoting.commands.pop import ANY_QUEUE, FROM_LAST, PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 
 ATTEMPT_ID_CHARS_MAX: Final = 256  # as brokers allow

@@ -20,7 +20,7 @@ from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.remoting.commands.popping import PopMessage
+from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 

@@ -19,7 +19,7 @@ from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     RENEWABLE,
     AckMessage,
     ChangeInvisibleTime,

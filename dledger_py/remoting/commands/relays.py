@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from attrs import Factory, define, frozen
 
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
-from dledger_py.remoting.commands.sending import LETTERS, SendMessage
+from dledger_py.remoting.commands.send import LETTERS, SendMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Request, spelled

@@ -15,9 +15,9 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from dledger_py.client import Queue
 from dledger_py.client.errors import Refused
 from dledger_py.console.checks import Rejected
+from dledger_py.console.cluster_status import Survey
 from dledger_py.console.formats import link
 from dledger_py.console.sessions import Sessions
-from dledger_py.console.survey import Survey
 from dledger_py.console.viewer import Viewer
 
 log = structlog.get_logger()

@@ -11,9 +11,9 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Topic
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.routing import check_echoed
+from dledger_py.proxy.route_handler import check_echoed
 from dledger_py.proxy.statuses import OK, ProxyError
-from dledger_py.remoting.commands.popping import ANY_QUEUE
+from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 

@@ -25,7 +25,7 @@ from dledger_py.broker.delay.requested_delays import pause_of_its_own
 from dledger_py.broker.delay.waiting_records import waiting_content
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
 from dledger_py.broker.message_access import require_own_topics
-from dledger_py.broker.own_topics import origin_digest, retried_topic
+from dledger_py.broker.original_topics import origin_digest, retried_topic
 from dledger_py.broker.produce.topic_checks import TopicChecks, error_of_refused_put, max_retries
 from dledger_py.broker.record_copies import OLD_TIMES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names

@@ -15,11 +15,11 @@ from dledger_py.access.permissions import SUB
 from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import MessageAccess
-from dledger_py.broker.pop.answers import Popped
 from dledger_py.broker.pop.queues import COUNTED_MAX, PopQueues
+from dledger_py.broker.pop.responses import Popped
 from dledger_py.broker.pop.selection import Full, Selected
 from dledger_py.broker.store.message_reader import BYTES_MAX
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     Notification,
     NotificationReply,
     PeekMessage,

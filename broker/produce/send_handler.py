@@ -16,18 +16,18 @@ from typing import Any, Final, cast
 
 from attrs import define, field
 
-from dledger_py.broker.admission import client_host
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup, Original
 from dledger_py.broker.produce.message_encoding import REGION, EncodedSend, MessageEncoder
 from dledger_py.broker.produce.put_batch import Completed, Failed
 from dledger_py.broker.produce.topic_checks import Target, TopicChecks, error_of_refused_put
+from dledger_py.broker.request_checks import client_host
 from dledger_py.broker.settings.rules import MESSAGE_BYTES_LIMIT
 from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.remoting.commands.sending import (
+from dledger_py.remoting.commands.send import (
     SendMessage,
     SendReply,
     render_send_reply,

@@ -9,7 +9,7 @@ A pop that finds nothing is held until a message arrives for it, or until the cl
 is over. Followers hold pops too, and forward one to the leader when there seems to be a message for
 it; the leader does not hold a forwarded pop.
 
-See also: how an answer is encoded (`answers`); how consumers acknowledge (`acknowledging`).
+See also: how an answer is encoded (`answers`); how consumers acknowledge (`acknowledgements`).
 
 Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java,
 PopLongPollingService.java.
@@ -27,15 +27,15 @@ from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound
 from dledger_py.broker.message_access import filter_for_pop, require_popped
-from dledger_py.broker.pop.answers import Popped, answer_of, empty_answer
 from dledger_py.broker.pop.batch import Failed, Outcomes, Taken
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
+from dledger_py.broker.pop.responses import Popped, answer_of, empty_answer
 from dledger_py.broker.pop.selection import RECHECK_MS, Blocked, Full, QueueQuery, Selected
 from dledger_py.broker.state.commands.pops import Pop
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.store.message_reader import BYTES_MAX
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     PopMessage,
     PopReply,
 )

@@ -18,7 +18,7 @@ from attrs import evolve, frozen
 from dledger_py.broker.pop.selection import Selected
 from dledger_py.broker.record_copies import encode_for_client, fit_properties
 from dledger_py.broker.store.message_reader import MessageReader
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     IN_ORDER,
     Handle,
     Origin,

@@ -1,7 +1,7 @@
 """Opens a data directory: recovers the log and, where needed, repairs it or replaces it by a copy.
 
-See also: what recovery accepts (`dledger_py.storage`), how damage is repaired (`repairing`), how a
-member that fell behind gets a copy (`installing`).
+See also: what recovery accepts (`dledger_py.storage`), how damage is repaired (`log_repairer`), how a
+member that fell behind gets a copy (`log_installer`).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import MemberRejected
 from dledger_py.ledger.fetch_client import FetchSources
-from dledger_py.ledger.installing import Installing
-from dledger_py.ledger.repairing import NeedsCopy, Repairing
+from dledger_py.ledger.log_installer import Installing
+from dledger_py.ledger.log_repairer import NeedsCopy, Repairing
 from dledger_py.raft.log_view import LogView
 from dledger_py.runtime.host import Host
 from dledger_py.storage import (

@@ -5,14 +5,14 @@ from typing import Final
 
 from starlette.responses import Response
 
-from dledger_py.admin import browsing
+from dledger_py.admin import queue_browser
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, send_again
 from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError, Refused
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link, queue_link
+from dledger_py.console.page_request import Visit
 from dledger_py.console.pages.errors import describe
-from dledger_py.console.visit import Visit
 
 BODY_BYTES_MAX: Final = 64 * 1024
 RESENT_MAX: Final = 500  # one after the other, within the time of one request
@@ -39,7 +39,7 @@ async def send(visit: Visit) -> Response:
     notice = f"The message was stored with the id {receipt.message_id}."
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     try:
-        stored = await browsing.message_at(visit.viewer.reader, queue, receipt.queue_offset)
+        stored = await queue_browser.message_at(visit.viewer.reader, queue, receipt.queue_offset)
     except ClientError:
         stored = None
     if stored is None or stored.message_id != receipt.message_id:  # delayed, or not for this user
@@ -73,7 +73,7 @@ async def resend(visit: Visit) -> Response:
         async with visit.viewer.open_client() as client:
             for offset in offsets:
                 try:
-                    letter = await browsing.message_at(visit.viewer.reader, queue, offset)
+                    letter = await queue_browser.message_at(visit.viewer.reader, queue, offset)
                     await send_again(client, letter, group, None)
                 except (ClientError, ValueError) as error:
                     stop = error if isinstance(error, ClientError) else Refused(str(error))

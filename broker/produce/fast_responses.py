@@ -12,7 +12,7 @@ from dledger_py.broker.produce.topic_checks import error_of_refused_put
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.statistics.rates import Rates
-from dledger_py.remoting.commands.sending import plain_answer_fields
+from dledger_py.remoting.commands.send import plain_answer_fields
 from dledger_py.remoting.router import ResponseWriter, refusal, render_head
 from dledger_py.remoting.wire.frame import JSON, head_parts, head_renderer
 

@@ -15,7 +15,7 @@ whole. Then, in this order:
 A crash before 1 is durable leaves the old log, and a copy to continue. After that every step can be
 repeated, and `finish_switch`, which every start calls first, repeats them all.
 
-See also: whether the copy may replace the log (`ledger.installing`), making it (`incoming`).
+See also: whether the copy may replace the log (`ledger.log_installer`), making it (`incoming`).
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from dledger_py.proxy.produce.transactions import Half, Transactions
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, common_status, error_of
-from dledger_py.remoting.commands.sending import RecallMessage
+from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode

@@ -10,7 +10,7 @@ from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.retention.retention import Retention
-from dledger_py.remoting.commands.upkeep import (
+from dledger_py.remoting.commands.maintenance import (
     CleanExpiredConsumeQueues,
     CleanUnusedTopics,
     DeleteExpiredCommitLog,

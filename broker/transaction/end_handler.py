@@ -13,7 +13,6 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.access.permissions import PUB, on_topic
-from dledger_py.broker.admission import destination_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.requested_delays import delay_for
 from dledger_py.broker.delay.waiting_records import DESTINATION
@@ -25,6 +24,7 @@ from dledger_py.broker.produce.half_records import (
     with_checks,
 )
 from dledger_py.broker.record_copies import copy_record, fit_properties
+from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.transactions import Half

@@ -19,7 +19,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import delays as commands
 from dledger_py.broker.state.replies import Reply
 from dledger_py.broker.state.timer_wheel import FURTHEST_MS
-from dledger_py.remoting.commands.sending import RecallMessage, RecallReply
+from dledger_py.remoting.commands.send import RecallMessage, RecallReply
 from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
 
 

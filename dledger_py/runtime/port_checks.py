@@ -17,8 +17,8 @@ import trio
 from attrs import define, frozen
 
 from dledger_py.runtime.addresses import is_ip, is_local, join_address, look_up, own_address_of, pin
-from dledger_py.runtime.holders import holder_of
 from dledger_py.runtime.host import Socket
+from dledger_py.runtime.owner_lookup import holder_of
 
 log = structlog.get_logger()
 

@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
 
-from dledger_py.broker.admission import known_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     GroupNotFound,
@@ -26,13 +25,14 @@ from dledger_py.broker.errors import (
     NothingThere,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
+from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import Ack
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.broker.state.pops import MESSAGES_MAX, count_of, runs_of
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.popping import (
+from dledger_py.remoting.commands.pop import (
     IN_ORDER,
     OF_RETRY_V2,
     RENEWABLE,

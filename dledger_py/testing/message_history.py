@@ -10,7 +10,7 @@ from dledger_py.client import ClientError, Message
 from dledger_py.client.messages import as_datetime
 from dledger_py.embedded.journal import destination, failures
 from dledger_py.remoting.wire import properties as props
-from dledger_py.testing.sites import Stored
+from dledger_py.testing.backends import Stored
 
 SHOWN_MAX: Final = 10
 BODY_BYTES_MAX: Final = 60

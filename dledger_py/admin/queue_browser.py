@@ -10,9 +10,9 @@ from typing import Final
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.asking import decoded, side_by_side, speaker_of
 from dledger_py.admin.messages import LOG_POSITION_MAX, messages_in
 from dledger_py.admin.records import QueueState, UnknownName
+from dledger_py.admin.requester import decoded, side_by_side, speaker_of
 from dledger_py.client import Message, Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.progress import QueryConsumeQueue, QueueEntries

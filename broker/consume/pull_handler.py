@@ -50,13 +50,13 @@ from dledger_py.broker.errors import (
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess, RetryWithheld, matches
-from dledger_py.broker.own_topics import holds_other_topics, is_retry_topic_of
+from dledger_py.broker.original_topics import holds_other_topics, is_retry_topic_of
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.resets import Reset
 from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, Fetched, matching
 from dledger_py.remoting.commands.heartbeats import MessageModel
-from dledger_py.remoting.commands.pulling import (
+from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
     COMMITS_OFFSET,
     MAY_SUSPEND,

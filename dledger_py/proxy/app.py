@@ -18,7 +18,7 @@ from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import RealHost
-from dledger_py.runtime.listening import CannotListen, NameWaiter, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, NameWaiter, Wanted, listen_at
 
 log = structlog.get_logger()
 

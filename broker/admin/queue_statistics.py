@@ -14,11 +14,11 @@ from typing import Final
 from attrs import define
 
 from dledger_py.access.permissions import GET
-from dledger_py.broker.admission import known_queue, known_topic
 from dledger_py.broker.clients.client_table import has_left
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
+from dledger_py.broker.request_checks import known_queue, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig

@@ -16,7 +16,7 @@ from typing import Final
 from dledger_py.actors import FailStop
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.raft.membership import decode
-from dledger_py.raft.vocabulary import Kind
+from dledger_py.raft.types import Kind
 from dledger_py.runtime.settings import EXIT_SETTINGS
 from dledger_py.storage import Corrupt, DirectoryInUse, RealFiles
 from dledger_py.storage.files import replace_file

@@ -11,7 +11,7 @@ from dledger_py.client.transport.connection import Reply
 from dledger_py.grpc.calls import Call
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
-from dledger_py.proxy.consume.assigning import readable_queues
+from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import (
     HOLD_S,
     ROUND_S_MIN,
@@ -31,8 +31,8 @@ from dledger_py.remoting.commands.offsets import (
     SearchOffset,
     UpdateConsumerOffset,
 )
-from dledger_py.remoting.commands.popping import NUMBER_MAX
-from dledger_py.remoting.commands.pulling import (
+from dledger_py.remoting.commands.pop import NUMBER_MAX
+from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
     MAY_SUSPEND,
     PullMessage,

@@ -17,7 +17,7 @@ from dledger_py.access.permissions import SUB
 from dledger_py.grpc.calls import Call
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
-from dledger_py.proxy.consume.assigning import readable_queues
+from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import LongPolls, polling_end
 from dledger_py.proxy.consume.polls import Poll
 from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
@@ -27,7 +27,7 @@ from dledger_py.proxy.messages import message_of
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
-from dledger_py.remoting.commands.popping import ANY_QUEUE, Origin
+from dledger_py.remoting.commands.pop import ANY_QUEUE, Origin
 from dledger_py.remoting.wire.properties import TAGS
 
 INVISIBLE_MS_MIN: Final = 10_000  # Apache's

@@ -13,12 +13,12 @@ from typing import Any
 from attrs import define
 
 from dledger_py.access.permissions import UPDATE, on_topic
-from dledger_py.broker.admission import destination_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader
 from dledger_py.broker.produce.half_records import EXPIRED_TOPIC, HALF_TOPIC, claims_half
 from dledger_py.broker.produce.topic_checks import error_of_refused_put
 from dledger_py.broker.record_copies import copy_record
+from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.store.message_lookup import candidate_at, confirmed
