@@ -37,7 +37,7 @@ class Channel:
         self._encoder = hpack.Encoder()
         self._stream_ids = count(1, 2)
         self._window = frames.INITIAL_WINDOW_BYTES
-        self._reader = frames.FrameReader()
+        self._reader = frames.Http2FrameReader()
         list(self._reader.read(frames.PREFACE))  # a server sends none
         self._out = [
             frames.PREFACE,

@@ -50,22 +50,22 @@ from dledger_py.actors import (
     TreeNode,
     fail_stop_in,
 )
-from dledger_py.broker.client_listener import Listening
+from dledger_py.broker.client_listener import ClientListener
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
-from dledger_py.broker.clock.monitor import ClockWatch
+from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.context import BrokerContext, open_context
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.effects import EffectPerformer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.handlers import request_handlers
-from dledger_py.broker.heartbeats.handler import Heartbeats
-from dledger_py.broker.leadership.feature_levels import LevelKeeper
+from dledger_py.broker.heartbeats.handler import HeartbeatHandler
+from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
-from dledger_py.broker.monitoring.monitor import Monitor
+from dledger_py.broker.monitoring.monitor import BrokerMonitor
 from dledger_py.broker.pop.future_pops import FuturePops
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
@@ -75,9 +75,9 @@ from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
 from dledger_py.broker.store.key_index import KeyIndex
-from dledger_py.broker.ticker import Ticking
+from dledger_py.broker.ticker import Ticker
 from dledger_py.broker.transaction.check_back import CheckBack
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
@@ -97,7 +97,7 @@ class Broker:
         on_ready: Callable[[], None] | None = None,
         environment: Environment | None = None,
         peer_acceptor: PeerAcceptor | None = None,
-        peer_credentials: Credentials | None = None,
+        peer_credentials: PeerCredentials | None = None,
         context: BrokerContext | None = None,
     ) -> None:
         """`on_ready` is called when the member answers clients; `context.server.addresses` are
@@ -116,18 +116,18 @@ class Broker:
         self.deliveries = Deliveries(context)
         self.redelivery = Redelivery(context)
         self.future_pops = FuturePops(context)
-        self.monitor = Monitor(context, self.deliveries, self.redelivery, peer_credentials)
+        self.monitor = BrokerMonitor(context, self.deliveries, self.redelivery, peer_credentials)
         losses = UnreadLosses(context, self.monitor.events)
         self.retention = Retention(context, self.deliveries, self.redelivery, losses)
-        self.clock_watch = ClockWatch(context, self._may_be_ready, self._clock_stepped)
+        self.clock_watch = ClockMonitor(context, self._may_be_ready, self._clock_stepped)
         self.key_index = KeyIndex(context, context.config.data_dir / "keyindex")
         self.check_back = CheckBack(context)
-        self.feature_levels = LevelKeeper(context)
+        self.feature_levels = FeatureLevelUpgrader(context)
         self.preferred_leader = PreferredLeader(context, self.clock_watch)
         self.pop_queues = PopQueues(context)
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
-        self.heartbeats = Heartbeats(context, self.pop_owners, self.sharing)
+        self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.sharing)
         self.effects = EffectPerformer(context, self.deliveries, self.redelivery)
         context.serve(
             request_handlers(
@@ -141,7 +141,7 @@ class Broker:
                 events=self.monitor.events,
             )
         )
-        self._listening = Listening(context, on_ready or _nothing)
+        self._listening = ClientListener(context, on_ready or _nothing)
         context.settings.on_change(self._settings_changed)
         context.ledger.on_role_change(self._ledger_role_changed)
         context.leadership.on_handover = self._leading_changed
@@ -163,7 +163,7 @@ class Broker:
             Child("deliveries", lambda: self.deliveries),
             Child("redelivery", lambda: self.redelivery),
             Child("future pops", lambda: self.future_pops),
-            Child("clock", lambda: Ticking(context, self.heartbeats)),
+            Child("clock", lambda: Ticker(context, self.heartbeats)),
             Child("server", lambda: self._listening),
             Child("registrar", lambda: context.registrar),
             Child("retention", lambda: self.retention),

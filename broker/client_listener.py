@@ -55,7 +55,7 @@ _HELD: Final = frozenset(
 
 
 @define(eq=False)
-class Listening:
+class ClientListener:
     """Listens once this member has applied what its group had committed: before that, it would tell
     consumers that their topics do not exist.
 

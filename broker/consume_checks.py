@@ -18,7 +18,7 @@ from dledger_py.broker.filters.errors import FilterError
 from dledger_py.broker.filters.sql import SqlFilter, compile_sql
 from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
     TAG_EXPRESSION,
@@ -31,7 +31,7 @@ MessageFilter = frozenset[int] | SqlFilter | None
 _REMEMBERED_MAX: Final = 1024  # characters; an expression may have millions
 
 
-def consuming_group(state: Machine, name: str) -> GroupConfig | None:
+def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:
     """The group's settings; None if it has yet to be created. **Raises** the refusal."""
     group = state.groups.get(name)
     if group is None:
@@ -43,7 +43,7 @@ def consuming_group(state: Machine, name: str) -> GroupConfig | None:
     return group
 
 
-def check_readable(state: Machine, name: str, queue_id: int | None, *, verb: str) -> None:
+def check_readable(state: ReplicatedState, name: str, queue_id: int | None, *, verb: str) -> None:
     """**Raises** the refusal unless this queue of the topic may be read; None means any queue."""
     topic = state.topics.get(name)
     if topic is None:

@@ -33,13 +33,13 @@ from dledger_py.broker.proposing.proposer import Proposals
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.store.cold_reads import ColdReads
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.descriptors import queue_files_max
-from dledger_py.broker.store.disk_monitor import DiskWatch
+from dledger_py.broker.store.disk_monitor import DiskMonitor
 from dledger_py.broker.store.message_reader import (
     IndexedReader,
     LogReader,
@@ -76,7 +76,7 @@ class BrokerContext:
         environment: Environment,
         *,
         store_host: bytes,
-        state: Machine,
+        state: ReplicatedState,
         queues: ConsumeQueues,
         ledger: Ledger,
         deduplication_cache: DeduplicationCache | None = None,
@@ -141,7 +141,7 @@ class BrokerContext:
             broker=self,
             dialer=self.dialer,
         )
-        self.disk = DiskWatch(settings, environment.files, ledger)
+        self.disk = DiskMonitor(settings, environment.files, ledger)
 
         # Ways into the log: what is gathered in one event-loop iteration is proposed together.
         self.put_batch = PutBatch(ledger, now_ms, deduplication_cache, self.put_durations)
@@ -259,7 +259,7 @@ def open_context(
     """
     settings = LiveSettings(start=config, files=environment.files, host=environment.host)
     config = settings.config
-    state = Machine()
+    state = ReplicatedState()
     queues = ConsumeQueues(QueueFiles(config.data_dir / "consumequeue", queue_files_max()))
     ledger = Ledger(
         config.ledger_config(),

@@ -67,7 +67,7 @@ class DiskLow(Refused):
         )
 
 
-class TooManyHalves(Refused):
+class TooManyHalfMessages(Refused):
     """Too many transactions have not ended."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
@@ -255,13 +255,13 @@ class OffsetNotFound(Refused):
         super().__init__("Not found, maybe this group consumer boot first")
 
 
-class NothingThere(Refused):
+class NothingFound(Refused):
     """There is no message at the place that a popping consumer named."""
 
     code = ResponseCode.NO_MESSAGE
 
 
-class HandleOutdated(NothingThere):
+class HandleOutdated(NothingFound):
     """The message is acknowledged, moved, or in flight with another handle."""
 
     def __init__(self, topic: str, queue_id: int, offset: int) -> None:
@@ -280,7 +280,7 @@ class MessageNotFound(Refused):
         super().__init__(f"no message of topic '{topic}' has this key and was stored in this time")
 
 
-class SearchGivenUp(Refused):
+class SearchAborted(Refused):
     """No message was found, but part of the log was not searched."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from dledger_py.broker.filters.conditions import Properties
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.original_topics import (
     UNKNOWN,
-    OwnTopics,
+    OriginalTopics,
     holds_other_topics,
     is_retry_topic_of,
     is_trace_topic,
@@ -54,11 +54,11 @@ class MessageAccess:
     context: RequestContext
     requester: Requester
     actions: Actions
-    _own_topics: OwnTopics = field(init=False)
+    _own_topics: OriginalTopics = field(init=False)
     _decisions: dict[Need, bool] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._own_topics = OwnTopics(self.broker)
+        self._own_topics = OriginalTopics(self.broker)
 
     @classmethod
     def of(
@@ -109,7 +109,7 @@ class MessageAccess:
 
 def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Need]:
     """What a message needs in addition to the permission for the topic that holds it."""
-    return _needs(sorted(OwnTopics(broker).of_record(record)), actions)
+    return _needs(sorted(OriginalTopics(broker).of_record(record)), actions)
 
 
 def require_own_topics(
@@ -136,7 +136,7 @@ def filter_for_pop(
     if is_trace_topic(topic):  # filters do not see the body
         broker.guard.require(context, (EVERY_TOPIC, SUB))
         return wanted
-    requester, own_topics = access.requester, OwnTopics(broker)
+    requester, own_topics = access.requester, OriginalTopics(broker)
     is_own_retry = is_retry_topic_of(topic, request.consumer_group)
 
     def evaluate(properties: Properties) -> bool:

@@ -44,7 +44,7 @@ from dledger_py.broker.settings.start_checks import (
 )
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.ledger.config import split_address
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_listener import open_listener
@@ -80,7 +80,7 @@ class Node:
         self._on_ready = on_ready
         self._unready = len(groups)
         shared, files = len(groups) > 1, config.ledger.tls
-        credentials = Credentials(config.node, files) if shared and files is not None else None
+        credentials = PeerCredentials(config.node, files) if shared and files is not None else None
         self.peer_acceptor = _peer_acceptor(config, environment, credentials) if shared else None
         self.brokers = tuple(
             Broker(
@@ -235,7 +235,7 @@ def _make_folder(config: BrokerConfig) -> None:
 
 
 def _peer_acceptor(
-    config: BrokerConfig, environment: Environment, credentials: Credentials | None
+    config: BrokerConfig, environment: Environment, credentials: PeerCredentials | None
 ) -> PeerAcceptor:
     address = config.ledger.listen or config.ledger_config().peers[config.node]
     try:

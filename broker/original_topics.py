@@ -77,7 +77,7 @@ def origin_digest(record: Record) -> int:
 
 
 @define(eq=False)
-class OwnTopics:
+class OriginalTopics:
     """Serves one request: it keeps an index of the names that exist at that time."""
 
     broker: BrokerContext

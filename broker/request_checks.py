@@ -3,14 +3,14 @@
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.errors import InvalidParameter, QueueNotFound, TopicNotFound
 from dledger_py.broker.state import names
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, pack_host
 
 
-def known_topic(machine: Machine, name: str) -> TopicConfig:
+def known_topic(machine: ReplicatedState, name: str) -> TopicConfig:
     """The topic's settings. Raises: TopicNotFound."""
     topic = machine.topics.get(name)
     if topic is None:
@@ -18,7 +18,7 @@ def known_topic(machine: Machine, name: str) -> TopicConfig:
     return topic
 
 
-def known_queue(machine: Machine, name: str, queue_id: int) -> TopicConfig:
+def known_queue(machine: ReplicatedState, name: str, queue_id: int) -> TopicConfig:
     """The settings of the topic that has this queue. Raises: TopicNotFound, QueueNotFound."""
     topic = known_topic(machine, name)
     if not 0 <= queue_id < topic.queues:

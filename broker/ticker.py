@@ -10,7 +10,7 @@ from attrs import define
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.heartbeats.handler import Heartbeats
+from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 
 TICK_S: Final = 0.025  # how late a gathered offset or a held pull may be; 40 wake-ups a second
 METERS_PER_SLICE: Final = 250  # up to 2 ms
@@ -18,11 +18,11 @@ CLIENTS_CHECK_S: Final = 10  # RocketMQ's; clients may be silent for twelve time
 
 
 @define(eq=False)
-class Ticking(SupervisedTask):
+class Ticker(SupervisedTask):
     """Ends held requests whose time is up, and looks at the rest once a second."""
 
     broker: BrokerContext
-    heartbeats: Heartbeats
+    heartbeats: HeartbeatHandler
 
     async def work(self) -> None:
         broker = self.broker

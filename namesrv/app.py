@@ -13,14 +13,14 @@ from dledger_py.actors import FailStop
 from dledger_py.monitoring.endpoint import Endpoint, open_name_waiter
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.handlers import (
-    ConfigEntries,
-    Operations,
-    Registrations,
-    Routes,
+    ConfigEntryHandler,
+    OperatorHandler,
+    RegistrationHandler,
+    RouteQueryHandler,
     log_removed,
 )
 from dledger_py.namesrv.kv_file import KvFile
-from dledger_py.namesrv.monitor import Monitor
+from dledger_py.namesrv.monitor import NameServerMonitor
 from dledger_py.namesrv.policy_settings import PolicyFile, PolicySettings
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.users import RegisteredUsers, UserRegistrations
@@ -31,7 +31,7 @@ from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host, RealHost
-from dledger_py.runtime.port_checks import CannotListen, Wanted, check_listening
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, check_listening
 
 log = structlog.get_logger()
 
@@ -49,13 +49,13 @@ class NameServer:
     host: Host = field(factory=RealHost)
     table: RouteTable = field(init=False)
     server: Server = field(init=False)
-    monitor: Monitor = field(init=False)
+    monitor: NameServerMonitor = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         clock = self._now_ms
         file = KvFile(self.config.data_dir)
         self.table = RouteTable(self.config.policy)
-        entries = ConfigEntries(file.load(), file)
+        entries = ConfigEntryHandler(file.load(), file)
         keys = self.config.access.read_keys()
         users = RegisteredUsers(keys)
         public = ROUTE_CODES if self.config.anonymous_routes else ()
@@ -69,8 +69,8 @@ class NameServer:
         )
         handlers = [
             UserRegistrations(guard, users),
-            Registrations(self.table, entries, clock),
-            Routes(
+            RegistrationHandler(self.table, entries, clock),
+            RouteQueryHandler(
                 self.table,
                 entries,
                 clock,
@@ -79,7 +79,7 @@ class NameServer:
                 self.config.write_only_names,
             ),
             entries,
-            Operations(self.table),
+            OperatorHandler(self.table),
             self._settings(),
         ]
         tls = ClientTls.of(self.config.tls)
@@ -91,7 +91,7 @@ class NameServer:
             authenticates=self.config.access.enforces and not public,
             proxy_protocol_from=self.config.proxy_protocol_from,
         )
-        self.monitor = Monitor(self.table, self.server, tls)
+        self.monitor = NameServerMonitor(self.table, self.server, tls)
 
     async def run(
         self, task_status: trio.TaskStatus[tuple[tuple[str, int], ...]] = trio.TASK_STATUS_IGNORED
@@ -132,7 +132,7 @@ async def serve(config: NamesrvConfig) -> None:
     """
     trio.lowlevel.spawn_system_task(process.return_freed_memory)  # it ends with the process
     host, port = config.listen_address
-    wanted = Wanted(setting="listen", host=host, port=port)
+    wanted = ListenAddress(setting="listen", host=host, port=port)
     descriptors.reserve()
     async with open_name_waiter(partial(_open_metrics_port, config)) as names:
         for address in (wanted, *config.metrics.given_addresses()):

@@ -13,7 +13,12 @@ from attrs import define, evolve, frozen
 from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.loopback import for_client
-from dledger_py.namesrv.records import Origin, Registration, RegistrationRefused, RemovedMember
+from dledger_py.namesrv.records import (
+    Registration,
+    RegistrationOrigin,
+    RegistrationRefused,
+    RemovedMember,
+)
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.views import in_zone
 from dledger_py.namesrv.write_only_names import with_write_only_name
@@ -79,11 +84,11 @@ _IS_TOOL = "is_tool"
 
 
 @define
-class Registrations:
+class RegistrationHandler:
     """Requests of brokers."""
 
     table: RouteTable
-    entries: "ConfigEntries"
+    entries: "ConfigEntryHandler"
     clock: Clock
 
     @handles(RegisterBroker)
@@ -100,7 +105,7 @@ class Registrations:
             heartbeat_timeout_ms=request.heartbeat_timeout_millis,
             enable_acting_master=request.enable_acting_master,
             zone_name=request.zone_name,
-            origin=Origin.of(request.ledger_cluster, request.ledger_folders),
+            origin=RegistrationOrigin.of(request.ledger_cluster, request.ledger_folders),
             stable_address=request.ledger_stable_address,
             body=decode_registration(body),
         )
@@ -191,11 +196,11 @@ class Registrations:
 
 
 @define
-class Routes:
+class RouteQueryHandler:
     """Requests of clients and tools."""
 
     table: RouteTable
-    entries: "ConfigEntries"
+    entries: "ConfigEntryHandler"
     clock: Clock
     started_ms: int
     loopback_brokers_as: str = ""
@@ -302,7 +307,7 @@ class Routes:
 
 
 @define
-class ConfigEntries:
+class ConfigEntryHandler:
     """Requests that read and change configuration entries."""
 
     table: KvTable
@@ -356,7 +361,7 @@ class ConfigEntries:
 
 
 @frozen
-class Operations:
+class OperatorHandler:
     """Requests of operators that change routes."""
 
     table: RouteTable

@@ -10,7 +10,7 @@ from dledger_py.runtime.client_tls import ClientTls
 
 
 @frozen
-class Monitor:
+class NameServerMonitor:
     """Reads the route table and the server's statistics."""
 
     table: RouteTable

@@ -20,7 +20,7 @@ ConnectionId = int
 
 
 @frozen(kw_only=True)
-class Origin:
+class RegistrationOrigin:
     """Identifies the group of a member: two groups may have the same cluster and broker name.
 
     The members of a group need not know the same data directories: one may be behind. Directories
@@ -36,7 +36,7 @@ class Origin:
     """The ids that include the address of the member; older members send none."""
 
     @classmethod
-    def of(cls, cluster: str | None, directory_ids: str) -> "Origin | None":
+    def of(cls, cluster: str | None, directory_ids: str) -> "RegistrationOrigin | None":
         """From the fields of a registration; None for RocketMQ's brokers and for older members."""
         if cluster is None:
             return None
@@ -44,21 +44,21 @@ class Origin:
         placed = frozenset(each for each in ids if len(each) == _PLACED_DIGITS and each >= "8")
         return cls(cluster=cluster, directory_ids=ids - placed, placed=placed)
 
-    def is_same_group(self, other: "Origin") -> bool:
+    def is_same_group(self, other: "RegistrationOrigin") -> bool:
         """Whether the two are certainly of one group."""
         return self.cluster == other.cluster and self._overlaps(other)
 
-    def is_other_group(self, other: "Origin") -> bool:
+    def is_other_group(self, other: "RegistrationOrigin") -> bool:
         """Whether the two are certainly of different groups."""
         if self.cluster != other.cluster:
             return True
         return bool(self.directory_ids and other.directory_ids) and not self._overlaps(other)
 
-    def is_copy(self, other: "Origin") -> bool:
+    def is_copy(self, other: "RegistrationOrigin") -> bool:
         """Whether the two have the same data directories at different addresses."""
         return not self.directory_ids.isdisjoint(other.directory_ids) and not self._overlaps(other)
 
-    def _overlaps(self, other: "Origin") -> bool:
+    def _overlaps(self, other: "RegistrationOrigin") -> bool:
         if self.placed and other.placed:
             return not self.placed.isdisjoint(other.placed)
         return not self.directory_ids.isdisjoint(other.directory_ids)
@@ -77,7 +77,7 @@ class Registration:
     enable_acting_master: bool | None = None
     """None if the broker does not support acting masters: its slaves register no topics."""
     zone_name: str | None = None
-    origin: Origin | None = None
+    origin: RegistrationOrigin | None = None
     stable_address: str | None = None
     """The address at which clients reach the group, whichever member leads it."""
     body: RegisterBody = RegisterBody()

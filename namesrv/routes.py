@@ -9,7 +9,7 @@ Invariants:
 - A refused registration changes nothing, except that a member that turns out to be of another group
   is removed. (RocketMQ adds the cluster and an empty group first.)
 - A name belongs to the group that has a live member of that name, if members say which group they
-  are of (`Origin`); RocketMQ's brokers do not.
+  are of (`RegistrationOrigin`); RocketMQ's brokers do not.
 - A topic exists as long as a registered group has it; a topic that is missing from a later
   registration stays.
 - A partial registration leaves the same routes as a complete one would (`can_update`).
@@ -30,9 +30,9 @@ from attrs import define, evolve, field
 from dledger_py.namesrv.records import (
     MASTER_ID,
     ConnectionId,
-    Origin,
     Registered,
     Registration,
+    RegistrationOrigin,
     RegistrationRefused,
     RemovedMember,
     RoutePolicy,
@@ -96,7 +96,7 @@ class _Member:
     connection: ConnectionId
     ha_server_address: str
     filter_servers: tuple[str, ...]
-    origin: Origin | None
+    origin: RegistrationOrigin | None
     stable_address: str | None
     perms_overridden: bool = False
     """Whether an operator has changed the permissions of its group since it last registered."""
@@ -354,7 +354,7 @@ class RouteTable:
     # -- registration, step by step --------------------------------------------------------------
 
     def _check_origin(
-        self, registration: Registration, origin: Origin, connection: ConnectionId
+        self, registration: Registration, origin: RegistrationOrigin, connection: ConnectionId
     ) -> None:
         """Refuse a broker whose name belongs to another group.
 
@@ -379,7 +379,7 @@ class RouteTable:
             self._check_takes_nothing(registration, others)
 
     def _check_takes_nothing(
-        self, registration: Registration, others: Mapping[str, Origin]
+        self, registration: Registration, others: Mapping[str, RegistrationOrigin]
     ) -> None:
         """Refuse a broker that does not know its group yet, if it would replace a member."""
         group = self._groups.get(registration.broker_name)
@@ -549,7 +549,9 @@ class RouteTable:
         return found
 
 
-def _name_taken(name: str, address: str, origin: Origin, other: Origin) -> str:
+def _name_taken(
+    name: str, address: str, origin: RegistrationOrigin, other: RegistrationOrigin
+) -> str:
     if origin.cluster != other.cluster:
         what = f"of cluster_id {other.cluster!r}, not {origin.cluster!r}"
     elif origin.is_copy(other):

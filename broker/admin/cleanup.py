@@ -19,7 +19,7 @@ from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext,
 
 
 @define(eq=False)
-class Cleaning:
+class CleanupHandler:
     """Codes 306, 316 and 329."""
 
     broker: BrokerContext

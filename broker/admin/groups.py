@@ -35,7 +35,7 @@ LIST_MAX: Final = 1_000  # of groups in one request: each is an entry of the log
 
 
 @define(eq=False)
-class Groups:
+class GroupHandler:
     """Codes 200, 201, 207, 225 and 352."""
 
     broker: BrokerContext

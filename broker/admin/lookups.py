@@ -11,13 +11,13 @@ from attrs import define
 
 from dledger_py.access.permissions import LOOK_UP, on_topic
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, MessageNotFound, NotSupported, SearchGivenUp
+from dledger_py.broker.errors import InvalidParameter, MessageNotFound, NotSupported, SearchAborted
 from dledger_py.broker.message_access import MessageAccess, require_own_topics
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.store.key_ranges import is_key
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.store.message_lookup import record_at
-from dledger_py.broker.store.stored_records import LOG_POSITION_MAX, Wanted
+from dledger_py.broker.store.stored_records import LOG_POSITION_MAX, KeyQuery
 from dledger_py.remoting.commands.pop import NUMBER_MAX
 from dledger_py.remoting.commands.queries import (
     BY_TAG,
@@ -33,7 +33,7 @@ UNIQUE_MAX: Final = 32  # RocketMQ's defaultQueryMaxNum, of which it takes as ma
 
 
 @define(eq=False)
-class Lookups:
+class LookupHandler:
     """Codes 12 and 33."""
 
     broker: BrokerContext
@@ -53,7 +53,7 @@ class Lookups:
         unique = request.by_unique_key or request.index_type == BY_UNIQUE_KEY
         # Java's tools derive an open range from the time inside the id: the producer's clock.
         is_derived = unique and request.end_timestamp == NUMBER_MAX
-        wanted = Wanted(
+        wanted = KeyQuery(
             topic=request.topic,
             key=request.key,
             begin_ms=0 if is_derived else request.begin_timestamp,
@@ -67,7 +67,7 @@ class Lookups:
             accepts=access.may_show if access else None,
         )
         if not found.records:
-            raise MessageNotFound(request.topic) if found.complete else SearchGivenUp()
+            raise MessageNotFound(request.topic) if found.complete else SearchAborted()
         index = self.search.index
         return Answer(
             QueryReply(

@@ -22,7 +22,7 @@ _NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # the broker id is made of the nu
 
 
 @define(eq=False)
-class Consensus:
+class MemberHandler:
     """Codes 51005, 59001, 59002 and 59008.
 
     Only the leader changes anything. Another member refuses instead of forwarding the request: by

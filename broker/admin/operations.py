@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from attrs import define
 
 from dledger_py.broker.admin.runtime_table import RuntimeTable
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NotOnline
-from dledger_py.broker.statistics.histories import Passed
+from dledger_py.broker.statistics.histories import TrafficWindows
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
     GetAllProducers,
@@ -36,7 +36,7 @@ from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 
 
 @define(eq=False)
-class Operations:
+class StatusHandler:
     """Codes 28, 203, 204, 300, 315 and 328."""
 
     broker: BrokerContext
@@ -121,7 +121,7 @@ class Operations:
 
     # --- pieces ----------------------------------------------------------------------------------
 
-    def _passed(self, name: str, key: str) -> Passed | None:
+    def _passed(self, name: str, key: str) -> TrafficWindows | None:
         broker = self.broker
         match name:
             case "TOPIC_PUT_NUMS":
@@ -147,7 +147,7 @@ def _topic_and_group(key: str) -> tuple[str, str]:
     return topic, group
 
 
-def _connections(clients: Iterable[Client]) -> tuple[ClientConnection, ...]:
+def _connections(clients: Iterable[ConnectedClient]) -> tuple[ClientConnection, ...]:
     return tuple(
         ClientConnection(
             client_id=client.client_id,

@@ -61,7 +61,7 @@ INT64_MAX: Final = 2**63 - 1
 
 
 @define(eq=False)
-class Progress:
+class QueueStatisticsHandler:
     """Codes 43, 45, 202, 208, 303, 308, 317, 321, 343 and 345."""
 
     broker: BrokerContext

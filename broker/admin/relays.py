@@ -10,9 +10,9 @@ from attrs import define, evolve
 
 from dledger_py.access.guard import AccessDenied
 from dledger_py.access.permissions import SUB, on_consumed_topic, on_topic
-from dledger_py.broker.admin.lookups import Lookups
+from dledger_py.broker.admin.lookups import LookupHandler
 from dledger_py.broker.clients.client_calls import ClientCalls, handed_on
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ClientGone,
@@ -49,12 +49,12 @@ TABLE_BYTES_MAX: Final = 8 * 1024 * 1024  # of what they answered; half of the l
 
 
 @define(eq=False)
-class Relays:
+class RelayHandler:
     """Codes 223, 307 and 309; sends 221, 307 and 309 to the clients."""
 
     broker: BrokerContext
     calls: ClientCalls
-    lookups: Lookups
+    lookups: LookupHandler
 
     @handles(GetConsumerRunningInfo)
     async def running_info(
@@ -103,7 +103,7 @@ class Relays:
         table: dict[str, dict[MessageQueue, int]] = {}
         left_bytes = TABLE_BYTES_MAX
 
-        async def ask(client: Client) -> None:
+        async def ask(client: ConnectedClient) -> None:
             nonlocal left_bytes
             try:
                 with self.calls.holding(context.frame.size):
@@ -121,7 +121,7 @@ class Relays:
                 nursery.start_soon(ask, client)
         return Answer(body=encode_body(ConsumerStatus(consumer_table=table)))
 
-    def _check_recipient(self, client: Client, group: str, record: Record) -> None:
+    def _check_recipient(self, client: ConnectedClient, group: str, record: Record) -> None:
         """**Raises** AccessDenied unless the consumer may consume the message."""
         broker = self.broker
         stored_in = on_consumed_topic(destination_of(record), group)
@@ -138,7 +138,7 @@ class Relays:
                 reason = f"consumer {client.client_id!r} may not consume {need[0]!r}"
                 raise AccessDenied(reason, reason)
 
-    def _consumer(self, group: str, client_id: str) -> Client | None:
+    def _consumer(self, group: str, client_id: str) -> ConnectedClient | None:
         known = self.broker.client_table.consumer_group(group)
         return known.clients.get(client_id) if known is not None else None
 

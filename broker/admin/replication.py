@@ -30,7 +30,7 @@ EPOCHS_MAX: Final = 200
 
 
 @define(eq=False)
-class Replication:
+class ReplicationStatusHandler:
     """Codes 907 and 1007. Each member answers for itself."""
 
     broker: BrokerContext

@@ -61,7 +61,7 @@ class _Search:
 
 
 @define(eq=False)
-class Resets:
+class ResetHandler:
     """Codes 222 and 314; says 220 to the clients."""
 
     broker: BrokerContext

@@ -31,7 +31,7 @@ CHANGES_MAX: Final = 100  # in one request
 
 
 @define(eq=False)
-class Settings:
+class SettingsHandler:
     """Codes 25 and 26."""
 
     broker: BrokerContext

@@ -42,7 +42,7 @@ NOT_DONE: Final[Mapping[Change, str]] = {
 
 
 @define(eq=False)
-class Topics:
+class TopicHandler:
     """Codes 17, 18, 21, 215, 305 and 351."""
 
     broker: BrokerContext

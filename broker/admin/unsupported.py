@@ -18,7 +18,7 @@ from dledger_py.remoting.wire.schema import Request
 
 
 @frozen
-class Missing:
+class UnsupportedRequest:
     """What a request asks for, and what stands in its place."""
 
     what: str
@@ -29,42 +29,50 @@ _ELECTS: Final = "a group elects its leader by Raft, which raftStatus and haStat
 _DELAYS: Final = "delayed messages are part of the replicated state, which every member has"
 _ROCKSDB: Final = "nothing is kept in RocksDB"
 _COLD: Final = "reads of old messages have threads of their own and do not hold up others"
-_LITE: Final = Missing(
+_LITE: Final = UnsupportedRequest(
     "lite topics", "use ordinary topics, with message groups for order and tags for selection"
 )
 
-UNSUPPORTED: Final[Mapping[int, Missing]] = {
-    60: Missing("the checkpoint of the timer (GET_TIMER_CHECK_POINT)", _DELAYS),
-    61: Missing("metrics of the timer (GET_TIMER_METRICS)", _DELAYS),
-    353: Missing(
+UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
+    60: UnsupportedRequest("the checkpoint of the timer (GET_TIMER_CHECK_POINT)", _DELAYS),
+    61: UnsupportedRequest("metrics of the timer (GET_TIMER_METRICS)", _DELAYS),
+    353: UnsupportedRequest(
         "forbidding a group one topic (UPDATE_AND_GET_GROUP_FORBIDDEN)",
         "updateSubGroup -s false stops a group, updateTopicPerm -p 2 closes a topic to all readers",
     ),
-    354: Missing("comparing queues in RocksDB (CHECK_ROCKSDB_CQ_WRITE_PROGRESS)", _ROCKSDB),
-    355: Missing(
+    354: UnsupportedRequest(
+        "comparing queues in RocksDB (CHECK_ROCKSDB_CQ_WRITE_PROGRESS)", _ROCKSDB
+    ),
+    355: UnsupportedRequest(
         "exporting settings from RocksDB (EXPORT_ROCKSDB_CONFIG_TO_JSON)",
         f"{_ROCKSDB}; exportMetadata, or `dledger export`, writes topics and groups",
     ),
-    513: Missing(
+    513: UnsupportedRequest(
         "static topics (UPDATE_AND_CREATE_STATIC_TOPIC)",
         "make the topic on every broker group with updateTopic -c; a queue keeps its number and"
         " offsets when its leader fails",
     ),
-    905: Missing("news of the smallest broker id (NOTIFY_MIN_BROKER_ID_CHANGE)", _ELECTS),
-    906: Missing("exchanging replication addresses (EXCHANGE_BROKER_HA_INFO)", _ELECTS),
-    908: Missing(
+    905: UnsupportedRequest(
+        "news of the smallest broker id (NOTIFY_MIN_BROKER_ID_CHANGE)", _ELECTS
+    ),
+    906: UnsupportedRequest("exchanging replication addresses (EXCHANGE_BROKER_HA_INFO)", _ELECTS),
+    908: UnsupportedRequest(
         "setting the flushed position by hand (RESET_MASTER_FLUSH_OFFSET)",
         "members agree on positions by Raft, so there is nothing to reset; haStatus shows them",
     ),
-    1008: Missing("roles given by a controller (NOTIFY_BROKER_ROLE_CHANGED)", _ELECTS),
-    2001: Missing("limiting reads of old messages (UPDATE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD),
-    2002: Missing("limiting reads of old messages (REMOVE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD),
-    2003: Missing("limiting reads of old messages (GET_COLD_DATA_FLOW_CTR_INFO)", _COLD),
-    2004: Missing(
+    1008: UnsupportedRequest("roles given by a controller (NOTIFY_BROKER_ROLE_CHANGED)", _ELECTS),
+    2001: UnsupportedRequest(
+        "limiting reads of old messages (UPDATE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD
+    ),
+    2002: UnsupportedRequest(
+        "limiting reads of old messages (REMOVE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD
+    ),
+    2003: UnsupportedRequest("limiting reads of old messages (GET_COLD_DATA_FLOW_CTR_INFO)", _COLD),
+    2004: UnsupportedRequest(
         "choosing how the log is read ahead (SET_COMMITLOG_READ_MODE)",
         "the log is read in whole pieces, for which the system's own read-ahead fits",
     ),
-    200056: Missing(
+    200056: UnsupportedRequest(
         "moving popped messages between stores (POP_ROLLBACK)",
         "there is one store for them, the replicated state",
     ),
@@ -85,7 +93,7 @@ def with_refusals(routes: Routes) -> Routes:
     return evolve(routes, by_code={**routes.by_code, **refusals})
 
 
-def _refuse(missing: Missing) -> Any:
+def _refuse(missing: UnsupportedRequest) -> Any:
     def refuse(_request: None, _caller: RequestContext) -> Never:
         raise NotSupported(missing.what, missing.instead)
 

@@ -53,7 +53,7 @@ BODY_BYTES_MAX: Final = 1 << 20  # some 10,000 entries
 
 
 @define(eq=False)
-class UserAdministration:
+class UserHandler:
     """Codes 3001 to 3010, and 59004."""
 
     broker: BrokerContext

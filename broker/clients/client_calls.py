@@ -22,7 +22,7 @@ import trio
 from attrs import define
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import CLIENT_UNKNOWN, ClientGone, ClientSilent, TooManyCalls
 from dledger_py.remoting.router import Answer, RequestContext
@@ -56,7 +56,9 @@ class ClientCalls:
             self._in_hand -= 1
             self._in_hand_bytes -= size_bytes
 
-    async def call(self, client: Client, request: Request[Any], body: bytes = b"") -> Frame:
+    async def call(
+        self, client: ConnectedClient, request: Request[Any], body: bytes = b""
+    ) -> Frame:
         """The answer of the client, whatever its code. Raises: ClientSilent, ClientGone."""
         answered = trio.Event()
         answer: Frame | None = None

@@ -57,7 +57,7 @@ _SUBSCRIPTION_BYTES: Final = 600  # for all else of a subscription, but for its 
 
 
 @define(eq=False)
-class Client:
+class ConnectedClient:
     """One client, as its last heartbeat described it; `beat_ms` is on a monotonic clock."""
 
     client_id: str
@@ -89,9 +89,9 @@ class IdTaken:
     """Two clients of a group have the same id."""
 
     group: str
-    client: Client
+    client: ConnectedClient
     """The client that sent the current heartbeat."""
-    other: Client
+    other: ConnectedClient
     is_new: bool
     """Whether this was not reported before."""
 
@@ -106,7 +106,7 @@ class IdTaken:
 
 
 @frozen(kw_only=True)
-class Heard:
+class HeartbeatChanges:
     """The result of a heartbeat."""
 
     changed: tuple["ConsumerGroup", ...] = ()
@@ -126,14 +126,14 @@ class ConsumerGroup:
     consume_type: ConsumeType = ConsumeType.CONSUME_PASSIVELY
     message_model: MessageModel = MessageModel.CLUSTERING
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
-    clients: dict[str, Client] = field(factory=dict)
+    clients: dict[str, ConnectedClient] = field(factory=dict)
     """By client id; of several connections the one with the last heartbeat."""
     subscriptions: dict[str, SubscriptionData] = field(factory=dict)
     told: Subscriptions = field(factory=Subscriptions)
     """What each of the consumers subscribes to."""
     pulled: dict[tuple[str, int], int] = field(factory=dict)
     """(topic, queue id) → the offset after the last message handed out."""
-    _others: dict[str, list[Client]] = field(factory=dict)
+    _others: dict[str, list[ConnectedClient]] = field(factory=dict)
     """By client id: further open connections that have carried heartbeats."""
     _bytes: int = 0
 
@@ -147,7 +147,7 @@ class ConsumerGroup:
         """Bytes of memory for subscriptions, roughly."""
         return self._bytes + self.told.size
 
-    def known(self, client: Client) -> Client | None:
+    def known(self, client: ConnectedClient) -> ConnectedClient | None:
         """The client on this connection, if it has sent a heartbeat before."""
         current = self.clients.get(client.client_id)
         if current is not None and current.connection is client.connection:
@@ -155,7 +155,7 @@ class ConsumerGroup:
         others = self._others.get(client.client_id, ())
         return next((each for each in others if each.connection is client.connection), None)
 
-    def local_clients(self) -> Iterator[Client]:
+    def local_clients(self) -> Iterator[ConnectedClient]:
         """The latest connection of each client id to this member."""
         for client_id, current in self.clients.items():
             connections = (current, *reversed(self._others.get(client_id, ())))
@@ -169,7 +169,7 @@ class ConsumerGroup:
         others = (each for clients in self._others.values() for each in clients)
         return next((each.client_id for each in others if each.connection is connection), None)
 
-    def take(self, client: Client) -> int:
+    def take(self, client: ConnectedClient) -> int:
         """Make this the current connection of its client id; returns by how many the connections
         have grown."""
         client_id = client.client_id
@@ -186,7 +186,7 @@ class ConsumerGroup:
             self._others[client_id] = others
         return len(others) + 1 - before
 
-    def rival(self, client: Client) -> Client | None:
+    def rival(self, client: ConnectedClient) -> ConnectedClient | None:
         """Another live client with this id. To be asked after a heartbeat of this one.
 
         A connection to another member proves nothing: a client may connect to all of them.
@@ -199,7 +199,7 @@ class ConsumerGroup:
                 return other
         return None
 
-    def remove(self, leaves: Callable[[Client], bool]) -> tuple[int, bool]:
+    def remove(self, leaves: Callable[[ConnectedClient], bool]) -> tuple[int, bool]:
         """Remove connections: how many there were, and whether a client id has none left."""
         gone = 0
         for client_id, others in list(self._others.items()):
@@ -276,8 +276,8 @@ class ClientTable:
     """All clients of this member."""
 
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
-    _producers: dict[str, dict[str, Client]] = field(factory=dict)
-    _producing: dict[str, dict[str, Client]] = field(factory=dict)
+    _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
+    _producing: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
     """The same by client id and group: replies are addressed to client ids."""
     _consumer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     _producer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
@@ -290,7 +290,9 @@ class ClientTable:
 
     # --- heartbeats ----------------------------------------------------------------------------
 
-    def beat(self, heartbeat: HeartbeatData, client: Client, now_ms: int) -> Heard:
+    def beat(
+        self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
+    ) -> HeartbeatChanges:
         """Record a heartbeat. New clients beyond `CLIENTS_MAX` are left out, and so are
         subscriptions beyond `KEPT_BYTES_MAX`."""
         changed: list[ConsumerGroup] = []
@@ -321,14 +323,14 @@ class ClientTable:
             if data.message_model is not MessageModel.BROADCASTING:
                 taken += _taken(group, here)
         left_out = self._take_producers(heartbeat, client, now_ms) or left_out
-        return Heard(
+        return HeartbeatChanges(
             changed=tuple(changed),
             taken=tuple(taken),
             disagreements=tuple(disagreements),
             left_out=left_out,
         )
 
-    def refresh(self, heartbeat: HeartbeatData, client: Client, now_ms: int) -> bool:
+    def refresh(self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int) -> bool:
         """Record a heartbeat without subscriptions; False if a full one is needed first."""
         complete = True
         for data in heartbeat.consumer_data_set:
@@ -341,7 +343,9 @@ class ClientTable:
         self._take_producers(heartbeat, client, now_ms)
         return complete
 
-    def _take_producers(self, heartbeat: HeartbeatData, client: Client, now_ms: int) -> str:
+    def _take_producers(
+        self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
+    ) -> str:
         """Why some were left out, if so."""
         for producer in heartbeat.producer_data_set:
             clients = self._producers.get(producer.group_name, {})
@@ -420,7 +424,7 @@ class ClientTable:
 
     def _remove(
         self,
-        leaves: Callable[["Client"], bool],
+        leaves: Callable[["ConnectedClient"], bool],
         consumer_groups: list[str],
         producer_groups: list[str],
     ) -> tuple[ConsumerGroup, ...]:
@@ -475,16 +479,16 @@ class ClientTable:
             return kept.group
         return group
 
-    def producers(self, group: str) -> tuple[Client, ...]:
+    def producers(self, group: str) -> tuple[ConnectedClient, ...]:
         """The connected producers of a group."""
         return tuple(self._producers.get(group, {}).values())
 
-    def producer(self, client_id: str) -> Client | None:
+    def producer(self, client_id: str) -> ConnectedClient | None:
         """The connected producer with this id, in any group; of several the one heard last."""
         clients = self._producing.get(client_id)
         return max(clients.values(), key=lambda client: client.beat_ms) if clients else None
 
-    def producer_groups(self) -> Mapping[str, Mapping[str, Client]]:
+    def producer_groups(self) -> Mapping[str, Mapping[str, ConnectedClient]]:
         """Every producer group with its connected clients, by client id."""
         return self._producers
 
@@ -515,7 +519,7 @@ def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
     )
 
 
-def _taken(group: ConsumerGroup, client: Client) -> Iterable[IdTaken]:
+def _taken(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
     other = group.rival(client)
     if other is not None:
         is_new = not (client.reported and other.reported)

@@ -9,12 +9,14 @@ from collections.abc import Iterator
 
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.state.commands.offsets import ResetOffsets
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import is_retry_topic
 from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageModel
 
 
-def fresh_starts(machine: Machine, group: ConsumerGroup, now_ms: int) -> Iterator[ResetOffsets]:
+def fresh_starts(
+    machine: ReplicatedState, group: ConsumerGroup, now_ms: int
+) -> Iterator[ResetOffsets]:
     """Resets for all that the group has consumed; to be proposed once it is deleted."""
     if group.message_model is MessageModel.BROADCASTING:
         return
@@ -31,7 +33,7 @@ def fresh_starts(machine: Machine, group: ConsumerGroup, now_ms: int) -> Iterato
         yield ResetOffsets(stamped_ms=now_ms, group=group.name, topic=topic, queues=queues)
 
 
-def _start(machine: Machine, topic: str, queue_id: int, *, from_first: bool) -> int:
+def _start(machine: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
     first = machine.queues.min_offset(topic, queue_id)
     if from_first or first == machine.deletions.first_offset(topic, queue_id):
         return first

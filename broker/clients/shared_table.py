@@ -28,19 +28,19 @@ PAGE_BYTES: Final = 512 * 1024
 _ENTRY_BYTES: Final = 1000  # without subscriptions
 
 
-class Identity(NamedTuple):
+class ClientIdentity(NamedTuple):
     client_id: str
     group: str
     is_consumer: bool
     producer_user: str = ""
 
 
-def identity_of(client: SharedClient) -> Identity:
-    return Identity(client.client_id, client.group, client.is_consumer, client.producer_user)
+def identity_of(client: SharedClient) -> ClientIdentity:
+    return ClientIdentity(client.client_id, client.group, client.is_consumer, client.producer_user)
 
 
 @define(eq=False, kw_only=True)
-class Entry:
+class SharedEntry:
     """The times are on this member's monotonic clock."""
 
     client: SharedClient
@@ -68,10 +68,10 @@ class SharedTable:
 
     position: int = field(default=0, init=False)
     """The number of changes so far."""
-    _entries: dict[Identity, Entry] = field(factory=dict, init=False)
+    _entries: dict[ClientIdentity, SharedEntry] = field(factory=dict, init=False)
     _bytes: int = field(default=0, init=False)
 
-    def get(self, identity: Identity) -> Entry | None:
+    def get(self, identity: ClientIdentity) -> SharedEntry | None:
         return self._entries.get(identity)
 
     # --- this member's own clients ---------------------------------------------------------------
@@ -79,10 +79,12 @@ class SharedTable:
     def heard(self, client: SharedClient, now_ms: int) -> bool:
         """Record a heartbeat, or that a client has unregistered; False if there is no room."""
         kept_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
-        entry = Entry(client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms)
+        entry = SharedEntry(
+            client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms
+        )
         return self._put(entry)
 
-    def disconnected(self, identity: Identity, connection: str, now_ms: int) -> None:
+    def disconnected(self, identity: ClientIdentity, connection: str, now_ms: int) -> None:
         """Record the end of a connection, unless the client was heard on another one since."""
         entry = self._entries.get(identity)
         if entry is not None and entry.client.connection == connection and entry.is_present:
@@ -110,7 +112,7 @@ class SharedTable:
 
     def merge(self, client: SharedClient, member: str, now_ms: int) -> bool:
         """Record what another member reports; False if this table knows better."""
-        entry = Entry(
+        entry = SharedEntry(
             client=client,
             member=member,
             heard_ms=now_ms - client.age_ms,
@@ -121,7 +123,7 @@ class SharedTable:
             return False
         return self._put(entry)
 
-    def lost(self, member: str, now_ms: int) -> list[Identity]:
+    def lost(self, member: str, now_ms: int) -> list[ClientIdentity]:
         """The member is out of reach. Returns its clients, which have become uncertain."""
         entries = [
             entry
@@ -134,7 +136,7 @@ class SharedTable:
             self._put(evolve(entry, client=client, expires_ms=expires_ms))
         return [identity_of(entry.client) for entry in entries]
 
-    def expire(self, now_ms: int) -> list[Entry]:
+    def expire(self, now_ms: int) -> list[SharedEntry]:
         """Remove the entries whose time is over, and return them."""
         expired = [entry for entry in self._entries.values() if entry.expires_ms <= now_ms]
         for entry in expired:
@@ -142,7 +144,7 @@ class SharedTable:
             self._bytes -= entry.size_bytes
         return expired
 
-    def _put(self, entry: Entry) -> bool:
+    def _put(self, entry: SharedEntry) -> bool:
         identity = identity_of(entry.client)
         known = self._entries.get(identity)
         growth = entry.size_bytes - (known.size_bytes if known else 0)
@@ -156,7 +158,7 @@ class SharedTable:
         return True
 
 
-def _replaces(new: Entry, known: Entry) -> bool:
+def _replaces(new: SharedEntry, known: SharedEntry) -> bool:
     presence = new.client.presence
     if new.client.connection != known.client.connection:
         return new.heard_ms > known.heard_ms

@@ -22,11 +22,11 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_calls import ClientCalls
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.remote_connections import MemberLink, RemoteConnection
-from dledger_py.broker.clients.shared_table import Identity, SharedTable, identity_of
+from dledger_py.broker.clients.shared_table import ClientIdentity, SharedTable, identity_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ClientUnknown, InvalidParameter
 from dledger_py.client.errors import ClientError, ResponseError
@@ -71,8 +71,8 @@ _CALLS: Final = frozenset(
 class _Local:
     """A connection of this member, and the clients that have sent heartbeats on it."""
 
-    client: Client
-    identities: set[Identity] = field(factory=set)
+    client: ConnectedClient
+    identities: set[ClientIdentity] = field(factory=set)
 
 
 @define(eq=False)
@@ -83,7 +83,7 @@ class ClientSharing(SupervisedTask):
     calls: ClientCalls
     _table: SharedTable = field(factory=SharedTable, init=False)
     _locals: dict[str, _Local] = field(factory=dict, init=False)
-    _remotes: dict[Identity, RemoteConnection] = field(factory=dict, init=False)
+    _remotes: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _running: bool = field(default=False, init=False)
     _run_id: str = field(init=False)
@@ -93,17 +93,21 @@ class ClientSharing(SupervisedTask):
 
     # --- this member's own clients ---------------------------------------------------------------
 
-    def heard(self, client: Client, heartbeat: HeartbeatData, user: str) -> None:
+    def heard(self, client: ConnectedClient, heartbeat: HeartbeatData, user: str) -> None:
         """Share a heartbeat that the client table has recorded."""
         if not self.broker.config.stable_address:
             return
         for consumer in heartbeat.consumer_data_set:
-            self._share(client, Identity(client.client_id, consumer.group_name, True), consumer)
+            self._share(
+                client, ClientIdentity(client.client_id, consumer.group_name, True), consumer
+            )
         for producer in heartbeat.producer_data_set:
-            self._share(client, Identity(client.client_id, producer.group_name, False, user), None)
+            self._share(
+                client, ClientIdentity(client.client_id, producer.group_name, False, user), None
+            )
         self._wake_polls()
 
-    def unregistered(self, connection: Connection, identity: Identity) -> None:
+    def unregistered(self, connection: Connection, identity: ClientIdentity) -> None:
         """Share that a client has left a group, on whichever connection it had joined it."""
         if self._table.get(identity) is None:
             return
@@ -114,7 +118,9 @@ class ClientSharing(SupervisedTask):
         self._remove_remote(identity)
         self._wake_polls()
 
-    def _share(self, client: Client, identity: Identity, consumer: ConsumerData | None) -> None:
+    def _share(
+        self, client: ConnectedClient, identity: ClientIdentity, consumer: ConsumerData | None
+    ) -> None:
         connection = client.connection
         name = self._name(connection)
         if name not in self._locals:
@@ -269,7 +275,7 @@ class ClientSharing(SupervisedTask):
         connection.use(link if shared.presence is Presence.CONNECTED else None)
         broker.guard.adopt(connection, shared.users)
         broker.guard.note_producer(connection, shared.client_id, shared.producer_user)
-        client = Client(
+        client = ConnectedClient(
             client_id=shared.client_id,
             connection=connection,
             language=shared.language,
@@ -285,7 +291,7 @@ class ClientSharing(SupervisedTask):
         if shared.is_consumer and shared.presence is Presence.CONNECTED:
             ensure_groups(broker, (shared.group,))  # a follower that got the heartbeat cannot
 
-    def _remove_remote(self, identity: Identity) -> None:
+    def _remove_remote(self, identity: ClientIdentity) -> None:
         connection = self._remotes.pop(identity, None)
         if connection is not None:
             connection.end()

@@ -13,15 +13,15 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.broker.clock.group_clock import GroupClock, Reading
+from dledger_py.broker.clock.group_clock import ClockReading, GroupClock
 from dledger_py.ledger.admission import says_unknown_channel
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.fetch_frames import Unavailable, decode_answer
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.peer_frames import (
-    FrameError,
     Hello,
+    PeerFrameError,
     are_integers,
     decode_array,
     encode_array,
@@ -47,7 +47,7 @@ async def serve_clock(clock: GroupClock, hello: Hello, stream: FrameStream) -> N
         while (frame := await stream.receive()) is not None:
             header, body = frame
             if body or decode_array(header) != [_REQUEST_TAG]:
-                raise FrameError(f"{hello.sender!r} sent a frame that is not a clock request")
+                raise PeerFrameError(f"{hello.sender!r} sent a frame that is not a clock request")
             wall_ns, now_ns = max(0, clock.host.now_ns()), max(0, clock.now_ns())
             await stream.send(encode_array([_RESPONSE_TAG, wall_ns, now_ns, int(clock.agreed)]))
             idle.relative_deadline = IDLE_S
@@ -65,12 +65,12 @@ class PeerClock:
     """Whether the member runs a release that does not have this channel."""
     _stream: FrameStream | None = field(default=None, init=False)
 
-    async def read(self) -> Reading | None:
+    async def read(self) -> ClockReading | None:
         """Read the member's clocks; None if it does not respond in time."""
         try:
             with trio.fail_after(RESPONSE_S):
                 return await self._request()
-        except (FetchFailed, FrameError, OSError, trio.TooSlowError) as error:
+        except (FetchFailed, PeerFrameError, OSError, trio.TooSlowError) as error:
             log.debug("clock.not_read", peer=self.peer, reason=str(error))
             self.unsupported |= says_unknown_channel(str(error))
             self.close()
@@ -82,7 +82,7 @@ class PeerClock:
             self._stream.close()
             self._stream = None
 
-    async def _request(self) -> Reading:
+    async def _request(self) -> ClockReading:
         if self._stream is None:
             self._stream = await self.ledger.dial_channel(self.peer, CLOCK_CHANNEL)
         sent_ns = self.clock.host.uptime_ns()
@@ -90,10 +90,10 @@ class PeerClock:
         frame = await self._stream.receive()
         received_ns = self.clock.host.uptime_ns()
         if frame is None:
-            raise FrameError("the connection was closed")
+            raise PeerFrameError("the connection was closed")
         wall_ns, now_ns, agreed = _decode_response(*frame)
         self.unsupported = False
-        return Reading(
+        return ClockReading(
             wall_min_ns=wall_ns - received_ns,
             wall_max_ns=wall_ns - sent_ns,
             agreed_ns=now_ns - (sent_ns + received_ns) // 2 if agreed else None,
@@ -106,4 +106,6 @@ def _decode_response(header: bytes, body: bytes) -> list[int]:
     if len(values) == 4 and values[0] == _RESPONSE_TAG and are_integers(values) and not body:
         return values[1:]
     refusal = decode_answer(header, body)
-    raise FrameError(refusal.reason if isinstance(refusal, Unavailable) else "no clock response")
+    raise PeerFrameError(
+        refusal.reason if isinstance(refusal, Unavailable) else "no clock response"
+    )

@@ -18,7 +18,7 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clock.saved_time import SavedTime, Step
+from dledger_py.broker.clock.saved_time import ClockStep, SavedTime
 from dledger_py.runtime.host import Host
 
 NS_PER_MS: Final = 1_000_000
@@ -42,7 +42,7 @@ _WALL_SAMPLES: Final = 3  # the process may be descheduled between two system ca
 
 
 @frozen(kw_only=True)
-class Reading:
+class ClockReading:
     """The clocks of one member, as offsets from this machine's uptime."""
 
     wall_min_ns: int
@@ -68,7 +68,7 @@ class GroupClock:
     _disputed_since_ns: int | None = field(default=None, init=False)
     _corrected_at_ms: int = field(init=False)
     """When the time was chosen, or last stepped back."""
-    _steps: list[Step] = field(factory=list, init=False)
+    _steps: list[ClockStep] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._offset_ns = self.read_wall().wall_min_ns
@@ -82,25 +82,25 @@ class GroupClock:
         """The group time, in nanoseconds since 1970."""
         return self.host.uptime_ns() + self._offset_ns
 
-    def read_wall(self) -> Reading:
+    def read_wall(self) -> ClockReading:
         """Read this member's own wall clock."""
         readings = []
         for _ in range(_WALL_SAMPLES):
             before_ns, wall_ns = self.host.uptime_ns(), self.host.now_ns()
             after_ns = self.host.uptime_ns()
             readings.append(
-                Reading(wall_min_ns=wall_ns - after_ns, wall_max_ns=wall_ns - before_ns)
+                ClockReading(wall_min_ns=wall_ns - after_ns, wall_max_ns=wall_ns - before_ns)
             )
         return min(readings, key=lambda reading: reading.wall_max_ns - reading.wall_min_ns)
 
-    def skew_ms(self, reading: Reading | None = None) -> int:
+    def skew_ms(self, reading: ClockReading | None = None) -> int:
         """How far a wall clock, by default this member's, is at least ahead of the group time.
         The value is negative if the clock is behind."""
         reading = reading or self.read_wall()
         nearest_ns = _clamp(self._offset_ns, reading.wall_min_ns, reading.wall_max_ns)
         return round((nearest_ns - self._offset_ns) / NS_PER_MS)
 
-    def is_wrong(self, reading: Reading | None = None) -> bool:
+    def is_wrong(self, reading: ClockReading | None = None) -> bool:
         """Whether a wall clock, by default this member's, is too far from the group time."""
         return abs(self.skew_ms(reading)) > SKEW_MAX_MS
 
@@ -127,7 +127,7 @@ class GroupClock:
         """
         return stamp_ms if stamp_ms <= self.now_ms() + SKEW_MAX_MS else self._corrected_at_ms
 
-    def review(self, readings: Sequence[Reading], voters: int) -> int:
+    def review(self, readings: Sequence[ClockReading], voters: int) -> int:
         """Adjust the time to the wall clocks of those voters that responded in one round.
 
         Returns the size of the step in milliseconds, which is usually 0.
@@ -183,7 +183,7 @@ class GroupClock:
             steps=tuple(self._steps),
         )
 
-    def _propose(self, readings: Sequence[Reading], lower_ns: int, upper_ns: int) -> int:
+    def _propose(self, readings: Sequence[ClockReading], lower_ns: int, upper_ns: int) -> int:
         """The offset for a member of a group whose time is not agreed yet."""
         if upper_ns - lower_ns <= _SKEW_MAX_NS:
             self.agreed = True
@@ -231,16 +231,18 @@ class GroupClock:
         return step_ms
 
     def _remember_step(self, size_ms: int) -> None:
-        self._steps.append(Step(to_ms=self.now_ms(), size_ms=size_ms))
+        self._steps.append(ClockStep(to_ms=self.now_ms(), size_ms=size_ms))
         if len(self._steps) > STEPS_MAX:
             first, second = self._steps[:2]
-            self._steps[:2] = [Step(to_ms=second.to_ms, size_ms=first.size_ms + second.size_ms)]
+            self._steps[:2] = [
+                ClockStep(to_ms=second.to_ms, size_ms=first.size_ms + second.size_ms)
+            ]
 
     def _undo_steps(self) -> None:
         """The time went back: forget the part of each forward step that is in the future again."""
         now_ms = self.now_ms()
         self._steps = [
-            Step(to_ms=min(step.to_ms, now_ms), size_ms=size_ms)
+            ClockStep(to_ms=min(step.to_ms, now_ms), size_ms=size_ms)
             for step in self._steps
             if (size_ms := step.size_ms - max(0, step.to_ms - now_ms)) > 0
         ]

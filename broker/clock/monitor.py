@@ -15,7 +15,7 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clock.channel import RESPONSE_S, PeerClock
-from dledger_py.broker.clock.group_clock import SKEW_MAX_MS, Reading
+from dledger_py.broker.clock.group_clock import SKEW_MAX_MS, ClockReading
 from dledger_py.broker.clock.saved_time import SavedTime, load_time, newest_stamp, save_time
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
@@ -34,7 +34,7 @@ HANDOVER_PAUSE_S: Final = 30.0
 
 
 @define(eq=False)
-class ClockWatch(SupervisedTask):
+class ClockMonitor(SupervisedTask):
     """Keeps `broker.clock` up to date."""
 
     broker: BrokerContext
@@ -43,7 +43,7 @@ class ClockWatch(SupervisedTask):
     on_step: Callable[[int], None]
     """Called with the size, in milliseconds, of each large step of the time."""
     _peers: dict[str, PeerClock] = field(factory=dict, init=False)
-    _readings: dict[str, Reading] = field(factory=dict, init=False)
+    _readings: dict[str, ClockReading] = field(factory=dict, init=False)
     """The wall clocks of the other voters in the last round."""
     _woken: trio.Event = field(factory=trio.Event, init=False)
     _elected_at: float | None = field(default=None, init=False)
@@ -112,7 +112,7 @@ class ClockWatch(SupervisedTask):
         others = [name for name in ledger.members.voters if name != broker.config.node]
         for name in [name for name in self._peers if name not in others]:
             self._peers.pop(name).close()
-        readings: dict[str, Reading] = {}
+        readings: dict[str, ClockReading] = {}
 
         async def read(peer: PeerClock) -> None:
             if (reading := await peer.read()) is not None:

@@ -25,7 +25,7 @@ ENTRIES_MAX: Final = 64  # only elections and changes of members write entries w
 
 
 @frozen(kw_only=True)
-class Step:
+class ClockStep:
     """A forward step of the group time that no majority of several members supported."""
 
     to_ms: int
@@ -40,7 +40,7 @@ class SavedTime:
     uptime_ms: int
     boot_id: str = ""
     agreed: bool = False
-    steps: tuple[Step, ...] = ()
+    steps: tuple[ClockStep, ...] = ()
 
 
 def load_time(files: FileSystem, directory: str) -> SavedTime | None:

@@ -44,7 +44,7 @@ _UNSET: Final = Mode()
 
 
 @define(eq=False)
-class QueueAssignment:
+class AssignmentHandler:
     """Codes 400 to 402."""
 
     broker: BrokerContext

@@ -33,7 +33,7 @@ CLIENT_ID_CHARACTERS_MAX: Final = 1024  # address, process, unit name; stored wi
 
 
 @define(eq=False)
-class Locks:
+class LockHandler:
     """Codes 41 and 42."""
 
     broker: BrokerContext

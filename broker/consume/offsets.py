@@ -33,7 +33,7 @@ ReadBarrier = Callable[[Callable[[object], None]], None]
 
 
 @define(eq=False)
-class Offsets:
+class OffsetHandler:
     """Codes 14, 15, 29, 30, 31 and 32."""
 
     broker: BrokerContext

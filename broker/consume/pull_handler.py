@@ -119,7 +119,7 @@ class _Pull:
 
 
 @define(eq=False)
-class Pulling:
+class PullHandler:
     """Codes 11 and 361."""
 
     broker: BrokerContext
@@ -497,7 +497,7 @@ class Pulling:
 class _FilteredScan:
     """How far a held pull has evaluated its expression on what arrived."""
 
-    pulling: Pulling
+    pulling: PullHandler
     request: PullMessage
     message_filter: SqlFilter
     at: int

@@ -14,11 +14,11 @@ from functools import partial
 
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.state import names
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.remoting.wire import properties as props
 
 
-def own_retries(state: Machine, group: str, stored_in: str) -> SqlFilter | None:
+def own_retries(state: ReplicatedState, group: str, stored_in: str) -> SqlFilter | None:
     """The filter for a group that reads one of its retry topics. None if it needs no filter."""
     if stored_in == names.retry_topic_name(group):
         prefixes = (group[:at] for at, letter in enumerate(group) if letter == "_")

@@ -6,11 +6,11 @@ topic `b`. Such a topic stays while another group or topic may use it.
 
 from collections.abc import Callable
 
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import RETRY_PREFIX, pop_retry_topic_names, retry_topic_name
 
 
-def of_topic(machine: Machine, topic: str) -> tuple[str, ...]:
+def of_topic(machine: ReplicatedState, topic: str) -> tuple[str, ...]:
     """Retry topics for messages that groups popped of this topic."""
     suffixes = (name.removeprefix(RETRY_PREFIX) for name in pop_retry_topic_names("", topic))
     retries = (
@@ -25,7 +25,7 @@ def of_topic(machine: Machine, topic: str) -> tuple[str, ...]:
     )
 
 
-def of_group(machine: Machine, group: str) -> tuple[str, ...]:
+def of_group(machine: ReplicatedState, group: str) -> tuple[str, ...]:
     """All retry topics of this group."""
     separate, shared = pop_retry_topic_names(group, "")
     popped = (
@@ -42,7 +42,9 @@ def of_group(machine: Machine, group: str) -> tuple[str, ...]:
     )
 
 
-def _is_shared(machine: Machine, retries: str, is_other: Callable[[str, str], bool]) -> bool:
+def _is_shared(
+    machine: ReplicatedState, retries: str, is_other: Callable[[str, str], bool]
+) -> bool:
     """Whether a retry topic may belong to another group or topic. `is_other` says whether a group
     and a topic are others."""
     name = retries.removeprefix(RETRY_PREFIX)

@@ -33,7 +33,7 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, Ens
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
-from dledger_py.broker.state.timer_wheel import Waiting, at_level, until
+from dledger_py.broker.state.timer_wheel import WaitingQueue, at_level, until
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import candidate_at, confirmed
 from dledger_py.remoting.commands.send_back import SendBack
@@ -56,7 +56,7 @@ class _Pause:
     level: int = 0
     own_ms: int = 0
 
-    def waiting(self, now_ms: int) -> Waiting | None:
+    def waiting(self, now_ms: int) -> WaitingQueue | None:
         """The queue it waits in."""
         if self.own_ms:
             return until(now_ms + self.own_ms, now_ms)
@@ -67,7 +67,7 @@ NO_PAUSE: Final = _Pause()
 
 
 @define(eq=False)
-class SendingBack:
+class SendBackHandler:
     """Code 36."""
 
     broker: BrokerContext

@@ -33,7 +33,7 @@ from dledger_py.broker.formats import UNIT, UNIT_PLACE
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.commands.delays import encode_move
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import Declined
@@ -241,7 +241,7 @@ class Deliveries(Scheduler[Queue]):
 class _Copies:
     """The messages of one move, as they are stored once more."""
 
-    machine: Machine
+    machine: ReplicatedState
     now_ms: int
     messages: list[Message] = field(factory=list)
     moved_on: int = 0

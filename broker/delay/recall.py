@@ -24,7 +24,7 @@ from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext,
 
 
 @define(eq=False)
-class Recalling:
+class RecallHandler:
     """Code 370."""
 
     broker: BrokerContext

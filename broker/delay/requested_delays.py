@@ -21,7 +21,13 @@ from attrs import frozen
 
 from dledger_py.broker.errors import IllegalMessage, IllegalOperation
 from dledger_py.broker.state import names
-from dledger_py.broker.state.timer_wheel import FURTHEST_MS, LEVELS_MS, Waiting, at_level, until
+from dledger_py.broker.state.timer_wheel import (
+    FURTHEST_MS,
+    LEVELS_MS,
+    WaitingQueue,
+    at_level,
+    until,
+)
 from dledger_py.remoting.wire import properties as props
 
 DELAYS: Final = (
@@ -42,7 +48,7 @@ HANDLE_CHARACTERS_MAX: Final = 2048
 class Delay:
     """How a delayed message waits."""
 
-    waiting: Waiting
+    waiting: WaitingQueue
     added: Mapping[str, str]
     """Properties that record what it asked for."""
     deliver_ms: int | None

@@ -17,14 +17,10 @@ import structlog
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST
-from dledger_py.broker.clients.client_table import (
-    WATCHED,
-    Client,
-    Heard,
-)
+from dledger_py.broker.clients.client_table import WATCHED, ConnectedClient, HeartbeatChanges
 from dledger_py.broker.clients.group_creation import ensure_groups, may_exist, missing_groups
 from dledger_py.broker.clients.notifications import notify_consumers
-from dledger_py.broker.clients.shared_table import Identity
+from dledger_py.broker.clients.shared_table import ClientIdentity
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.consume.lost_pulls import OTHER_CONSUMER
 from dledger_py.broker.consume_checks import filter_of, is_by_tag
@@ -66,7 +62,7 @@ SHOWN_MAX: Final = 10  # client ids per expression in a line of the log
 
 
 @define(eq=False)
-class Heartbeats:
+class HeartbeatHandler:
     """Codes 34, 35, 38 and 46; sends 40 to the clients."""
 
     broker: BrokerContext
@@ -96,7 +92,7 @@ class Heartbeats:
         connection = context.connection
         beat_ms = broker.monotonic_ms()
         is_proxied = BORN_HOST in context.frame.fields
-        client = Client(
+        client = ConnectedClient(
             client_id=data.client_id,
             connection=connection,
             language=context.language,
@@ -162,8 +158,8 @@ class Heartbeats:
         )
         user = self.broker.guard.producer_user(context)
         for identity in (
-            Identity(request.client_id, request.consumer_group or "", True),
-            Identity(request.client_id, request.producer_group or "", False, user),
+            ClientIdentity(request.client_id, request.consumer_group or "", True),
+            ClientIdentity(request.client_id, request.producer_group or "", False, user),
         ):
             self.sharing.unregistered(context.connection, identity)
         return Answer()
@@ -213,7 +209,9 @@ class Heartbeats:
             return heartbeat
         return evolve(heartbeat, consumer_data_set=kept)
 
-    def _end_unsubscribed(self, connection: Connection, data: HeartbeatData, heard: Heard) -> None:
+    def _end_unsubscribed(
+        self, connection: Connection, data: HeartbeatData, heard: HeartbeatChanges
+    ) -> None:
         changed = {group.name for group in heard.changed}
         for consumer in data.consumer_data_set:
             if consumer.group_name in changed:
@@ -250,7 +248,7 @@ def _unsupported(consumer: ConsumerData) -> str | None:
     return f"group {consumer.group_name[: names.GROUP_LENGTH_MAX]!r}: {reason}"
 
 
-def _log(heard: Heard) -> None:
+def _log(heard: HeartbeatChanges) -> None:
     """Log what an operator may have to correct."""
     for taken in heard.taken:
         if taken.is_new:

@@ -36,7 +36,7 @@ SOON_ROUNDS: Final = 20
 
 
 @define(eq=False)
-class LevelKeeper(SupervisedTask):
+class FeatureLevelUpgrader(SupervisedTask):
     """Asks the other members and proposes the new level."""
 
     broker: BrokerContext

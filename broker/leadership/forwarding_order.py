@@ -18,7 +18,7 @@ from dledger_py.remoting.router import DeferredResponse, RequestContext
 
 
 @define(eq=False, kw_only=True)
-class Write:
+class ForwardedWrite:
     """A request for the leader that this member has not responded to yet."""
 
     context: RequestContext
@@ -42,7 +42,7 @@ class Write:
 class ConnectionOrder:
     """The open writes of one connection."""
 
-    _unsent: list[Write] = field(factory=list)
+    _unsent: list[ForwardedWrite] = field(factory=list)
     _in_flight: int = 0
     _one_at_a_time: bool = False
 
@@ -50,27 +50,27 @@ class ConnectionOrder:
     def is_empty(self) -> bool:
         return not self._unsent and not self._in_flight
 
-    def unsent(self) -> tuple[Write, ...]:
+    def unsent(self) -> tuple[ForwardedWrite, ...]:
         """The writes that wait, oldest first."""
         return tuple(self._unsent)
 
-    def add(self, write: Write) -> None:
+    def add(self, write: ForwardedWrite) -> None:
         self._unsent.append(write)
 
-    async def wait_turn(self, write: Write) -> None:
+    async def wait_turn(self, write: ForwardedWrite) -> None:
         """Wait until the write may be sent or has ended. Does not yield if that is so already."""
         while not write.has_ended and not self._is_next(write):
             write.turn = trio.Event()
             await write.turn.wait()
 
-    def sent(self, write: Write) -> None:
+    def sent(self, write: ForwardedWrite) -> None:
         """The write is handed to the leader's connection in this step of the event loop."""
         self._unsent.remove(write)
         write.is_in_flight = True
         self._in_flight += 1
         self._wake_next()
 
-    def must_wait(self, write: Write) -> None:
+    def must_wait(self, write: ForwardedWrite) -> None:
         """The write has found no leader that accepts it, and keeps its place."""
         self._one_at_a_time = True
         if write.is_in_flight:
@@ -79,7 +79,7 @@ class ConnectionOrder:
             insort(self._unsent, write, key=attrgetter("number"))
             self._wake_next()
 
-    def end(self, write: Write) -> None:
+    def end(self, write: ForwardedWrite) -> None:
         """The write needs no further attempt. A second call has no effect."""
         if write.has_ended:
             return
@@ -93,7 +93,7 @@ class ConnectionOrder:
             write.turn.set()
         self._wake_next()
 
-    def _is_next(self, write: Write) -> bool:
+    def _is_next(self, write: ForwardedWrite) -> bool:
         return write is self._unsent[0] and not (self._one_at_a_time and self._in_flight)
 
     def _wake_next(self) -> None:

@@ -36,7 +36,7 @@ from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
 from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
-from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, Write
+from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
 from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
@@ -110,7 +110,7 @@ class Leadership:
     _dialling: dict[str, trio.Lock] = field(factory=dict)
     _asked: dict[trio.CancelScope, str] = field(factory=dict)  # requests to members that led
     _orders: dict[int, ConnectionOrder] = field(factory=dict)  # by the id of a client's connection
-    _unstarted: deque[Write] = field(factory=deque)
+    _unstarted: deque[ForwardedWrite] = field(factory=deque)
     _numbers: Iterator[int] = field(factory=count)
     _in_hand: int = 0
     _in_hand_bytes: int = 0
@@ -132,7 +132,7 @@ class Leadership:
             or self._in_hand_bytes + size > IN_HAND_BYTES_MAX
         ):
             raise TooBusy
-        write = Write(
+        write = ForwardedWrite(
             context=context,
             deferred=context.deferred(),
             repeatable=repeatable,
@@ -247,14 +247,14 @@ class Leadership:
             write.deferred.answer(answer)
             self.broker.flush()
 
-    def _end(self, write: Write, order: ConnectionOrder) -> None:
+    def _end(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
         order.end(write)
         self._in_hand -= 1
         self._in_hand_bytes -= write.context.frame.size
         if order.is_empty:
             del self._orders[write.context.connection.id]
 
-    async def _answer(self, write: Write) -> Answer[Any] | None:
+    async def _answer(self, write: ForwardedWrite) -> Answer[Any] | None:
         """The answer; None if this member became the leader and answers by itself, or the client
         has disconnected."""
         deadline = write.came_at + self.wait_ms / 1000
@@ -291,12 +291,12 @@ class Leadership:
                 return self._give_up(write, refused)
         return None
 
-    def _give_up(self, write: Write, refused: Answer[Any]) -> Answer[Any]:
+    def _give_up(self, write: ForwardedWrite, refused: Answer[Any]) -> Answer[Any]:
         self._refused += 1
         return _as_far_as_known(write, refused)
 
     async def _ask(
-        self, leader: str, write: Write, order: ConnectionOrder, deadline: float
+        self, leader: str, write: ForwardedWrite, order: ConnectionOrder, deadline: float
     ) -> tuple[Answer[Any] | None, bool]:
         """The leader's answer, and whether it is final: if not, the leader certainly did nothing
         with the request, and another may."""
@@ -378,7 +378,7 @@ def _is_outcome_unknown(answer: Answer[Any]) -> bool:
     return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (answer.remark or "")
 
 
-def _as_far_as_known(write: Write, answer: Answer[Any]) -> Answer[Any]:
+def _as_far_as_known(write: ForwardedWrite, answer: Answer[Any]) -> Answer[Any]:
     """A refusal says that nothing was stored, which is not known after an unknown outcome. To see
     the refusal, a member sends such a write over a connection even if it leads by itself."""
     if write.may_be_stored and answer.code != ResponseCode.SUCCESS:

@@ -26,7 +26,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.clock.monitor import ClockWatch
+from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.ledger import LedgerStatistics
@@ -132,7 +132,7 @@ class PreferredLeader(SupervisedTask):
     """Watches a group whose preferred leader is another member."""
 
     broker: BrokerContext
-    clocks: ClockWatch
+    clocks: ClockMonitor
     policy: HandoverPolicy = field(init=False)
 
     def __attrs_post_init__(self) -> None:

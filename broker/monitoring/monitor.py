@@ -17,7 +17,7 @@ from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.store.oldest_message import OldestMessage
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
 from dledger_py.monitoring.samples import Samples
@@ -33,7 +33,7 @@ PART_S: Final = 2.0
 """How long a scrape waits for new lags, and then for their ages. Prometheus gives up after 10 s."""
 
 
-class Monitor(SupervisedTask):
+class BrokerMonitor(SupervisedTask):
     """It runs while the member serves clients."""
 
     def __init__(
@@ -41,7 +41,7 @@ class Monitor(SupervisedTask):
         broker: BrokerContext,
         deliveries: Deliveries,
         redelivery: Redelivery,
-        shared_credentials: Credentials | None,
+        shared_credentials: PeerCredentials | None,
     ) -> None:
         """`shared_credentials` are those of a listener for peers that several groups use."""
         self.events = Events(broker)

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from attrs import define, field
 
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesGone
 from dledger_py.broker.monitoring.lag import OTHER, Lag
@@ -123,7 +123,7 @@ class NameMetrics:
         await self._add_counts("rocketmq_consumer_connections", consumers, labels)
 
     async def _count(
-        self, totals: Totals[tuple[str, ...]], clients: Iterable[Client], *labels: str
+        self, totals: Totals[tuple[str, ...]], clients: Iterable[ConnectedClient], *labels: str
     ) -> None:
         for client in [client for client in clients if not client.is_remote]:
             language = client.language if client.language in LanguageCode.__members__ else "other"

@@ -5,7 +5,7 @@ from attrs import evolve
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.ledger.ledger import LedgerStatistics
-from dledger_py.monitoring.health import Finding, MemberView, Severity, judge_group
+from dledger_py.monitoring.health import Finding, MemberReport, Severity, judge_group
 
 
 def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
@@ -46,7 +46,7 @@ def followers_up(broker: BrokerContext, ledger: LedgerStatistics) -> dict[str, b
     }
 
 
-def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberView]:
+def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberReport]:
     config, view = broker.config, broker.view()
     roles = {each.name: each.role for each in broker.ledger.members.views()}
     if view.role == "leader":
@@ -56,7 +56,7 @@ def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberView
     else:
         up = {link.peer: link.connected and not broker.ledger.alone for link in ledger.links}
     own, *others = (
-        MemberView(
+        MemberReport(
             broker_name=config.broker_name,
             node=name,
             address=broker.client_address_of(name) or name,

@@ -22,7 +22,7 @@ from dledger_py.broker.errors import (
     HandleOutdated,
     IllegalMessage,
     InvalidParameter,
-    NothingThere,
+    NothingFound,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.request_checks import known_topic
@@ -58,7 +58,7 @@ RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
 
 
 @define(eq=False)
-class Acknowledging:
+class AckHandler:
     """Codes 200051, 200053 and 200151."""
 
     broker: BrokerContext
@@ -96,7 +96,7 @@ class Acknowledging:
         body = context.frame.body
         rows = decode_body(BatchAcks, body).acks if body else ()
         if not rows:
-            raise NothingThere("no message is named that is to be acknowledged")
+            raise NothingFound("no message is named that is to be acknowledged")
         acks: list[Ack] = []
         messages = 0
         for row in rows:
@@ -214,7 +214,7 @@ class Acknowledging:
         first = broker.queues.min_offset(topic.name, queue_id)
         end = broker.queues.next_offset(topic.name, queue_id)
         if not first <= request.offset < end:
-            raise NothingThere(
+            raise NothingFound(
                 f"offset is illegal, key:{topic.name}@{queue_id}, commit:{request.offset},"
                 f" store:{first}~{end}"
             )

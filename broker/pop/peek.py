@@ -16,7 +16,7 @@ from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.pop.queues import COUNTED_MAX, PopQueues
-from dledger_py.broker.pop.responses import Popped
+from dledger_py.broker.pop.responses import PopResponse
 from dledger_py.broker.pop.selection import Full, Selected
 from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pop import (
@@ -32,7 +32,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 
 @define(eq=False)
-class Peeking:
+class PeekHandler:
     """Codes 200052, 200054 and 200055."""
 
     broker: BrokerContext
@@ -90,7 +90,7 @@ class Peeking:
 
         def read(*, nowait: bool) -> bytes:
             bodies = [
-                Popped(part=part, counts=()).read(self.broker.reader, nowait=nowait)
+                PopResponse(part=part, counts=()).read(self.broker.reader, nowait=nowait)
                 for part in parts
             ]
             return b"".join(bodies)

@@ -30,7 +30,7 @@ from dledger_py.broker.message_access import filter_for_pop, require_popped
 from dledger_py.broker.pop.batch import Failed, Outcomes, Taken
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
-from dledger_py.broker.pop.responses import Popped, answer_of, empty_answer
+from dledger_py.broker.pop.responses import PopResponse, answer_of, empty_answer
 from dledger_py.broker.pop.selection import RECHECK_MS, Blocked, Full, QueueQuery, Selected
 from dledger_py.broker.state.commands.pops import Pop
 from dledger_py.broker.state.replies import Reason
@@ -54,7 +54,7 @@ SEARCH_MS_MAX: Final = 10
 thousands of queues, or hundreds with filters that match little, take so long."""
 
 EMPTY_MAX: Final = 10_000
-"""Entries of `Popping._empty_after`. Beyond that it is cleared, and held pops search once more."""
+"""Entries of `PopHandler._empty_after`. Beyond that it is cleared, and held pops search once more."""
 
 
 @define(eq=False)
@@ -105,7 +105,7 @@ class _NothingFound:
 
 
 @define(eq=False)
-class Popping:
+class PopHandler:
     """Code 200050."""
 
     broker: BrokerContext
@@ -298,7 +298,7 @@ class Popping:
         def decided(stamped_ms: int, outcomes: Outcomes) -> None:
             lost_races = any(isinstance(outcome, Reason) for outcome in outcomes)
             got = [
-                Popped(part=part, counts=outcome)
+                PopResponse(part=part, counts=outcome)
                 for part, outcome in zip(parts, outcomes, strict=True)
                 if part.chosen and not isinstance(outcome, Reason)
             ]
@@ -382,7 +382,7 @@ class Popping:
             pop.deferred.refuse,
         )
 
-    def _read(self, pop: _Pop, stamped_ms: int, got: Sequence[Popped]) -> None:
+    def _read(self, pop: _Pop, stamped_ms: int, got: Sequence[PopResponse]) -> None:
         """Answer with the messages that were taken."""
         broker = self.broker
         taken = [(each.part.key, (next(iter(each.part.claim.runs))[0], stamped_ms)) for each in got]
@@ -408,7 +408,7 @@ class Popping:
 
         broker.cold_reads.read(read, found, pop.deferred.refuse)
 
-    def _count_popped(self, pop: _Pop, got: Sequence[Popped], size: int) -> None:
+    def _count_popped(self, pop: _Pop, got: Sequence[PopResponse], size: int) -> None:
         """Update the statistics."""
         broker = self.broker
         messages = sum(len(each.part.chosen) for each in got)

@@ -40,7 +40,7 @@ _NEEDED_BY_CLIENTS: Final = (props.POP_CK, props.UNIQ_KEY)
 
 
 @frozen(kw_only=True)
-class Popped:
+class PopResponse:
     """The messages taken from one queue."""
 
     part: Selected
@@ -67,7 +67,7 @@ def answer_of(
     request: PopMessage,
     broker_name: str,
     stamped_ms: int,
-    got: Sequence[Popped],
+    got: Sequence[PopResponse],
     bodies: Sequence[bytes],
     left: int,
 ) -> Answer[PopReply]:
@@ -75,7 +75,7 @@ def answer_of(
     revive_qid = IN_ORDER if request.order else 0
     queues = list(map(_queue, got))
 
-    def made(each: Popped, body: bytes) -> bytes:
+    def made(each: PopResponse, body: bytes) -> bytes:
         if each.part.origin is Origin.TOPIC or each.part.key[1] == request.topic:
             return body
         again = []
@@ -122,7 +122,7 @@ def empty_answer(request: PopMessage, code: ResponseCode, remark: str) -> Answer
     return Answer(header, code=code, remark=remark)
 
 
-def _queue(each: Popped) -> PoppedQueue:
+def _queue(each: PopResponse) -> PoppedQueue:
     part = each.part
     return PoppedQueue(
         origin=part.origin,

@@ -77,7 +77,7 @@ Candidate = tuple[int, list[bytearray]]
 """A log position, and the records from there on."""
 
 
-class Send(Protocol):
+class IncomingSend(Protocol):
     """The send of some messages, which learns from the lookup how to go on."""
 
     @property
@@ -138,7 +138,7 @@ class DuplicateLookup:
         topic = messages[0][0]
         return self.cache.identities_of(topic, [message[3] for message in messages[1:]])
 
-    def look_up(self, identity: int, send: Send, *, not_in: Place | None = None) -> None:
+    def look_up(self, identity: int, send: IncomingSend, *, not_in: Place | None = None) -> None:
         """Let the send go on: calls one of its methods, now or later. The entry `not_in` is known
         to hold no duplicate."""
         broker = self.broker
@@ -173,7 +173,7 @@ class DuplicateLookup:
         else:
             found(candidates)
 
-    def _join_pending(self, identity: int, pending: Sequence[Message], send: Send) -> None:
+    def _join_pending(self, identity: int, pending: Sequence[Message], send: IncomingSend) -> None:
         """Let the send wait for the reply to pending messages, if it is their duplicate."""
         originals = [decode_record(message[3]) for message in pending]
         if not _are_same(originals, send.messages):

@@ -21,7 +21,7 @@ Rendered = tuple[list[tuple[ResponseWriter, int, int, bytes]], list[tuple[TopicC
 stored messages of one topic: their number, the bytes of their bodies."""
 
 
-class FastAnswers:
+class FastResponses:
     """Answers to one connection are written together."""
 
     def __init__(self, rates: Rates, store_host: bytes) -> None:

@@ -2,12 +2,12 @@
 
 A busy broker spends two thirds of its time here. Nearly every send looks alike: one message, with
 the short field names (code 310), to a topic that exists, with a unique id and perhaps a tag. The
-fast path handles exactly these; `Sending` handles all others, and its rules hold for both.
+fast path handles exactly these; `SendMessageHandler` handles all others, and its rules hold for both.
 
 Invariants:
-- The fast path stores and answers the same bytes as `Sending.send` would.
-- A send that it leaves to `Sending` has changed nothing: deciding comes first, storing last.
-- It leaves all possible duplicates to `Sending`, as those have to be compared with the log.
+- The fast path stores and answers the same bytes as `SendMessageHandler.send` would.
+- A send that it leaves to `SendMessageHandler` has changed nothing: deciding comes first, storing last.
+- It leaves all possible duplicates to `SendMessageHandler`, as those have to be compared with the log.
 - `try_handle_bulk` is compiled. It takes most of what `try_handle` takes, the same sends with
   long field names (code 10, Go's client), and batches of such messages.
 - It runs before the guard. While that checks requests, it takes only sends with a valid signature
@@ -25,7 +25,7 @@ from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
-from dledger_py.broker.produce.fast_responses import FastAnswers
+from dledger_py.broker.produce.fast_responses import FastResponses
 from dledger_py.broker.produce.message_encoding import properties_of_broker
 from dledger_py.broker.produce.message_types import takes_all
 from dledger_py.broker.produce.put_batch import PutBatch
@@ -34,7 +34,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import TopicConfig, Topics
-from dledger_py.broker.store.disk_monitor import DiskWatch
+from dledger_py.broker.store.disk_monitor import DiskMonitor
 from dledger_py.remoting.router import ResponseWriter, fast_path
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
@@ -56,7 +56,7 @@ _NOT_FAST: Final = (
     props.START_DELIVER_TIME,
     *(key for key in UNSUPPORTED if not key.startswith("TIMER_")),
 )
-"""Words that leave a message to `Sending` if they are anywhere in its properties."""
+"""Words that leave a message to `SendMessageHandler` if they are anywhere in its properties."""
 
 _SMALL: Final = {str(number): number for number in range(256)}
 _NOTHING_CACHED: Final = (bytearray(1), 0)
@@ -93,7 +93,7 @@ class _Rules(NamedTuple):
 
 @define(eq=False)
 class FastSends:
-    """Tries code 310 before `Sending` does."""
+    """Tries code 310 before `SendMessageHandler` does."""
 
     bulk_codes: ClassVar = frozenset(
         {RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE}
@@ -111,7 +111,7 @@ class FastSends:
     _config: BrokerConfig = field(init=False)
     _topic_configs: Topics = field(init=False)
     _batch: PutBatch = field(init=False)
-    _disk: DiskWatch = field(init=False)
+    _disk: DiskMonitor = field(init=False)
     _leadership: Leadership = field(init=False)
     _now_ms: Callable[[], int] = field(init=False)
     _store_host: bytes = field(init=False)
@@ -128,7 +128,7 @@ class FastSends:
             self._pending = broker.put_batch.pending
             self._is_cached = self.duplicates.cache.__contains__
         self._use_settings()
-        broker.put_batch.answer_fast_sends_by(FastAnswers(broker.rates, broker.store_host))
+        broker.put_batch.answer_fast_sends_by(FastResponses(broker.rates, broker.store_host))
 
     def _use_settings(self) -> None:
         self._config = self._settings.config
@@ -255,7 +255,7 @@ class FastSends:
         return True
 
     def _find_topic(self, name: str) -> _FastTopic | None:
-        """None if all sends to this topic are left to `Sending`."""
+        """None if all sends to this topic are left to `SendMessageHandler`."""
         topic, config = self._topics.get(name), self._topic_configs.by_name.get(name)
         return topic if topic is not None and topic.config is config else self._add_topic(config)
 
@@ -289,7 +289,7 @@ class FastSends:
 
 
 def _unique_id_and_tag_code(text: str) -> tuple[str, int] | None:
-    """Read from encoded properties as `properties.decode` would; None if `Sending` has to."""
+    """Read from encoded properties as `properties.decode` would; None if `SendMessageHandler` has to."""
     for word in _NOT_FAST:
         if word in text:
             return None

@@ -27,7 +27,7 @@ from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.produce.message_types import check_type, takes_all
-from dledger_py.broker.produce.topic_checks import Target
+from dledger_py.broker.produce.topic_checks import SendTarget
 from dledger_py.broker.produce.unsupported_properties import check_supported
 from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state import names
@@ -67,7 +67,7 @@ def properties_of_broker(cluster_name: str) -> str:
 
 
 @frozen
-class EncodedSend:
+class EncodedMessages:
     """The messages of one send, ready to be stored."""
 
     unique_id: str
@@ -91,11 +91,11 @@ class MessageEncoder:
         self._added_properties = properties_of_broker(broker.config.cluster_name)
 
     def encode(
-        self, request: SendMessage, target: Target, body: bytes, born_host: bytes
-    ) -> EncodedSend:
+        self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
+    ) -> EncodedMessages:
         """Encode the single message or the batch that a request brings.
 
-        **Raises** `IllegalMessage`, `TooManyHalves`.
+        **Raises** `IllegalMessage`, `TooManyHalfMessages`.
         """
         if request.batch:
             return self._batch(request, target, body, born_host)
@@ -113,8 +113,8 @@ class MessageEncoder:
     # --- single messages -----------------------------------------------------------------------
 
     def _single(
-        self, request: SendMessage, target: Target, body: bytes, born_host: bytes
-    ) -> EncodedSend:
+        self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
+    ) -> EncodedMessages:
         broker, config = self.broker, self.broker.config
         topic, queue_id = target.topic, target.queue_id
         text = request.properties
@@ -170,10 +170,10 @@ class MessageEncoder:
             handle = None
             if delay.deliver_ms is not None:
                 handle = self.recall_handle(topic.name, delay.deliver_ms, unique_id)
-            return EncodedSend(unique_id, ((*at, waiting.due_ms, record),), handle)
+            return EncodedMessages(unique_id, ((*at, waiting.due_ms, record),), handle)
         at = (topic.name, queue_id)
         record = self._record(request, topic, at, request.flag, born_host, body, stored)
-        return EncodedSend(unique_id, ((*at, _tag_code(parsed), record),))
+        return EncodedMessages(unique_id, ((*at, _tag_code(parsed), record),))
 
     def _fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
@@ -192,7 +192,7 @@ class MessageEncoder:
 
     def _is_half(self, request: SendMessage, properties: dict[str, str]) -> bool:
         """Whether the message is stored as a half message. **Raises** `IllegalMessage`,
-        `TooManyHalves`."""
+        `TooManyHalfMessages`."""
         is_retry = names.is_retry_topic(request.topic) or (
             request.reconsume_times > 0 and level_of(properties) > 0
         )
@@ -209,8 +209,8 @@ class MessageEncoder:
     # --- batches -------------------------------------------------------------------------------
 
     def _batch(
-        self, request: SendMessage, target: Target, body: bytes, born_host: bytes
-    ) -> EncodedSend:
+        self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
+    ) -> EncodedMessages:
         """The unique id is that of the whole batch; each message keeps its own properties."""
         broker, config = self.broker, self.broker.config
         topic = target.topic
@@ -222,7 +222,7 @@ class MessageEncoder:
         unique_id = props.find(request.properties, props.UNIQ_KEY) or self.new_unique_id()
         fast = self._fast_batch(request, target, body, born_host)
         if fast is not None:
-            return EncodedSend(unique_id, fast)
+            return EncodedMessages(unique_id, fast)
         at = (topic.name, target.queue_id)
         messages: list[Message] = []
         size = 0
@@ -248,10 +248,10 @@ class MessageEncoder:
                 raise IllegalMessage(
                     f"the batch takes more than {BATCH_RECORDS_BYTES_MAX} bytes to store"
                 )
-        return EncodedSend(unique_id, messages)
+        return EncodedMessages(unique_id, messages)
 
     def _fast_batch(
-        self, request: SendMessage, target: Target, body: bytes, born_host: bytes
+        self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> list[Message] | None:
         """The messages of a batch that fits the fast path; None for any other."""
         broker, topic, queue_id = self.broker, target.topic, target.queue_id

@@ -30,7 +30,7 @@ FastSend = tuple[Any, ...]
 """A send of the fast path: place and number of its messages, then what its answer needs."""
 
 
-class Answerer(Protocol):
+class FastResponder(Protocol):
     """Answers the fast path's sends, entry by entry instead of one by one."""
 
     def stored(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> None:
@@ -52,7 +52,7 @@ class PutBatch:
     pending: dict[int, list[Message] | Message] = field(factory=dict, init=False)
     """By identity: messages that are gathered or in flight."""
     _pipeline: Pipeline = field(init=False)
-    _fast_answers: Answerer = field(init=False)
+    _fast_answers: FastResponder = field(init=False)
 
     # What is gathered for the next entry.
     messages: list[Message] = field(factory=list, init=False)
@@ -71,7 +71,7 @@ class PutBatch:
     def __attrs_post_init__(self) -> None:
         self._pipeline = Pipeline(self._ledger)
 
-    def answer_fast_sends_by(self, answers: Answerer) -> None:
+    def answer_fast_sends_by(self, answers: FastResponder) -> None:
         """Set what answers the messages that `add_fast` adds."""
         self._fast_answers = answers
 
@@ -106,7 +106,7 @@ class PutBatch:
         self.record_bytes += size
 
     def add_fast(self, message: Message, identity: int, *answer: object) -> None:
-        """Store a message of the fast path. `Answerer` gets `answer` behind the message's place;
+        """Store a message of the fast path. `FastResponder` gets `answer` behind the message's place;
         `identity` is as in `add`."""
         size = len(message[3])
         gathered = self.messages

@@ -19,7 +19,7 @@ import trio
 from attrs import define
 
 from dledger_py.broker.clients.client_calls import ClientCalls
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ClientGone,
@@ -50,7 +50,7 @@ LOOK_S: Final = 0.02
 
 
 @define(eq=False)
-class Replies:
+class ReplyHandler:
     """Codes 324 and 325; sends 326 to the clients."""
 
     broker: BrokerContext
@@ -100,7 +100,7 @@ class Replies:
             )
         )
 
-    async def _requester(self, client_id: str) -> Client | None:
+    async def _requester(self, client_id: str) -> ConnectedClient | None:
         """The producer with this id. If its member has stopped, wait for its next connection."""
         table = self.broker.client_table
         for _ in range(round(RECONNECT_S / LOOK_S)):

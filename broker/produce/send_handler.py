@@ -19,9 +19,9 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup, Original
-from dledger_py.broker.produce.message_encoding import REGION, EncodedSend, MessageEncoder
+from dledger_py.broker.produce.message_encoding import REGION, EncodedMessages, MessageEncoder
 from dledger_py.broker.produce.put_batch import Completed, Failed
-from dledger_py.broker.produce.topic_checks import Target, TopicChecks, error_of_refused_put
+from dledger_py.broker.produce.topic_checks import SendTarget, TopicChecks, error_of_refused_put
 from dledger_py.broker.request_checks import client_host
 from dledger_py.broker.settings.rules import MESSAGE_BYTES_LIMIT
 from dledger_py.broker.state import names
@@ -45,7 +45,7 @@ an incompressible one slightly larger."""
 
 
 @define(eq=False)
-class Sending:
+class SendHandler:
     """Codes 10, 310 and 320: single, one-way and batch sends."""
 
     broker: BrokerContext
@@ -116,9 +116,9 @@ class Sending:
 class _Send:
     """One send, from its admission to its answer."""
 
-    handler: Sending
-    target: Target
-    encoded: EncodedSend
+    handler: SendHandler
+    target: SendTarget
+    encoded: EncodedMessages
     is_batch: bool
     topic_is_new: bool
     body_bytes: int

@@ -41,7 +41,7 @@ Creation = EnsureTopics | EnsureGroups
 
 
 @frozen
-class Target:
+class SendTarget:
     """The topic and queue of a message."""
 
     topic: TopicConfig
@@ -58,7 +58,7 @@ class TopicChecks:
     _creating: dict[str, TopicConfig] = field(factory=dict, init=False)
     """Topics that are proposed and not applied yet: many first messages make one proposal."""
 
-    def find_target(self, request: SendMessage, context: RequestContext) -> Target:
+    def find_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
         """Where the message goes. **Raises** the refusal, `TopicNotFound` among others."""
         broker, name = self.broker, request.topic
         if not names.producers_may_send(name):
@@ -67,10 +67,10 @@ class TopicChecks:
             return self._retry_target(request, context)
         topic = broker.state.topics.get(name) or self._creating.get(name)
         if topic is not None:
-            return Target(topic, self._writable_queue(topic, request.queue_id))
+            return SendTarget(topic, self._writable_queue(topic, request.queue_id))
         topic = self._from_template_or_refuse(request)
         creation = EnsureTopics(stamped_ms=broker.now_ms(), topics=(topic,))
-        return Target(topic, self._writable_queue(topic, request.queue_id), (creation,))
+        return SendTarget(topic, self._writable_queue(topic, request.queue_id), (creation,))
 
     def is_new(self, topic: str) -> bool:
         """Whether the topic is about to be created."""
@@ -115,7 +115,7 @@ class TopicChecks:
             raise NotPermitted(f"the topic[{topic.name}] has no queue that may be written")
         return random.randrange(topic.write_queues)
 
-    def _retry_target(self, request: SendMessage, context: RequestContext) -> Target:
+    def _retry_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
         """The target of a message that a consumer itself sends back to its group's retry topic.
 
         That is the dead-letter topic if the message came back too often, and at once if the group
@@ -141,20 +141,20 @@ class TopicChecks:
             broker.guard.require(context, on_topic(own_topic, LOOK_UP))
             popped = pop_retry_topic_for(broker, group, request)
             if popped is None:
-                return Target(topic, self._writable_queue(topic, request.queue_id), creations)
+                return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
             if popped.name not in broker.state.topics:
                 creations += (EnsureTopics(stamped_ms=broker.now_ms(), topics=(popped,)),)
-            return Target(popped, 0, creations)
+            return SendTarget(popped, 0, creations)
         retries_max = max_retries(group, request.max_reconsume_times, context)
         in_order = broker.state.locks.consumes_in_order(group_name, broker.now_ms())
         if request.reconsume_times <= retries_max and not in_order:
-            return Target(topic, self._writable_queue(topic, request.queue_id), creations)
+            return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
         dead_letters = broker.state.topics.get(names.dead_letter_topic_name(group_name))
         if dead_letters is None:
             dead_letters = dead_letter_topic(group_name)
             creation = EnsureTopics(stamped_ms=broker.now_ms(), topics=(dead_letters,))
             creations = (*creations, creation)
-        return Target(dead_letters, 0, creations)
+        return SendTarget(dead_letters, 0, creations)
 
 
 def max_retries(group: GroupConfig, requested: int | None, context: RequestContext) -> int:

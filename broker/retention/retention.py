@@ -36,7 +36,7 @@ from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import QueueStart, TrimLog
-from dledger_py.broker.store.entry_times import Entries, stamp_behind
+from dledger_py.broker.store.entry_times import EntrySource, stamp_behind
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.storage.formats import End
 
@@ -52,7 +52,7 @@ QUEUES_MAX: Final = 100
 """Looked up for one command: each takes a binary search in a file, on the event loop."""
 
 
-class Boundaries(Entries, Protocol):
+class Boundaries(EntrySource, Protocol):
     """What retention reads of the log: where it could begin instead, and its entries there."""
 
     @property

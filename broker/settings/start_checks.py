@@ -29,7 +29,7 @@ from dledger_py.runtime.certificates import lacks_host
 from dledger_py.runtime.owner_lookup import holder_of_lock
 from dledger_py.runtime.port_checks import (
     CannotListen,
-    Wanted,
+    ListenAddress,
     check_listening,
     is_here,
     is_loopback,
@@ -50,7 +50,9 @@ async def wait_for_names(config: BrokerConfig) -> None:
             await names.wait_resolved(_advertised(group))
             if group.stable_address:  # message ids hold its IP address
                 host, port = split_address(group.stable_address, of="stable_address")
-                await names.wait_resolved(Wanted(setting="stable_address", host=host, port=port))
+                await names.wait_resolved(
+                    ListenAddress(setting="stable_address", host=host, port=port)
+                )
             if await trio.to_thread.run_sync(_other_node_here, group, abandon_on_cancel=True):
                 return  # `check_start` reports it
         clients = [wanted for group in groups for wanted in _for_clients(group)]
@@ -115,33 +117,33 @@ _NAT = (
 )
 
 
-def _advertised(config: BrokerConfig) -> Wanted:
+def _advertised(config: BrokerConfig) -> ListenAddress:
     setting = f"members.{config.node}" if config.node in config.members else "listen"
     host, port = split_address(config.advertised, of=setting)
-    return Wanted(setting=setting, host=host, port=port)
+    return ListenAddress(setting=setting, host=host, port=port)
 
 
-def _for_clients(config: BrokerConfig) -> Iterator[Wanted]:
+def _for_clients(config: BrokerConfig) -> Iterator[ListenAddress]:
     follows = config.listen == config.members.get(config.node)
     settings = (f"members.{config.node}" if follows else "listen", "vip, two below listen")
     for setting, (host, port) in zip(settings, config.listen_addresses(), strict=False):
-        yield Wanted(setting=setting, host=host, port=port)
+        yield ListenAddress(setting=setting, host=host, port=port)
 
 
-def _for_peers(config: BrokerConfig) -> Iterator[Wanted]:
+def _for_peers(config: BrokerConfig) -> Iterator[ListenAddress]:
     ledger = config.ledger
     setting = "ledger.listen" if ledger.listen else f"ledger.peers.{config.node}"
     address = ledger.listen or ledger.peers.get(config.node)
     if address is not None:
         host, port = split_address(address, of=setting)
-        yield Wanted(setting=setting, host=host, port=port)
+        yield ListenAddress(setting=setting, host=host, port=port)
 
 
-def _for_grpc(config: BrokerConfig) -> Iterator[Wanted]:
+def _for_grpc(config: BrokerConfig) -> Iterator[ListenAddress]:
     """Only a port that was asked for: without the default one, the broker starts all the same."""
     if config.grpc.enabled and config.grpc.listen:
         host, port = split_address(config.grpc.listen, of="grpc.listen")
-        yield Wanted(setting="grpc.listen", host=host, port=port)
+        yield ListenAddress(setting="grpc.listen", host=host, port=port)
 
 
 def _report_open_peer_port(config: BrokerConfig) -> None:

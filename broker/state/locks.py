@@ -28,7 +28,7 @@ that asks for more does not get them. The limit decides replies, so raising it i
 
 
 @define
-class Lock:
+class QueueLock:
     """The owner of a queue, and when it last asked for the queue."""
 
     owner: str
@@ -39,7 +39,7 @@ class Lock:
 class Locks:
     """The owned queues of each group."""
 
-    _groups: dict[str, dict[Queue, Lock]] = field(factory=dict)
+    _groups: dict[str, dict[Queue, QueueLock]] = field(factory=dict)
     _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
     """(group, topic, queue id) of each lock."""
 
@@ -59,7 +59,7 @@ class Locks:
             if lock is None:
                 if len(self._keys) >= LOCKS_MAX:
                     continue
-                locks[queue] = Lock(owner, stamped_ms)
+                locks[queue] = QueueLock(owner, stamped_ms)
                 self._keys[group, *queue] = None
             elif lock.owner == owner:
                 lock.renewed_ms = stamped_ms
@@ -97,7 +97,7 @@ class Locks:
             for (topic, queue_id), lock in sorted(locks.items(), key=_queue)
         ]
 
-    def restore(self, group: str, queue: Queue, lock: Lock) -> None:
+    def restore(self, group: str, queue: Queue, lock: QueueLock) -> None:
         """Restore one lock from a snapshot."""
         self._groups.setdefault(group, {})[queue] = lock
         self._keys[group, *queue] = None
@@ -126,9 +126,9 @@ class Locks:
             del self._groups[group]
 
 
-def _holds(lock: Lock, now_ms: int) -> bool:
+def _holds(lock: QueueLock, now_ms: int) -> bool:
     return now_ms - lock.renewed_ms <= LEASE_MS
 
 
-def _queue(item: tuple[Queue, Lock]) -> Queue:
+def _queue(item: tuple[Queue, QueueLock]) -> Queue:
     return item[0]

@@ -22,7 +22,7 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
 
-class Committed(Protocol):
+class CommittedEntry(Protocol):
     """A committed entry of the log."""
 
     @property
@@ -35,10 +35,10 @@ class Committed(Protocol):
 
 
 @define(eq=False)
-class Machine(Tables):
+class ReplicatedState(Tables):
     """The tables, and the only way to change them."""
 
-    def apply(self, committed: Committed) -> Applied:
+    def apply(self, committed: CommittedEntry) -> Applied:
         """Carry out one committed entry.
 
         **Raises** `Unappliable`: the member must stop; nothing changed.

@@ -22,7 +22,7 @@ from dledger_py.ledger.machine import Applied
 
 
 @define
-class Queue:
+class QueueRange:
     """One queue: it holds the offsets `min_offset` <= offset < `next_offset`."""
 
     min_offset: int = 0
@@ -32,14 +32,14 @@ class Queue:
 
 
 @frozen(kw_only=True)
-class Totals:
+class QueueTotals:
     """The messages and bytes stored since the log's beginning."""
 
     messages: int
     bytes: int
 
 
-_NEVER_WRITTEN = Queue()
+_NEVER_WRITTEN = QueueRange()
 
 
 @define
@@ -48,7 +48,7 @@ class Queues:
 
     messages_total: int = 0
     bytes_total: int = 0
-    by_topic: dict[str, dict[int, Queue]] = field(factory=dict)
+    by_topic: dict[str, dict[int, QueueRange]] = field(factory=dict)
 
     def min_offset(self, topic: str, queue_id: int) -> int:
         """The first offset that can be read; 0 for a queue without messages."""
@@ -72,9 +72,9 @@ class Queues:
         """The queues of a topic that ever got a message, sorted."""
         return tuple(sorted(self.by_topic.get(topic, ())))
 
-    def totals(self) -> Totals:
+    def totals(self) -> QueueTotals:
         """The totals, for statistics."""
-        return Totals(messages=self.messages_total, bytes=self.bytes_total)
+        return QueueTotals(messages=self.messages_total, bytes=self.bytes_total)
 
     def state(self) -> Primitives:
         """The totals and all rows."""
@@ -88,14 +88,14 @@ class Queues:
             for queue_id, queue in sorted(self.by_topic[topic].items())
         ]
 
-    def restore(self, topic: str, queue_id: int, queue: Queue) -> None:
+    def restore(self, topic: str, queue_id: int, queue: QueueRange) -> None:
         """Restore a queue from a snapshot."""
         self.by_topic.setdefault(topic, {})[queue_id] = queue
 
     def begin_at(self, offsets: Mapping[tuple[str, int], int]) -> None:
         """Let these queues, which have no messages yet, begin at these offsets."""
         for (topic, queue_id), offset in offsets.items():
-            self.restore(topic, queue_id, Queue(min_offset=offset, next_offset=offset))
+            self.restore(topic, queue_id, QueueRange(min_offset=offset, next_offset=offset))
 
     def ends(self, topic: str) -> dict[int, int]:
         """Queue id → next offset, of the queues of a topic that ever got a message."""
@@ -123,7 +123,7 @@ class Queues:
         **Raises** `MalformedCommand`, before anything changed, if the sizes do not add up.
         """
         targets = [self._target(topics.get(name), name, each) for name, each in command.queues]
-        firsts = [each.next_offset if isinstance(each, Queue) else each for each in targets]
+        firsts = [each.next_offset if isinstance(each, QueueRange) else each for each in targets]
         start = position + command.records_at
         replies, units, stored_bytes, at = _assign_offsets(command.table, firsts, start)
         if at != position + command.payload_bytes:
@@ -135,7 +135,7 @@ class Queues:
         for number, of_queue in enumerate(units):
             if of_queue:
                 target = targets[number]
-                assert isinstance(target, Queue)
+                assert isinstance(target, QueueRange)
                 topic, queue_id = command.queues[number]
                 if not target.next_offset:
                     self.by_topic.setdefault(topic, {})[queue_id] = target
@@ -147,17 +147,17 @@ class Queues:
         self.bytes_total += stored_bytes
         return Applied(replies, effects)
 
-    def _get(self, topic: str, queue_id: int) -> Queue:
+    def _get(self, topic: str, queue_id: int) -> QueueRange:
         return self.by_topic.get(topic, {}).get(queue_id, _NEVER_WRITTEN)
 
-    def _target(self, config: TopicConfig | None, topic: str, queue_id: int) -> Queue | Reason:
+    def _target(self, config: TopicConfig | None, topic: str, queue_id: int) -> QueueRange | Reason:
         if config is None:
             return Reason.UNKNOWN_TOPIC
         if not (0 <= queue_id < config.read_queues or 0 <= queue_id < config.write_queues):
             return Reason.UNKNOWN_QUEUE
         queues = self.by_topic.get(topic)
         queue = queues.get(queue_id) if queues is not None else None
-        return Queue() if queue is None else queue
+        return QueueRange() if queue is None else queue
 
 
 def _assign_offsets(

@@ -4,7 +4,7 @@
     section*   kind u8, body length u32, crc u32, body: one canonical CBOR array
     end        a section of kind END: [bytes before it]; nothing follows
 
-Sections come in the order of `Kind`; a table has as many as it needs, its rows sorted. The crc of a
+Sections come in the order of `SectionKind`; a table has as many as it needs, its rows sorted. The crc of a
 section continues that of the section before, so a missing, exchanged or foreign section is found.
 
 Invariants: equal states at equal places give equal bytes, so members can compare theirs. A snapshot
@@ -26,8 +26,8 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.state.cbor import Primitives, decode, encode
 from dledger_py.broker.state.errors import MalformedCommand, SnapshotRefused
-from dledger_py.broker.state.machine import Machine
-from dledger_py.broker.state.snapshot_sections import SECTIONS, Kind
+from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 
 MAGIC: Final = b"DLEDGMS\0"
 VERSION: Final = 6
@@ -36,9 +36,9 @@ VERSIONS: Final = (1, 2, 3, 4, 5, 6)
 # 6 suspended messages.
 
 _BY_FEATURE_LEVEL: Final = {
-    1: (4, Kind.REQUEST_MODES),
-    2: (5, Kind.USERS),
-    3: (6, Kind.SUSPENSIONS),
+    1: (4, SectionKind.REQUEST_MODES),
+    2: (5, SectionKind.USERS),
+    3: (6, SectionKind.SUSPENSIONS),
 }
 """The version that a group writes, and the last kind of section in that version."""
 
@@ -67,7 +67,7 @@ class Captured:
 
     at: Place
     version: int
-    parts: Sequence[tuple[Kind, Any]]
+    parts: Sequence[tuple[SectionKind, Any]]
 
     def chunks(self) -> Iterator[bytes]:
         """The snapshot in pieces, none much larger than `BODY_BYTES_MAX`."""
@@ -83,10 +83,10 @@ class Captured:
                 yield SECTION.pack(kind, len(body), crc) + body
                 length += SECTION.size + len(body)
         body = encode([length])
-        yield SECTION.pack(Kind.END, len(body), _chained(crc, Kind.END, body)) + body
+        yield SECTION.pack(SectionKind.END, len(body), _chained(crc, SectionKind.END, body)) + body
 
 
-def capture(machine: Machine, at: Place) -> Captured:
+def capture(machine: ReplicatedState, at: Place) -> Captured:
     """A copy of the state after the entry of `at`.
 
     Call it on the event loop between two applied entries; encode the copy chunk by chunk.
@@ -103,12 +103,12 @@ def capture(machine: Machine, at: Place) -> Captured:
     )
 
 
-def encode_snapshot(machine: Machine, at: Place) -> bytes:
+def encode_snapshot(machine: ReplicatedState, at: Place) -> bytes:
     """The whole snapshot at once. For a state of many queues use `capture`, then `chunks`."""
     return b"".join(capture(machine, at).chunks())
 
 
-def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[Machine, Place]:
+def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, Place]:
     """The machine of a snapshot, and the place in the log behind which it continues.
 
     **Raises** `SnapshotRefused` for anything that `Captured.chunks` does not write.
@@ -119,12 +119,12 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[Machine, Pla
     place = HEADER.size
     while True:
         kind, body, crc = _read_section(view, place, crc)
-        if kind is not Kind.END and kind < restoring.kind:
+        if kind is not SectionKind.END and kind < restoring.kind:
             raise SnapshotRefused(f"byte {place}: {kind.name} come after {restoring.kind.name}")
         try:
-            if kind is Kind.END:
+            if kind is SectionKind.END:
                 _check_end(decode(body), place, len(view) - SECTION.size - len(body))
-                if restoring.kind is Kind.END:
+                if restoring.kind is SectionKind.END:
                     raise MalformedCommand("there were no counters")
                 return restoring.machine, at
             restoring.add(kind, decode(body))
@@ -149,7 +149,7 @@ def _read_header(view: memoryview) -> tuple[Place, int]:
     return Place(index=index, term=term, position=position), crc
 
 
-def _read_section(view: memoryview, place: int, before: int) -> tuple[Kind, bytes, int]:
+def _read_section(view: memoryview, place: int, before: int) -> tuple[SectionKind, bytes, int]:
     left = len(view) - place - SECTION.size
     if left < 0:
         raise SnapshotRefused(f"byte {place}: the snapshot is truncated, a section is missing")
@@ -165,7 +165,7 @@ def _read_section(view: memoryview, place: int, before: int) -> tuple[Kind, byte
             f"byte {place}: section crc {found:08x}, expected {crc:08x}: damaged or out of place"
         )
     try:
-        return Kind(number), body, crc
+        return SectionKind(number), body, crc
     except ValueError:
         raise SnapshotRefused(f"byte {place}: section kind {number} is unknown") from None
 
@@ -181,15 +181,15 @@ def _check_end(value: Primitives, length: int, end_at: int) -> None:
 class _Restoring:
     """The state that has been read so far. Rows come sorted, so none can be there twice."""
 
-    machine: Machine = field(factory=Machine)
-    kind: Kind = Kind.END
+    machine: ReplicatedState = field(factory=ReplicatedState)
+    kind: SectionKind = SectionKind.END
     _last: Any = None
     """The key of the newest row."""
 
-    def add(self, kind: Kind, body: Primitives) -> None:
+    def add(self, kind: SectionKind, body: Primitives) -> None:
         """Restore the rows of one section. **Raises** `MalformedCommand`."""
         section = SECTIONS[kind]
-        if self.kind is Kind.END and kind is not Kind.COUNTERS:
+        if self.kind is SectionKind.END and kind is not SectionKind.COUNTERS:
             raise MalformedCommand("there were no counters")
         if kind is not self.kind:
             self.kind, self._last = kind, None

@@ -24,7 +24,7 @@ from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.locks import Lock
+from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
@@ -37,7 +37,7 @@ from dledger_py.broker.state.pops import (
     count_of,
     offsets_of,
 )
-from dledger_py.broker.state.queues import Queue
+from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.recalls import parts_of
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables
@@ -48,7 +48,7 @@ ROWS_MAX: Final = 1000  # of a section; encoding so many holds the interpreter a
 BODY_BYTES_MAX: Final = 256 * 1024  # a larger section is halved, unless it has one row
 
 
-class Kind(IntEnum):
+class SectionKind(IntEnum):
     """The number of each section."""
 
     END = 0
@@ -119,7 +119,7 @@ def _restore_queue(tables: Tables, row: tuple[str, int, int, int, int]) -> None:
     topic, queue_id, first, end, stored_ms = row
     if topic not in tables.topics or not 0 <= first <= end:
         raise MalformedCommand(f"queue {queue_id} of {topic!r} cannot be: {first}-{end}")
-    tables.queues.restore(topic, queue_id, Queue(first, end, stored_ms))
+    tables.queues.restore(topic, queue_id, QueueRange(first, end, stored_ms))
 
 
 def _restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
@@ -133,7 +133,7 @@ def _restore_lock(tables: Tables, row: tuple[str, str, int, str, int]) -> None:
     group, topic, queue_id, owner, renewed_ms = row
     if topic not in tables.topics:
         raise MalformedCommand(f"a lock of queue {queue_id} of {topic!r} cannot be")
-    tables.locks.restore(group, (topic, queue_id), Lock(owner, renewed_ms))
+    tables.locks.restore(group, (topic, queue_id), QueueLock(owner, renewed_ms))
 
 
 def _restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:
@@ -281,93 +281,95 @@ def _single(
     )
 
 
-SECTIONS: Final[dict[Kind, Section]] = {
-    Kind.COUNTERS: _single(Counters, _capture_counters, _restore_counters),
-    Kind.TOPICS: _configs(
+SECTIONS: Final[dict[SectionKind, Section]] = {
+    SectionKind.COUNTERS: _single(Counters, _capture_counters, _restore_counters),
+    SectionKind.TOPICS: _configs(
         TopicConfig, lambda t: tuple(t.topics), lambda t, config: t.topics.restore(config)
     ),
-    Kind.GROUPS: _configs(
+    SectionKind.GROUPS: _configs(
         GroupConfig, lambda t: tuple(t.groups), lambda t, config: t.groups.restore(config)
     ),
-    Kind.QUEUES: _table(
+    SectionKind.QUEUES: _table(
         tuple[str, int, int, int, int],  # topic, queue id, min offset, next offset, last stored ms
         lambda t: t.queues.rows(),
         _restore_queue,
         key=itemgetter(0, 1),
     ),
-    Kind.OFFSETS: _table(
+    SectionKind.OFFSETS: _table(
         tuple[str, str, int, int],  # group, topic, queue id, offset
         lambda t: t.offsets.state(),
         _restore_offset,
         key=itemgetter(0, 1, 2),
     ),
-    Kind.LOCKS: _table(
+    SectionKind.LOCKS: _table(
         tuple[str, str, int, str, int],  # group, topic, queue id, owner, renewed ms
         lambda t: t.locks.state(),
         _restore_lock,
         key=itemgetter(0, 1, 2),
     ),
-    Kind.CURSORS: _table(
+    SectionKind.CURSORS: _table(
         tuple[str, int, int],  # topic, queue id, offset
         lambda t: t.moves.cursors(),
         _restore_cursor,
         key=itemgetter(0, 1),
     ),
-    Kind.RECALLS: _table(
+    SectionKind.RECALLS: _table(
         tuple[int, str, str, int],  # number, topic, unique id, deliver ms
         lambda t: t.moves.first_level_recalls(),
         _restore_recall,
         key=itemgetter(0),
     ),
-    Kind.TRANSACTIONS: _table(
+    SectionKind.TRANSACTIONS: _table(
         # log position, queue offset, size, stamped ms, checks, checked ms
         tuple[int, int, int, int, int, int],
         lambda t: t.transactions.state(),
         _restore_half,
         key=itemgetter(0),
     ),
-    Kind.RESETS: _table(
+    SectionKind.RESETS: _table(
         tuple[str, str, int, int, int],  # group, topic, queue id, offset, stamped ms
         lambda t: t.resets.state(),
         _restore_reset,
         key=itemgetter(0, 1, 2),
     ),
-    Kind.MOVES: _single(
+    SectionKind.MOVES: _single(
         tuple[int, int], lambda t: (t.moves.moved_ms, t.moves.recalls_count), _restore_moves
     ),
-    Kind.DECLINED_PUTS: _table(
+    SectionKind.DECLINED_PUTS: _table(
         int,  # log position
         lambda t: t.declined_puts.state(),
         lambda t, position: t.declined_puts.add(position),
         key=int,
     ),
-    Kind.POPS: _table(PopRow, lambda t: t.pops.state(), _restore_pops, key=itemgetter(0, 1, 2)),
-    Kind.REQUEST_MODES: _table(
+    SectionKind.POPS: _table(
+        PopRow, lambda t: t.pops.state(), _restore_pops, key=itemgetter(0, 1, 2)
+    ),
+    SectionKind.REQUEST_MODES: _table(
         tuple[str, str, str, int],  # topic, group, mode, queues shared
         lambda t: t.request_modes.state(),
         _restore_request_mode,
         key=itemgetter(0, 1),
     ),
-    Kind.FEATURE_LEVEL: _single(
+    SectionKind.FEATURE_LEVEL: _single(
         tuple[int, int],
         lambda t: (t.feature_level.number, t.moves.last_deletion),
         _restore_feature_level,
     ),
-    Kind.MINUTES: _table(
+    SectionKind.MINUTES: _table(
         tuple[int, int, tuple[int, ...]],  # minute, number of its latest recall, recalls
         lambda t: t.moves.condensed.rows(),
         lambda t, row: t.moves.condensed.restore(*row),
         key=itemgetter(0),
         bodies=lambda rows: map(encode, parts_of(rows)),
     ),
-    Kind.DELETIONS: _table(
+    SectionKind.DELETIONS: _table(
         tuple[int, str, tuple[tuple[int, int], ...]],  # log position, topic, queues with their ends
         lambda t: t.deletions.state(),
         _restore_deletion,
         key=itemgetter(0, 1),
     ),
-    Kind.USERS: _configs(User, lambda t: tuple(t.users), lambda t, user: t.users.put(user)),
-    Kind.SUSPENSIONS: _table(
+    SectionKind.USERS: _configs(User, lambda t: tuple(t.users), lambda t, user: t.users.put(user)),
+    SectionKind.SUSPENSIONS: _table(
         Suspension, lambda t: t.pops.suspensions(), _restore_suspension, key=tuple
     ),
 }

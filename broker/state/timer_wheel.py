@@ -61,7 +61,7 @@ FURTHEST_MS: Final = 100 * 366 * 86_400_000
 
 
 @frozen
-class Waiting:
+class WaitingQueue:
     """Where a message waits, and until when."""
 
     topic: str
@@ -81,13 +81,13 @@ def longest_wait_ms(topic: str, queue_id: int) -> int:
     return next(ring.ahead_ms for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
 
 
-def at_level(level: int, now_ms: int) -> Waiting:
+def at_level(level: int, now_ms: int) -> WaitingQueue:
     """Where a message of a delay level (from 1) waits; the last level stands for higher ones."""
     level = min(level, len(LEVELS_MS))
-    return Waiting(names.SCHEDULE_TOPIC, level - 1, now_ms + LEVELS_MS[level - 1])
+    return WaitingQueue(names.SCHEDULE_TOPIC, level - 1, now_ms + LEVELS_MS[level - 1])
 
 
-def until(deliver_ms: int, now_ms: int) -> Waiting:
+def until(deliver_ms: int, now_ms: int) -> WaitingQueue:
     """Where a message for this time waits. A slot of an outer ring may be due at once."""
     for ring in _RINGS:
         if deliver_ms - now_ms < ring.ahead_ms:
@@ -97,4 +97,4 @@ def until(deliver_ms: int, now_ms: int) -> Waiting:
         deliver_ms = now_ms + ring.ahead_ms
     slot = deliver_ms // ring.slot_ms
     due_ms = deliver_ms if ring is _RINGS[0] else slot * ring.slot_ms - EARLY_MS
-    return Waiting(names.TIMER_TOPIC, ring.first_queue + slot % ring.slots, due_ms)
+    return WaitingQueue(names.TIMER_TOPIC, ring.first_queue + slot % ring.slots, due_ms)

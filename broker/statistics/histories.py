@@ -25,7 +25,7 @@ KeyT = TypeVar("KeyT")
 
 
 @frozen(kw_only=True)
-class Passed:
+class TrafficWindows:
     """Messages in the last minute, hour and day."""
 
     minute: int = 0
@@ -34,7 +34,7 @@ class Passed:
 
 
 @define(eq=False)
-class History:
+class TrafficHistory:
     """The counts of one subject, by slot: the number of a slot is its begin over its length."""
 
     _counts: tuple[dict[int, int], ...] = field(factory=lambda: tuple({} for _ in SLOTS))
@@ -48,20 +48,20 @@ class History:
                     del counts[old]
             counts[now] = counts.get(now, 0) + count
 
-    def passed(self, now_s: int) -> Passed:
+    def passed(self, now_s: int) -> TrafficWindows:
         """What passed until now."""
         minute, hour, day = (
             sum(count for slot, count in counts.items() if slot > now_s // slot_s - slots)
             for (slot_s, slots), counts in zip(SLOTS, self._counts, strict=True)
         )
-        return Passed(minute=minute, hour=hour, day=day)
+        return TrafficWindows(minute=minute, hour=hour, day=day)
 
 
 @define(eq=False)
-class Histories(Generic[KeyT]):
+class TrafficHistories(Generic[KeyT]):
     """The histories of many subjects."""
 
-    _by_key: IndexedDict[KeyT, History] = field(factory=IndexedDict)
+    _by_key: IndexedDict[KeyT, TrafficHistory] = field(factory=IndexedDict)
     _swept: int = 0
 
     def add(self, key: KeyT, count: int, now_s: int) -> None:
@@ -70,10 +70,10 @@ class Histories(Generic[KeyT]):
         if history is None:
             if len(self._by_key) >= HISTORIES_MAX:
                 return
-            history = self._by_key[key] = History()
+            history = self._by_key[key] = TrafficHistory()
         history.add(count, now_s)
 
-    def passed(self, key: KeyT, now_s: int) -> Passed | None:
+    def passed(self, key: KeyT, now_s: int) -> TrafficWindows | None:
         """What passed of a subject until now; None if nothing did for a day."""
         history = self._by_key.get(key)
         return history.passed(now_s) if history else None

@@ -13,7 +13,7 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.names import HALF_TOPIC
-from dledger_py.broker.statistics.histories import NOTED_EVERY_S, Histories, Passed
+from dledger_py.broker.statistics.histories import NOTED_EVERY_S, TrafficHistories, TrafficWindows
 from dledger_py.broker.statistics.totals import Totals
 from dledger_py.runtime.histogram import Histogram
 
@@ -80,14 +80,14 @@ class Tally(Generic[KeyT]):
     meters: _Meters[KeyT] = field(factory=_Meters)
     totals: Totals[KeyT] = field(factory=Totals)
     """Up to date after `add_up`."""
-    _histories: Histories[KeyT] = field(factory=Histories)
+    _histories: TrafficHistories[KeyT] = field(factory=TrafficHistories)
     _now_s: int = 0
 
     def of(self, key: KeyT) -> Meter:
         """The meter of a subject."""
         return self.meters[key]
 
-    def passed(self, key: KeyT) -> Passed | None:
+    def passed(self, key: KeyT) -> TrafficWindows | None:
         """The last minute, hour and day; None if nothing passed for a day."""
         return self._histories.passed(key, self._now_s)
 
@@ -123,7 +123,7 @@ class Tally(Generic[KeyT]):
 
 
 @define
-class Mornings:
+class DailyBaselines:
     """What a total was when this day began, and the day before."""
 
     yesterday: int = 0
@@ -159,13 +159,13 @@ class Rates:
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
     sizes: Histogram = field(factory=lambda: Histogram(SIZES_BYTES))
     """Of bodies; those of a topic that are stored together count with their mean."""
-    put_mornings: Mornings = field(factory=Mornings)
-    got_mornings: Mornings = field(factory=Mornings)
+    put_mornings: DailyBaselines = field(factory=DailyBaselines)
+    got_mornings: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     """Messages that retention deleted before the group had consumed them."""
     longest_read_ms: int = 0
     """Of pulls that waited for the disk; the others take less than a millisecond."""
-    _passed: Histories[str] = field(factory=Histories)
+    _passed: TrafficHistories[str] = field(factory=TrafficHistories)
     _now_s: int = 0
     _day: tuple[int, ...] = ()
 
@@ -221,13 +221,13 @@ class Rates:
                 mornings.yesterday, mornings.today = mornings.today, meter.total
         self._day = day
 
-    def put_passed(self) -> Passed:
+    def put_passed(self) -> TrafficWindows:
         """Messages stored for clients of this member, in the last minute, hour and day."""
-        return self._passed.passed("put", self._now_s) or Passed()
+        return self._passed.passed("put", self._now_s) or TrafficWindows()
 
-    def got_passed(self) -> Passed:
+    def got_passed(self) -> TrafficWindows:
         """Messages handed out."""
-        return self._passed.passed("got", self._now_s) or Passed()
+        return self._passed.passed("got", self._now_s) or TrafficWindows()
 
     def forget_topic(self, name: str) -> None:
         """The topic was deleted."""
@@ -260,7 +260,7 @@ class Rates:
         return *self._by_topic(), *self._by_group()
 
 
-def _note(histories: Histories[KeyT], key: KeyT, meter: Meter, now_s: int) -> None:
+def _note(histories: TrafficHistories[KeyT], key: KeyT, meter: Meter, now_s: int) -> None:
     if meter.total != meter.noted:
         histories.add(key, meter.total - meter.noted, now_s)
         meter.noted = meter.total

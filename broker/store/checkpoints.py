@@ -50,7 +50,7 @@ class Reached:
 
 
 @define(eq=False)
-class Checkpoint:
+class QueueCheckpoint:
     """One checkpoint, made by `ConsumeQueues.checkpoint`."""
 
     _files: QueueFiles

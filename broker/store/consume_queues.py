@@ -24,7 +24,7 @@ from attrs import define, field, frozen
 from dledger_py import native
 from dledger_py.broker.formats import UNIT, UNIT_PLACE, UNITS_PER_FILE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.store.checkpoints import Checkpoint, Reached, resume
+from dledger_py.broker.store.checkpoints import QueueCheckpoint, Reached, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 
 TAIL_UNITS_MAX: Final = 512  # one write of 10 KiB: some ns a message
@@ -86,7 +86,7 @@ class ConsumeQueues:
     """Queues with a tail, the oldest tail first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
-    _checkpoint: Checkpoint | None = field(default=None, init=False)
+    _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
     """The first offsets of queues that were trimmed past a file since the last checkpoint began."""
     _outgrown: dict[tuple[str, int], int] = field(factory=dict, init=False)
@@ -137,7 +137,7 @@ class ConsumeQueues:
         self._trimmed.clear()
         self._covered = False
 
-    def checkpoint(self) -> Checkpoint:
+    def checkpoint(self) -> QueueCheckpoint:
         """Begin a checkpoint of the units indexed so far; see `checkpoints` for the next steps.
 
         One at a time: call `end_checkpoint` before the next.
@@ -149,7 +149,7 @@ class ConsumeQueues:
             for (topic, queue_id), queue in self._waiting.items()
             if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
         ]
-        self._checkpoint = Checkpoint(self._files, list(self._waiting), self._flush, new)
+        self._checkpoint = QueueCheckpoint(self._files, list(self._waiting), self._flush, new)
         self._outgrown, self._trimmed = self._trimmed, {}
         return self._checkpoint
 

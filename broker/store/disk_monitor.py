@@ -37,7 +37,7 @@ class DiskStatistics:
 
 
 @define(eq=False)
-class DiskWatch:
+class DiskMonitor:
     """Compares the free space with the limits when `look` is called."""
 
     settings: LiveSettings

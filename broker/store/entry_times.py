@@ -14,13 +14,13 @@ STAMP_WITHIN_BYTES: Final = 256 * 1024
 """How far from a boundary a stamped entry is looked for: few entries have no stamp."""
 
 
-class Entries(Protocol):
+class EntrySource(Protocol):
     """The entries of a log."""
 
     def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]: ...
 
 
-def stamp_behind(of: Entries, index: int) -> int | None:
+def stamp_behind(of: EntrySource, index: int) -> int | None:
     """When the first stamped entry behind this one was; None if there is none nearby. Blocks.
     **Raises** FailStop."""
     for entry in _read(of, index + 1, STAMP_WITHIN_BYTES):
@@ -29,7 +29,7 @@ def stamp_behind(of: Entries, index: int) -> int | None:
     return None
 
 
-def first_message(of: Entries, first_index: int) -> int | None:
+def first_message(of: EntrySource, first_index: int) -> int | None:
     """The log position of the oldest message, looked for near the log's beginning. Blocks.
     **Raises** FailStop."""
     for entry in _read(of, first_index, FIRST_MESSAGE_WITHIN_BYTES):
@@ -38,7 +38,7 @@ def first_message(of: Entries, first_index: int) -> int | None:
     return None
 
 
-def _read(of: Entries, first_index: int, max_bytes: int) -> tuple[Any, ...]:
+def _read(of: EntrySource, first_index: int, max_bytes: int) -> tuple[Any, ...]:
     """Nothing if this entry is not there."""
     try:
         return of.read(first_index, max_bytes)

@@ -25,7 +25,7 @@ from attrs import define, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.key_files import KeyFile, key_files, remove, write_key_file
-from dledger_py.broker.store.key_ranges import RANGE_BYTES, Entries, KeyRange, read_range
+from dledger_py.broker.store.key_ranges import RANGE_BYTES, KeyRange, LogEntries, read_range
 from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import entry_crc
 
@@ -61,7 +61,7 @@ PUT_OFF_S: Final = 60.0
 """The pause after an error."""
 
 
-class Log(Entries, Protocol):
+class IndexedLog(LogEntries, Protocol):
     """The log, as far as the index reads it."""
 
     @property
@@ -208,7 +208,9 @@ def share_of_time(*, bytes_per_s: float, behind_bytes: int) -> float:
     return SHARE_FAR_BEHIND if behind_bytes > FAR_BEHIND_BYTES else SHARE_BUSY
 
 
-def _of_this_log(of: Log, files: list[KeyFile], last_index: int) -> tuple[list[KeyFile], int]:
+def _of_this_log(
+    of: IndexedLog, files: list[KeyFile], last_index: int
+) -> tuple[list[KeyFile], int]:
     """The files up to the last that ends with an entry of this log, and the log position behind it.
 
     None if the log has entries before them, or no such entry.
@@ -224,7 +226,7 @@ def _of_this_log(of: Log, files: list[KeyFile], last_index: int) -> tuple[list[K
     return [], 0
 
 
-def _place(of: Log, index: int) -> tuple[int | None, int]:
+def _place(of: IndexedLog, index: int) -> tuple[int | None, int]:
     """An entry's crc, and the log position behind it; None if the log does not have it."""
     try:
         (entry, *_) = of.read(index, 1)

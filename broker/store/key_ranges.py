@@ -22,7 +22,7 @@ from zlib import crc32
 from attrs import frozen
 
 from dledger_py.broker.state.codec import messages_in
-from dledger_py.broker.store.stored_records import StoredEntry
+from dledger_py.broker.store.stored_records import SearchedEntry
 from dledger_py.storage.formats import KIND_COMMAND, entry_crc
 
 RANGE_BYTES: Final = 128 * 1024
@@ -39,10 +39,10 @@ _UNIQUE_KEY: Final = b"UNIQ_KEY\x01"
 assert array("I").itemsize == 4
 
 
-class Entries(Protocol):
+class LogEntries(Protocol):
     """The log, as far as this module reads it."""
 
-    def read(self, first_index: int, max_bytes: int) -> Sequence[StoredEntry]: ...
+    def read(self, first_index: int, max_bytes: int) -> Sequence[SearchedEntry]: ...
 
 
 @frozen(kw_only=True)
@@ -72,7 +72,7 @@ def hash_of(key: str) -> bytes:
     return crc32(key.encode()).to_bytes(4, "big")
 
 
-def read_range(log: Entries, first_index: int, through_index: int) -> KeyRange | None:
+def read_range(log: LogEntries, first_index: int, through_index: int) -> KeyRange | None:
     """The range that begins at an entry and ends at `through_index` at the latest.
 
     None if the log does not have that entry yet. **Blocks**. **Raises** what reading the log

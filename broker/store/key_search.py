@@ -21,10 +21,10 @@ from attrs import define, field, frozen
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import LogUnreadable, TooManyQueries
 from dledger_py.broker.store.key_files import DamagedFile, KeyFile, likely
-from dledger_py.broker.store.key_index import KeyIndex, Log
+from dledger_py.broker.store.key_index import IndexedLog, KeyIndex
 from dledger_py.broker.store.key_ranges import KeyRange, hash_of, likely_ranges, within
 from dledger_py.broker.store.message_lookup import record_at
-from dledger_py.broker.store.stored_records import Wanted, matches
+from dledger_py.broker.store.stored_records import KeyQuery, matches
 from dledger_py.storage import Corrupt
 
 log = structlog.get_logger()
@@ -70,7 +70,7 @@ class KeySearch:
     _one: trio.Lock = field(factory=trio.Lock, init=False)
 
     async def find(
-        self, wanted: Wanted, messages_max: int, *, accepts: Callable[[bytes], bool] | None = None
+        self, wanted: KeyQuery, messages_max: int, *, accepts: Callable[[bytes], bool] | None = None
     ) -> Found:
         """Records that `accepts` rejects are left out, and do not count.
 
@@ -81,7 +81,7 @@ class KeySearch:
         async with self._one:
             return await self._find(wanted, _Gathering(min(messages_max, MESSAGES_MAX), accepts))
 
-    async def _find(self, wanted: Wanted, found: "_Gathering") -> Found:
+    async def _find(self, wanted: KeyQuery, found: "_Gathering") -> Found:
         # Copied together, because indexing goes on while the search waits.
         files, ranges = self.index.files[:], self.index.ranges[:]
         newest_index, end = await self._end(wanted)
@@ -104,7 +104,7 @@ class KeySearch:
                 await self._gather(reversed(positions), found)
         return Found(records=tuple(found.records), complete=complete or found.full)
 
-    async def _end(self, wanted: Wanted) -> tuple[int, int]:
+    async def _end(self, wanted: KeyQuery) -> tuple[int, int]:
         """The last entry to search, and the log position at which the search ends."""
         last_index, end = self.broker.applied_place()
         if wanted.before >= end:
@@ -114,7 +114,7 @@ class KeySearch:
         return last_index, wanted.before
 
     async def _search_newest(
-        self, wanted: Wanted, found: "_Gathering", last_index: int, end: int
+        self, wanted: KeyQuery, found: "_Gathering", last_index: int, end: int
     ) -> bool:
         """Search what is not indexed, up to an entry. Returns whether that was all of it."""
         first_index = max(self.index.next_index, self.broker.ledger.log.first_index)
@@ -129,7 +129,7 @@ class KeySearch:
         return complete
 
     async def _search(
-        self, first_index: int, last_index: int, wanted: Wanted
+        self, first_index: int, last_index: int, wanted: KeyQuery
     ) -> tuple[deque[int], int]:
         """The log positions of the newest records that match, and how many bytes were searched."""
         positions: deque[int] = deque(maxlen=_NEWEST_MAX)
@@ -143,7 +143,7 @@ class KeySearch:
         return positions, looked_at
 
     async def _likely(
-        self, source: list[KeyRange] | KeyFile, wanted: Wanted
+        self, source: list[KeyRange] | KeyFile, wanted: KeyQuery
     ) -> list[tuple[int, int]] | None:
         """The ranges of a file or in memory that may have the key, the newest first.
 
@@ -211,7 +211,7 @@ class _Gathering:
 
 
 def _search_slice(
-    of: Log, first_index: int, last_index: int, wanted: Wanted
+    of: IndexedLog, first_index: int, last_index: int, wanted: KeyQuery
 ) -> tuple[list[int], int, int]:
     """Search the first entries from one on.
 
@@ -225,7 +225,7 @@ def _search_slice(
     return matches(entries, wanted), entries[-1].index + 1, sum(len(each.raw) for each in entries)
 
 
-def _entry_at(of: Log, position: int, first_index: int, last_index: int) -> int:
+def _entry_at(of: IndexedLog, position: int, first_index: int, last_index: int) -> int:
     """The first entry that begins at a log position or behind it."""
     while first_index < last_index:
         middle = (first_index + last_index) // 2

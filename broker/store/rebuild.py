@@ -22,14 +22,14 @@ from dledger_py.broker.state.codec import CARRIERS, messages_in
 from dledger_py.broker.state.effects import DropQueues, Effect, IndexMessages
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.locks import Queue
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.topics import QUEUES_MAX
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.ledger.machine import Committed
 
 
 def index_again(
-    queues: ConsumeQueues, state: Machine, commands: Callable[[], Iterable[Committed]]
+    queues: ConsumeQueues, state: ReplicatedState, commands: Callable[[], Iterable[Committed]]
 ) -> None:
     """Index the messages of `commands` in the queues, which must be empty. **Blocks.**
 
@@ -65,7 +65,9 @@ def index_again(
         queues.trim(topic, queue_id, state.queues.min_offset(topic, queue_id))
 
 
-def _count(state: Machine, commands: Iterable[Committed]) -> tuple[Counter[Queue], Counter[str]]:
+def _count(
+    state: ReplicatedState, commands: Iterable[Committed]
+) -> tuple[Counter[Queue], Counter[str]]:
     """Count the messages of each queue since its topic was last deleted, and the deletions."""
     counts: Counter[Queue] = Counter()
     deletions: Counter[str] = Counter()
@@ -81,10 +83,10 @@ def _count(state: Machine, commands: Iterable[Committed]) -> tuple[Counter[Queue
 
 
 def _replayed(
-    state: Machine, commands: Iterable[Committed]
+    state: ReplicatedState, commands: Iterable[Committed]
 ) -> Iterator[IndexMessages | DropQueues]:
     """The effects of the commands on the queues. Their offsets are wrong."""
-    machine = Machine()
+    machine = ReplicatedState()
     all_queues = [
         evolve(config, read_queues=QUEUES_MAX, write_queues=QUEUES_MAX, attributes=())
         for config in state.topics
@@ -96,7 +98,9 @@ def _replayed(
                 yield effect
 
 
-def _effects(machine: Machine, state: Machine, command: Committed) -> Iterable[Effect]:
+def _effects(
+    machine: ReplicatedState, state: ReplicatedState, command: Committed
+) -> Iterable[Effect]:
     if command.payload[0] not in CARRIERS:
         return machine.apply(command).effects
     carried = messages_in(command.payload)

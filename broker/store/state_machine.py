@@ -14,9 +14,9 @@ from attrs import define, field
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.state.errors import SnapshotRefused
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
-from dledger_py.broker.store.checkpoints import CannotResume, Checkpoint, Reached
+from dledger_py.broker.store.checkpoints import CannotResume, QueueCheckpoint, Reached
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.rebuild import index_again
 from dledger_py.ledger.machine import Applied, Committed, StatePlace
@@ -31,7 +31,7 @@ SLICE_BYTES: Final = 4096
 class BrokerStateMachine:
     """What the ledger applies entries to, and takes snapshots of."""
 
-    machine: Machine
+    machine: ReplicatedState
     queues: ConsumeQueues
     apply: Callable[[Committed], Applied] = field(init=False)
     """`_apply_first`, then the machine's own method, which spares each entry a call."""
@@ -86,7 +86,7 @@ class BrokerStateMachine:
             self._begun = True
             self.queues.clear()
 
-    def _read(self, body: bytes) -> tuple[Machine, Place]:
+    def _read(self, body: bytes) -> tuple[ReplicatedState, Place]:
         assert not self._begun, "something was applied already"
         try:
             return restore_snapshot(body)
@@ -99,7 +99,7 @@ class WrittenState:
     """The tables of one moment, and the consume queues as far as they reached then."""
 
     unencoded: Iterator[bytes]
-    checkpoint: Checkpoint
+    checkpoint: QueueCheckpoint
     queues: ConsumeQueues
     _chunks: list[bytes] = field(factory=list, init=False)
 

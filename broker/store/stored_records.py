@@ -23,7 +23,7 @@ from dledger_py.storage.formats import KIND_COMMAND
 LOG_POSITION_MAX: Final = 2**63 - 1
 
 
-class StoredEntry(Protocol):
+class SearchedEntry(Protocol):
     """An entry of the log."""
 
     @property
@@ -40,7 +40,7 @@ class StoredEntry(Protocol):
 
 
 @frozen(kw_only=True)
-class Wanted:
+class KeyQuery:
     """A search: messages of a topic with a key, stored between two times (inclusive)."""
 
     topic: str
@@ -65,7 +65,7 @@ class Wanted:
         return not self.unique and self.key in words
 
 
-def matches(entries: Sequence[StoredEntry], wanted: Wanted) -> list[int]:
+def matches(entries: Sequence[SearchedEntry], wanted: KeyQuery) -> list[int]:
     """The log positions of the records that match, ascending.
 
     Entries that do not contain the key are skipped at the speed of `bytes.find`.
@@ -81,7 +81,7 @@ def matches(entries: Sequence[StoredEntry], wanted: Wanted) -> list[int]:
     return found
 
 
-def _fitting(payload: bytes, start: int, put: PutMessages, wanted: Wanted) -> Iterator[int]:
+def _fitting(payload: bytes, start: int, put: PutMessages, wanted: KeyQuery) -> Iterator[int]:
     """Where in the payload the matching records begin."""
     numbers = {number for number, (topic, _) in enumerate(put.queues) if topic == wanted.topic}
     key = wanted.key.encode()

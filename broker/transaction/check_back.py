@@ -32,7 +32,7 @@ import trio
 from attrs import define, evolve, field, frozen
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.clients.client_table import Client
+from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.scheduler import DueList
 from dledger_py.broker.produce.half_records import (
@@ -269,7 +269,7 @@ class CheckBack(SupervisedTask):
                 )
         broker.flush()
 
-    def _producers(self, known: _Known) -> tuple[Client, ...]:
+    def _producers(self, known: _Known) -> tuple[ConnectedClient, ...]:
         """Any client can claim a producer group, and a check shows it the message."""
         clients = self.broker.client_table.producers(known.group)
         return tuple(
@@ -279,7 +279,7 @@ class CheckBack(SupervisedTask):
             and self.broker.guard.may_publish(client.connection, known.topic)
         )
 
-    def _one_of(self, clients: tuple[Client, ...]) -> Client | None:
+    def _one_of(self, clients: tuple[ConnectedClient, ...]) -> ConnectedClient | None:
         """Another client each time, as the last one may be the one that does not answer."""
         self._checks_sent += 1
         return clients[self._checks_sent % len(clients)] if clients else None

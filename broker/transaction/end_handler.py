@@ -48,7 +48,7 @@ VERDICTS: Final[Mapping[int, Verdict]] = {
 
 
 @define(eq=False)
-class EndingTransactions:
+class EndTransactionHandler:
     """Code 37."""
 
     broker: BrokerContext

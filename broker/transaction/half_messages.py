@@ -16,7 +16,7 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.errors import TooManyHalves
+from dledger_py.broker.errors import TooManyHalfMessages
 from dledger_py.broker.produce.put_batch import Completed, Failed
 from dledger_py.broker.proposing.pipeline import Proposer, refusal_of
 from dledger_py.broker.state.codec import encode_command
@@ -55,7 +55,7 @@ class HalfMessages:
     def admit(self) -> None:
         """**Raises** TooManyHalves if there is no room for another."""
         if len(self.pending) + self._beginning >= self.halves_max:
-            raise TooManyHalves(self.halves_max)
+            raise TooManyHalfMessages(self.halves_max)
 
     def counted(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
         """The same two callbacks, counting the half message until one of them is called."""

@@ -34,7 +34,7 @@ from dledger_py.remoting.wire.message import (
 
 
 @define(eq=False)
-class Resuming:
+class ResumeHandler:
     """Code 323."""
 
     broker: BrokerContext

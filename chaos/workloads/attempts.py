@@ -19,10 +19,10 @@ from dledger_py.client import ClientError, Indefinite, ResponseError
 from dledger_py.client.produce.unique_ids import UniqueIds
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import OnRequest, Reply
-from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import BrokerGroup
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.send import SendMessage
@@ -58,8 +58,8 @@ class Attempts:
     recorder: Recorder
     brokers: Sequence[str]
     pool: Pool
-    routes: Routes
-    members: Members
+    routes: RouteCache
+    members: MemberChooser
     ids: UniqueIds
 
     async def call(
@@ -171,8 +171,8 @@ async def open_attempts(
             recorder=recorder,
             brokers=brokers,
             pool=pool,
-            routes=Routes(pool, (name_server,)),
-            members=Members(),
+            routes=RouteCache(pool, (name_server,)),
+            members=MemberChooser(),
             ids=UniqueIds("127.0.0.1"),
         )
         await pool.close()

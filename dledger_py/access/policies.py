@@ -41,7 +41,7 @@ class Substitute(str):
 
 
 @frozen(kw_only=True)
-class Entry:
+class PolicyRule:
     """Allows or denies actions on a resource. It is stored: its fields never change."""
 
     policy_type: str
@@ -59,7 +59,7 @@ class Entry:
 class Policies:
     """The entries of one user, indexed so that their number does not slow a decision."""
 
-    def __init__(self, entries: Iterable[Entry]) -> None:
+    def __init__(self, entries: Iterable[PolicyRule]) -> None:
         self._entries = {entry.key: entry for entry in entries}
         lengths = {len(name) - 1 for _, name in self._entries if name.endswith("*")}
         self._prefix_lengths = sorted(lengths, reverse=True)
@@ -86,7 +86,7 @@ class Policies:
         return False
 
 
-def _applies(entry: Entry, actions: Collection[str], source: str | None) -> bool:
+def _applies(entry: PolicyRule, actions: Collection[str], source: str | None) -> bool:
     for action in entry.actions:
         if action in actions or action == "All":
             return not entry.sources or source is None or _is_among(source, entry.sources)
@@ -112,9 +112,9 @@ def _network(text: str) -> IPv4Network | IPv6Network:
 # --- as requests spell them
 
 
-def parse_acl(acl: AclInfo) -> tuple[Entry, ...]:
+def parse_acl(acl: AclInfo) -> tuple[PolicyRule, ...]:
     """The entries, with their words in the standard spelling. **Raises** ValueError."""
-    entries: dict[tuple[str, str], Entry] = {}
+    entries: dict[tuple[str, str], PolicyRule] = {}
     for policy in acl.policies:
         for info in policy.entries:
             entry = _parse_entry(parse_policy_type(policy.policy_type), info)
@@ -125,7 +125,7 @@ def parse_acl(acl: AclInfo) -> tuple[Entry, ...]:
     return tuple(entries.values())
 
 
-def _parse_entry(policy_type: str, info: PolicyEntryInfo) -> Entry:
+def _parse_entry(policy_type: str, info: PolicyEntryInfo) -> PolicyRule:
     resource = parse_resource(info.resource)
     if not info.actions:
         raise ValueError(f"the entry of {resource!r} has no actions")
@@ -134,7 +134,7 @@ def _parse_entry(policy_type: str, info: PolicyEntryInfo) -> Entry:
     sources = () if "*" in info.source_ips else tuple(each.strip() for each in info.source_ips)
     for source in sources:
         _network(source)
-    return Entry(
+    return PolicyRule(
         policy_type=policy_type,
         resource=resource,
         actions=tuple(dict.fromkeys(parse_word("action", each, ACTIONS) for each in info.actions)),
@@ -168,7 +168,7 @@ def parse_word(what: str, text: str, words: Sequence[str]) -> str:
     raise ValueError(f"{what} {text[:64]!r}: one of {', '.join(words)} is expected")
 
 
-def acl_of(user: str, entries: Sequence[Entry]) -> AclInfo:
+def acl_of(user: str, entries: Sequence[PolicyRule]) -> AclInfo:
     """The entries as answers hold them."""
     by_type: dict[str, list[PolicyEntryInfo]] = {}
     for entry in entries:

@@ -6,7 +6,7 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.access.policies import Entry
+from dledger_py.access.policies import PolicyRule
 
 TABLE_BYTES_MAX: Final = 4 << 20
 """All users travel to a name server in one request: about 4,000 with seven entries each. It decides
@@ -24,7 +24,7 @@ class User:
     is_super: bool = False
     """A super user may do everything."""
     enabled: bool = True
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[PolicyRule, ...] = ()
 
     @property
     def size_bytes(self) -> int:

@@ -12,8 +12,8 @@ from typing import TypeVar
 from attrs import frozen
 
 from dledger_py.access.users import check_secret
-from dledger_py.admin.all_groups import BrokerGroup, all_groups, change_all
-from dledger_py.admin.requester import Requester, decoded, side_by_side
+from dledger_py.admin.all_groups import GroupEndpoint, all_groups, change_all
+from dledger_py.admin.requester import AdminRequester, decoded, side_by_side
 from dledger_py.remoting.commands.access import (
     AclInfo,
     CreateAcl,
@@ -56,7 +56,7 @@ class PolicyEntry:
 
 
 @frozen
-class AccessAdmin(Requester):
+class AccessAdmin(AdminRequester):
     """Changes return the names of the broker groups; *cluster* is needed if there are several."""
 
     async def users(self, *, cluster: str | None = None) -> dict[User, tuple[str, ...]]:
@@ -83,7 +83,7 @@ class AccessAdmin(Requester):
         policies."""
         body = _user_body(name, secret_key, super_user, enabled)
 
-        async def change(group: BrokerGroup) -> None:
+        async def change(group: GroupEndpoint) -> None:
             if not await group.ask_unless(
                 ResponseCode.USER_NOT_EXIST, UpdateUser(username=name), body
             ):
@@ -108,7 +108,7 @@ class AccessAdmin(Requester):
     async def delete_user(self, name: str, *, cluster: str | None = None) -> tuple[str, ...]:
         """Delete a user with its policies; returns the groups that had it, which may be none."""
 
-        async def change(group: BrokerGroup) -> bool:
+        async def change(group: GroupEndpoint) -> bool:
             before = await _users_of(group)  # brokers also confirm the deletion of a missing user
             await group.ask_unless(ResponseCode.USER_NOT_EXIST, DeleteUser(username=name))
             return any(user.name == name for user in before)
@@ -148,7 +148,7 @@ class AccessAdmin(Requester):
         """Add *entries*; each replaces the one with the same user, policy and resource."""
         acls = as_acls(entries)
 
-        async def change(group: BrokerGroup) -> None:
+        async def change(group: GroupEndpoint) -> None:
             for acl in acls:
                 await group.ask(CreateAcl(subject=acl.subject), encode_body(acl))
 
@@ -166,7 +166,7 @@ class AccessAdmin(Requester):
         if not all(map(str.strip, _several(resources))):  # to a broker, none means all
             raise ValueError("an empty resource: one such as Topic:orders is expected")
 
-        async def change(group: BrokerGroup) -> None:
+        async def change(group: GroupEndpoint) -> None:
             for resource in _several(resources):
                 request = DeleteAcl(
                     subject=f"User:{user}", policy_type=policy_type(default), resource=resource
@@ -245,7 +245,7 @@ def _user_body(
 
 
 async def _compared(
-    groups: Sequence[BrokerGroup], read: Callable[[BrokerGroup], Awaitable[set[RecordT]]]
+    groups: Sequence[GroupEndpoint], read: Callable[[GroupEndpoint], Awaitable[set[RecordT]]]
 ) -> dict[RecordT, tuple[str, ...]]:
     found = await side_by_side(groups, read)
     return {
@@ -256,7 +256,7 @@ async def _compared(
     }
 
 
-async def _users_of(group: BrokerGroup) -> set[User]:
+async def _users_of(group: GroupEndpoint) -> set[User]:
     body = await group.ask(ListUsers()) or b"[]"
     return {
         User(
@@ -268,7 +268,7 @@ async def _users_of(group: BrokerGroup) -> set[User]:
     }
 
 
-async def _entries_of(group: BrokerGroup) -> set[PolicyEntry]:
+async def _entries_of(group: GroupEndpoint) -> set[PolicyEntry]:
     body = await group.ask(ListAcls()) or b"[]"
     return {
         PolicyEntry(

@@ -15,7 +15,7 @@ from attrs import frozen
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.membership import merged
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import Requester, decoded, side_by_side
+from dledger_py.admin.requester import AdminRequester, decoded, side_by_side
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.routes import ClusterInfo
@@ -34,10 +34,10 @@ class PartlyChanged(Indefinite):
 
 
 @frozen
-class BrokerGroup:
+class GroupEndpoint:
     """One broker group; any of its members takes a request."""
 
-    requester: Requester
+    requester: AdminRequester
     name: str
     addresses: tuple[str, ...]
     """The stable address, or else the members, beginning with the leader."""
@@ -78,7 +78,7 @@ def _may_pass(error: ClientError) -> bool:
     return error.retryable
 
 
-async def all_groups(requester: Requester, cluster: str | None) -> list[BrokerGroup]:
+async def all_groups(requester: AdminRequester, cluster: str | None) -> list[GroupEndpoint]:
     """The groups of *cluster*, or of the only one. **Raises** UnknownName."""
     info = await _registered(requester)
     known = {**(info.lost_groups or {}), **info.broker_addr_table}
@@ -86,7 +86,9 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[BrokerGr
     if cluster is None and len(clusters) > 1:
         raise UnknownName(f"which cluster? there are {', '.join(clusters)}")
     groups = [
-        BrokerGroup(requester, name, tuple(each for _, each in sorted(group.broker_addrs.items())))
+        GroupEndpoint(
+            requester, name, tuple(each for _, each in sorted(group.broker_addrs.items()))
+        )
         for name, group in sorted(known.items())
         if cluster in (None, group.cluster)
     ]
@@ -96,7 +98,7 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[BrokerGr
     return groups
 
 
-async def _registered(requester: Requester) -> ClusterInfo:
+async def _registered(requester: AdminRequester) -> ClusterInfo:
     """What any name server knows: one that has just started may know only some groups."""
     failures: list[ClientError] = []
 
@@ -116,13 +118,13 @@ async def _registered(requester: Requester) -> ClusterInfo:
 
 
 async def change_all(
-    groups: Sequence[BrokerGroup], change: Callable[[BrokerGroup], Awaitable[ResultT]]
+    groups: Sequence[GroupEndpoint], change: Callable[[GroupEndpoint], Awaitable[ResultT]]
 ) -> dict[str, ResultT]:
     """The results by group. **Raises** PartlyChanged, or a group's error if all have failed."""
     results: dict[str, ResultT] = {}
     failures: dict[str, ClientError] = {}
 
-    async def attempt(group: BrokerGroup) -> None:
+    async def attempt(group: GroupEndpoint) -> None:
         try:
             results[group.name] = await change(group)
         except ClientError as error:

@@ -53,7 +53,7 @@ class DefinitionsError(ValueError):
 
 
 @frozen(kw_only=True)
-class Kind:
+class DefinitionKind:
     """Topics or groups."""
 
     noun: str
@@ -63,13 +63,13 @@ class Kind:
     """Has every key, with a value of the right type."""
 
 
-TOPIC: Final = Kind(
+TOPIC: Final = DefinitionKind(
     noun="topic",
     table_key="topicConfigTable",
     name_key="topicName",
     example=plain(TopicConfig(topic_name="")),
 )
-GROUP: Final = Kind(
+GROUP: Final = DefinitionKind(
     noun="group",
     table_key="subscriptionGroupTable",
     name_key="groupName",
@@ -134,7 +134,7 @@ class _Reader:
             notes=tuple(self._notes.values()),
         )
 
-    def _table(self, kind: Kind, table: Any, line: int) -> dict[str, Settings]:
+    def _table(self, kind: DefinitionKind, table: Any, line: int) -> dict[str, Settings]:
         if not isinstance(table, JsonObject):
             self._wrong_type(line, kind.table_key, table, f"an object with a key per {kind.noun}")
             return {}

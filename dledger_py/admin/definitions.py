@@ -20,9 +20,9 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.definition_files import (
     GROUP,
     TOPIC,
+    DefinitionKind,
     Definitions,
     DefinitionsError,
-    Kind,
     Settings,
 )
 from dledger_py.admin.requester import decoded, side_by_side
@@ -44,7 +44,7 @@ from dledger_py.remoting.commands.topics import (
     TopicConfigs,
     TopicTable,
 )
-from dledger_py.runtime.progress import SILENT, Progress
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 
 EVERY_BROKERS_GROUPS: Final = frozenset(
     {
@@ -71,7 +71,7 @@ AT_ONCE: Final = 100
 class Change:
     """A topic or group that an import creates or changes in one broker group."""
 
-    kind: Kind
+    kind: DefinitionKind
     name: str
     old: Settings | None
     new: Settings
@@ -101,17 +101,17 @@ class _Tables:
     groups: Mapping[str, Settings]
     system_topics: frozenset[str]
 
-    def of(self, kind: Kind) -> Mapping[str, Settings]:
+    def of(self, kind: DefinitionKind) -> Mapping[str, Settings]:
         return self.topics if kind is TOPIC else self.groups
 
-    def is_left_out(self, kind: Kind, name: str) -> bool:
+    def is_left_out(self, kind: DefinitionKind, name: str) -> bool:
         if kind is GROUP:
             return name in EVERY_BROKERS_GROUPS
         return name in self.system_topics or name.startswith(LEFT_OUT_PREFIXES)
 
 
 async def of_cluster(
-    admin: Admin, cluster: str | None = None, progress: Progress = SILENT
+    admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
 ) -> Definitions:
     """The topics and groups that users created in a cluster. If broker groups differ in the number
     of queues of a topic, the largest number counts."""
@@ -130,7 +130,10 @@ async def of_cluster(
 
 
 async def plan(
-    admin: Admin, wanted: Definitions, cluster: str | None = None, progress: Progress = SILENT
+    admin: Admin,
+    wanted: Definitions,
+    cluster: str | None = None,
+    progress: ProgressReporter = SILENT,
 ) -> Plan:
     """Compare the definitions with each broker group. A setting that they leave out keeps its
     value; for a new topic or group it is that of another broker group, or RocketMQ's default.
@@ -169,7 +172,7 @@ async def check(admin: Admin, planned: Plan) -> None:
         raise
 
 
-async def apply(admin: Admin, planned: Plan, progress: Progress = SILENT) -> None:
+async def apply(admin: Admin, planned: Plan, progress: ProgressReporter = SILENT) -> None:
     """Make the changes. **Raises** ClientError: some of them may have been made."""
     progress.begin("importing", sum(map(len, planned.changes.values())), "definitions")
     try:
@@ -187,7 +190,9 @@ async def apply(admin: Admin, planned: Plan, progress: Progress = SILENT) -> Non
         raise
 
 
-async def _read_tables(admin: Admin, cluster: str | None, progress: Progress) -> dict[str, _Tables]:
+async def _read_tables(
+    admin: Admin, cluster: str | None, progress: ProgressReporter
+) -> dict[str, _Tables]:
     addresses = await admin.masters(cluster, None)
     progress.begin("reading", 2 * len(addresses), "tables")
 
@@ -217,7 +222,7 @@ def _checks(changes: Sequence[Change]) -> Iterator[tuple[CreateTopics | CreateGr
             before += sum(change.old is None for change in batch)
 
 
-def _merged(kind: Kind, old: Settings, given: Settings) -> Settings:
+def _merged(kind: DefinitionKind, old: Settings, given: Settings) -> Settings:
     """All settings after the import. **Raises** DefinitionsError."""
     attributes = {key.lstrip("+"): value for key, value in given.get("attributes", {}).items()}
     merged = _overlaid(old, {**given, "attributes": attributes})
@@ -245,7 +250,7 @@ def _flat(settings: Settings) -> dict[str, Any]:
     return flat
 
 
-def _batches(changes: Sequence[Change], kind: Kind) -> Iterator[Sequence[Change]]:
+def _batches(changes: Sequence[Change], kind: DefinitionKind) -> Iterator[Sequence[Change]]:
     of_kind = [change for change in changes if change.kind is kind]
     return (of_kind[at : at + AT_ONCE] for at in range(0, len(of_kind), AT_ONCE))
 

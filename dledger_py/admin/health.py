@@ -13,7 +13,7 @@ from dledger_py.admin.stable_addresses import judge_stable_address, out_of_reach
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
-    MemberView,
+    MemberReport,
     Severity,
     judge_group,
     voters_among,
@@ -185,9 +185,9 @@ def _judge_from_outside(
     )
 
 
-def _view(member: MemberState, leader: MemberState | None) -> MemberView:
+def _view(member: MemberState, leader: MemberState | None) -> MemberReport:
     wrong_clock = member.runtime.get("clockIsWrong") == "true"
-    return MemberView(
+    return MemberReport(
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,

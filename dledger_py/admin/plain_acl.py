@@ -47,7 +47,7 @@ class InvalidAclFile(ValueError):
 
 
 @frozen(kw_only=True)
-class Account:
+class PlainAccount:
     """One account of the file."""
 
     name: str
@@ -60,7 +60,7 @@ class Account:
 class PlainAcl:
     """What a file says."""
 
-    accounts: tuple[Account, ...]
+    accounts: tuple[PlainAccount, ...]
     notes: tuple[str, ...]
     """What is not carried over, or may not be what its author meant."""
 
@@ -94,7 +94,7 @@ def from_text(text: str) -> PlainAcl:
 
 
 async def apply(
-    admin: AccessAdmin, accounts: Sequence[Account], cluster: str | None = None
+    admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
 ) -> None:
     """Give these users the file's secret, type and entries, and no other entries. A disabled user
     stays disabled. It may be repeated after a failure."""
@@ -128,7 +128,7 @@ class _Reader:
         members = {} if root is None else _members(root, _FILE_KEYS)
         if white := members.get("globalWhiteRemoteAddresses"):
             self._note(white, f"globalWhiteRemoteAddresses{_addresses(white)} {_WHITE}")
-        accounts: dict[str, Account] = {}
+        accounts: dict[str, PlainAccount] = {}
         for node in _items(members.get("accounts")):
             account = self._account(node)
             if accounts.setdefault(account.name, account) is not account:
@@ -137,7 +137,7 @@ class _Reader:
             raise InvalidAclFile("it has no accounts")
         return PlainAcl(tuple(accounts.values()), tuple(self._notes))
 
-    def _account(self, node: yaml.Node) -> Account:
+    def _account(self, node: yaml.Node) -> PlainAccount:
         members = _members(node, _ACCOUNT_KEYS)
         for key, check in (("accessKey", check_name), ("secretKey", check_secret)):
             if key not in members:
@@ -154,7 +154,7 @@ class _Reader:
         entries = tuple(self._entries(name, members))
         if super_user and members.keys() & {"topicPerms", "groupPerms"}:
             self._note(node, f"{name} becomes a Super user, whom its permissions do not limit")
-        return Account(
+        return PlainAccount(
             name=name,
             secret_key=_text(members["secretKey"]),
             super_user=super_user,

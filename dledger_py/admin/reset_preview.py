@@ -11,7 +11,7 @@ from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, 
 
 
 @frozen(kw_only=True)
-class Move:
+class OffsetMove:
     """The offset of a group in one queue, before and after a reset."""
 
     broker_name: str
@@ -30,7 +30,7 @@ class Move:
         return max(0, self.after - self.before)
 
 
-async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[Move, ...]:
+async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[OffsetMove, ...]:
     """The moves of a reset to *at_ms*, or to `THE_END_MS`. **Raises** NoRoute."""
     route = await admin.topic_route(topic)
     addresses = {each.broker_name: speaker_of(each) for each in route.broker_datas}
@@ -42,12 +42,12 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
         reply = await admin.ask(address, request)
         progress.update(decoded(ConsumeStats, reply.body, address).offset_table)
 
-    async def move(queue: MessageQueue) -> Move:
+    async def move(queue: MessageQueue) -> OffsetMove:
         after = progress[queue].broker_offset
         if at_ms != THE_END_MS:
             search = SearchOffset(topic=topic, queue_id=queue.queue_id, timestamp=at_ms)
             after = (await admin.ask(addresses[queue.broker_name], search)).header.offset
-        return Move(
+        return OffsetMove(
             broker_name=queue.broker_name,
             queue_id=queue.queue_id,
             before=progress[queue].consumer_offset,

@@ -37,7 +37,7 @@ def access() -> None:
 
 
 @frozen(kw_only=True)
-class Target:
+class AccessTarget:
     """The cluster that a command is for."""
 
     admin: "Admin"
@@ -52,7 +52,7 @@ class Target:
 
 
 def with_target(command: Callable[..., None]) -> Callable[..., None]:
-    """Adds the options that make a `Target`, which becomes the command's first argument. A
+    """Adds the options that make a `AccessTarget`, which becomes the command's first argument. A
     ValueError of the command is wrong usage."""
 
     @name_servers_option
@@ -68,7 +68,10 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
                 admin = Admin(name_servers, **security)
             else:
                 admin = Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
-            command(Target(admin=admin, cluster=cluster, has_cluster_key=bool(key_file)), **options)
+            command(
+                AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file)),
+                **options,
+            )
         except ValueError as error:
             raise click.UsageError(str(error)) from error
 

@@ -7,14 +7,14 @@ import trio
 
 from dledger_py.admin import Admin
 from dledger_py.admin.records import RaftState, raft_states
-from dledger_py.runtime.progress import Progress
+from dledger_py.runtime.progress import ProgressReporter
 
 LOOK_S: Final = 0.25
 
 
 async def wait_caught_up(
     admin: Admin,
-    progress: Progress,
+    progress: ProgressReporter,
     timeout_s: float,
     *,
     cluster: str | None = None,

@@ -125,7 +125,9 @@ def status(directory: Path, as_json: bool) -> None:
     raise click.exceptions.Exit(code)
 
 
-def _status_document(attached: "AttachedCluster", groups: Sequence["GroupNow"]) -> dict[str, Any]:
+def _status_document(
+    attached: "AttachedCluster", groups: Sequence["GroupStatus"]
+) -> dict[str, Any]:
     """`leader`, and servers' `role` and `term`, are of the first group."""
     first = groups[0]
     return {
@@ -166,7 +168,7 @@ def _status_document(attached: "AttachedCluster", groups: Sequence["GroupNow"]) 
     }
 
 
-def _show_status(attached: "AttachedCluster", groups: Sequence["GroupNow"]) -> None:
+def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -> None:
     servers = attached.servers()
     if len(groups) == 1:
         (group,) = groups
@@ -274,7 +276,7 @@ def down(directory: Path) -> None:
 
 
 @frozen(kw_only=True)
-class GroupNow:
+class GroupStatus:
     """A group, as the name server and its members report it."""
 
     name: str
@@ -291,7 +293,7 @@ class GroupNow:
         return self.roles.get(node, ("", ""))[1]
 
 
-def _groups_now(attached: "AttachedCluster") -> Sequence["GroupNow"]:
+def _groups_now(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
     """Every group, as far as servers answer."""
     import trio
 
@@ -315,7 +317,7 @@ def _groups_now(attached: "AttachedCluster") -> Sequence["GroupNow"]:
             if member.broker_id == 0 and node in running:
                 leader = node
         addresses = {broker.name: broker.groups[name] for broker in attached.state.brokers}
-        groups.append(GroupNow(name=name, addresses=addresses, leader=leader, roles=roles))
+        groups.append(GroupStatus(name=name, addresses=addresses, leader=leader, roles=roles))
     return groups
 
 

@@ -21,7 +21,7 @@ from dledger_py.cluster.local import FixedPorts, FreePorts, LocalCluster
 from dledger_py.cluster.security import SecurityFiles
 from dledger_py.cluster.servers import describe_exit
 from dledger_py.runtime import descriptors, process
-from dledger_py.runtime.port_checks import CannotListen, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
 from dledger_py.runtime.signals import Signals, open_signals
 
 LEADER_WATCH_S = 0.5
@@ -214,7 +214,7 @@ async def _keep(cluster: LocalCluster, ready_fd: int | None) -> None:
 
 def _listen_for_console(cluster: LocalCluster) -> socket.socket:
     """At its default port beside the default ones, if that is free."""
-    wanted = partial(Wanted, setting="console", host="127.0.0.1")
+    wanted = partial(ListenAddress, setting="console", host="127.0.0.1")
     if cluster.ports == FixedPorts():
         with suppress(CannotListen):
             return listen_at(wanted(port=console.DEFAULT_PORT))

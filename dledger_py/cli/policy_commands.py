@@ -8,7 +8,7 @@ import click
 
 from dledger_py.cli.access_group import (
     FILE,
-    Target,
+    AccessTarget,
     access,
     json_option,
     print_compared,
@@ -53,7 +53,7 @@ _sources = click.option(
 @_actions
 @_sources
 @_default
-def allow(target: Target, **options: Any) -> None:
+def allow(target: AccessTarget, **options: Any) -> None:
     """Allow actions on resources, in place of USER's entries for them.
 
     \b
@@ -70,7 +70,7 @@ def allow(target: Target, **options: Any) -> None:
 @_actions
 @_sources
 @_default
-def deny(target: Target, **options: Any) -> None:
+def deny(target: AccessTarget, **options: Any) -> None:
     """Deny actions on resources, in place of USER's entries for them.
 
     The most specific entry decides, so this makes an exception from a wider one.
@@ -83,7 +83,7 @@ def deny(target: Target, **options: Any) -> None:
 @click.argument("user")
 @_resources
 @_default
-def revoke(target: Target, user: str, resources: Sequence[str], default: bool) -> None:
+def revoke(target: AccessTarget, user: str, resources: Sequence[str], default: bool) -> None:
     """Remove USER's entries for resources, whether they allow or deny."""
     from dledger_py.access.policies import parse_resource
 
@@ -102,7 +102,7 @@ def revoke(target: Target, user: str, resources: Sequence[str], default: bool) -
 @with_target
 @click.argument("user", required=False)
 @json_option
-def policies(target: Target, user: str | None, as_json: bool) -> None:
+def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     """List the entries of USER, or of all users."""
     if user is not None and all(each.name != user for each in target.run(target.admin.users)):
         fail(f"there is no user {user!r}")
@@ -116,7 +116,7 @@ def policies(target: Target, user: str | None, as_json: bool) -> None:
 @click.option(
     "--replace", is_flag=True, help="Users that exist get the file's secret, type and entries."
 )
-def import_accounts(target: Target, file: Path, dry_run: bool, replace: bool) -> None:
+def import_accounts(target: AccessTarget, file: Path, dry_run: bool, replace: bool) -> None:
     """Create the users and policies of RocketMQ's plain_acl.yml."""
     from dledger_py.admin import plain_acl
     from dledger_py.client.errors import ClientError
@@ -143,7 +143,7 @@ def import_accounts(target: Target, file: Path, dry_run: bool, replace: bool) ->
     say(f"users: {len(rows)}, entries: {len(entries)}; {outcome}")
 
 
-def _check_replaceable(target: Target, names: set[str], *, replace: bool) -> None:
+def _check_replaceable(target: AccessTarget, names: set[str], *, replace: bool) -> None:
     existing = names & {user.name for user in target.run(target.admin.users)}
     if existing and not replace:
         listed = ", ".join(sorted(existing))
@@ -153,7 +153,7 @@ def _check_replaceable(target: Target, names: set[str], *, replace: bool) -> Non
 
 
 def _set_entries(
-    target: Target,
+    target: AccessTarget,
     *,
     user: str,
     resources: Sequence[str],
@@ -181,7 +181,7 @@ def _set_entries(
 
 
 def _entries_now(
-    target: Target, user: str, resources: Sequence[str], *, default: bool
+    target: AccessTarget, user: str, resources: Sequence[str], *, default: bool
 ) -> "list[PolicyEntry]":
     found = target.run(target.admin.policies, user)
     return [each for each in found if each.default == default and each.resource in resources]

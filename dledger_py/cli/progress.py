@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
 from dledger_py.cli.output import hint, printable
-from dledger_py.runtime.progress import BYTES, SILENT, Progress, StepState, TimedProgress
+from dledger_py.runtime.progress import BYTES, SILENT, ProgressReporter, StepState, TimedProgress
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -21,7 +21,7 @@ LINE_EVERY_S: Final = 10.0
 
 
 @contextmanager
-def shown_progress(*, as_json: bool = False) -> Iterator[Progress]:
+def shown_progress(*, as_json: bool = False) -> Iterator[ProgressReporter]:
     """For the work in the block. Programs that ask for JSON get none."""
     if as_json:
         yield SILENT

@@ -19,7 +19,7 @@ FORMATS = (
 MOMENT_MS_MAX = 2**63 - 1
 
 
-class Moment(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3 only
+class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3 only
     """Milliseconds since 1970, `now`, or a date and a time of this machine's zone."""
 
     name = "moment"
@@ -45,7 +45,7 @@ class Moment(click.ParamType):  # type: ignore[type-arg]  # generic since click 
         )
 
 
-MOMENT = Moment()
+MOMENT = Timestamp()
 
 
 def when(timestamp_ms: int) -> str:

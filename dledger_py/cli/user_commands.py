@@ -16,7 +16,7 @@ import click
 
 from dledger_py.cli.access_group import (
     FILE,
-    Target,
+    AccessTarget,
     access,
     json_option,
     print_compared,
@@ -66,7 +66,9 @@ def keygen(file: Path) -> None:
 @click.option(
     "--replace", is_flag=True, help="If NAME exists: give it a new secret, and enable it."
 )
-def init(target: Target, name: str, save: Path | None, secret_stdin: bool, replace: bool) -> None:
+def init(
+    target: AccessTarget, name: str, save: Path | None, secret_stdin: bool, replace: bool
+) -> None:
     """Create the first Super user, and print its secret once.
 
     It needs --key-file. NAME is admin by default. If its secret is lost, add --replace.
@@ -91,7 +93,7 @@ def init(target: Target, name: str, save: Path | None, secret_stdin: bool, repla
     help="If NAME exists: set its secret, and add it to groups that lack it.",
 )
 def add_user(
-    target: Target,
+    target: AccessTarget,
     name: str,
     super_user: bool,
     save: Path | None,
@@ -118,7 +120,7 @@ def add_user(
 @_stdin
 @_save
 def update_user(
-    target: Target,
+    target: AccessTarget,
     name: str,
     new_secret: bool,
     secret_stdin: bool,
@@ -143,7 +145,7 @@ def update_user(
 @access.command("delete-user")
 @with_target
 @click.argument("name")
-def delete_user(target: Target, name: str) -> None:
+def delete_user(target: AccessTarget, name: str) -> None:
     """Delete a user with its policies."""
     groups = target.run(target.admin.delete_user, name)
     if not groups:
@@ -154,12 +156,12 @@ def delete_user(target: Target, name: str) -> None:
 @access.command()
 @with_target
 @json_option
-def users(target: Target, as_json: bool) -> None:
+def users(target: AccessTarget, as_json: bool) -> None:
     """List the users."""
     print_compared(target.run(target.admin.users), USER_FIELDS, as_json=as_json)
 
 
-def _existing(target: Target, name: str, *, replace: bool) -> "list[User]":
+def _existing(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
     """The user as the groups have it. Without *replace*, there must be none."""
     from dledger_py.access.users import check_name
 

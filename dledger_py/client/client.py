@@ -54,13 +54,13 @@ from dledger_py.client.telemetry.message_trace import PRODUCER_GROUP as TRACE_GR
 from dledger_py.client.telemetry.message_trace import TracedProducer, Tracer
 from dledger_py.client.telemetry.metrics import ClientMetrics, MeasuredSender
 from dledger_py.client.telemetry.trace_context import with_context
-from dledger_py.client.transactions import Check, Transaction, Transactions
+from dledger_py.client.transactions import Check, Transaction, TransactionProducer
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.heartbeats import Membership
-from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.heartbeats import Heartbeats
+from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.queue_requests import Asker
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.stable_addresses import StableConnections
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
@@ -86,7 +86,7 @@ class Client:
         self,
         tasks: Starter,
         pool: Pool,
-        routes: Routes,
+        routes: RouteCache,
         *,
         client_id: str,
         address: str,
@@ -97,8 +97,8 @@ class Client:
         surroundings: ClientEnvironment,
         metrics: ClientMetrics | None = None,
     ) -> None:
-        members = Members()
-        asker = Asker(pool, routes, members)
+        members = MemberChooser()
+        asker = QueueRequester(pool, routes, members)
         self.client_id = client_id
         self._timeout_s = timeout_s
         self._now_s = surroundings.now_s
@@ -118,14 +118,14 @@ class Client:
         if metrics is not None:
             self._producer = MeasuredSender(self._producer, metrics)
         self._puller = Puller(routes, asker)
-        self._membership = Membership(pool, routes, client_id, producer_group)
+        self._membership = Heartbeats(pool, routes, client_id, producer_group)
         self._stable_connections = StableConnections(tasks, pool, routes, self._membership)
         replier = Replier(routes, asker, producer_group, self._ids.make, self._now_s)
         self._services = Services(
             pool, routes, asker, self._membership, replier, timeout_s, self._tracer, tasks
         )
         self._requests = Requests(routes, self._membership)
-        self._transactions = Transactions(
+        self._transactions = TransactionProducer(
             tasks, self._producer, asker, self._membership, producer_group, check, self._tracer
         )
         if check is not None:

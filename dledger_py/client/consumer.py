@@ -36,7 +36,7 @@ import anyio.lowlevel
 from attrs import evolve
 
 from dledger_py.client.consume.advice import Stall
-from dledger_py.client.consume.assignment import Assignment, Services
+from dledger_py.client.consume.assignment import QueueAssignment, Services
 from dledger_py.client.consume.handover import IN_WORK_S
 from dledger_py.client.consume.in_order import InOrder
 from dledger_py.client.consume.queue_reader import QueueReader
@@ -96,7 +96,7 @@ class Consumer:
         self._options = manner
         self._tracer = services.tracer
         self._metrics = metrics
-        self._assignment = Assignment(services, tasks, group, subscriptions, manner, self)
+        self._assignment = QueueAssignment(services, tasks, group, subscriptions, manner, self)
         self._stall = Stall(group, manner.concurrency)
         self._ready: deque[tuple[Message, QueueReader]] = deque()
         self._handed: dict[int, tuple[Message, QueueReader]] = {}

@@ -14,7 +14,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.name_servers import find_name_server
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.routes import Routes, parse_name_servers
+from dledger_py.client.transport.routes import RouteCache, parse_name_servers
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.wire.frame import Frame
@@ -79,7 +79,7 @@ async def connect(
     async with AsyncExitStack() as stack, open_tasks() as tasks:
         pool = Pool(tasks, on_request, surroundings, credentials=credentials, tls=context)
         first = await find_name_server(pool, addresses, timeout_s, startup_wait_s)
-        routes = Routes(pool, addresses)
+        routes = RouteCache(pool, addresses)
         client_id = client_id or _new_client_id(first.local_host, surroundings)
         measured = stack.enter_context(open_metrics(metrics, client_id, surroundings.now_s))
         client = Client(

@@ -34,7 +34,7 @@ from dledger_py.client.consume.advice import Stall
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import IN_WORK_S
 from dledger_py.client.consume.pop_acks import COMPLETE_S, Acknowledger
-from dledger_py.client.consume.pop_handles import Popped, StoredQueue, handles_of
+from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, handles_of
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_prefetch import CHECK_PART, Prefetch
 from dledger_py.client.errors import (
@@ -140,7 +140,7 @@ class PopConsumer:
         self._late = False
         self._missed: set[str] = set()
         self._receivers = 0  # tasks that wait for a message
-        self._handed: dict[int, Popped] = {}
+        self._handed: dict[int, PoppedMessage] = {}
         self._completing = 0
         self._popping: set[Queue] = set()
         self._asked_at: dict[Queue, float] = {}  # of the pops in flight
@@ -264,7 +264,7 @@ class PopConsumer:
 
     # --- settling --------------------------------------------------------------------------------
 
-    def _taken_back(self, message: Received) -> Popped | None:
+    def _taken_back(self, message: Received) -> PoppedMessage | None:
         """*message*, if it is still handed out. It is not handed out after this."""
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=False)
@@ -288,25 +288,28 @@ class PopConsumer:
             return retry.REDELIVERY_BACK_OFF.pause_s(returns + 1, random.random())
         return retry.DELAY_LEVELS_S[min(2 + returns, len(retry.DELAY_LEVELS_S) - 1)]
 
-    def _go_on(self, popped: Popped) -> None:
+    def _go_on(self, popped: PoppedMessage) -> None:
         """*popped* is complete: hand out the next message of its queue."""
         if self._ordered:
             self._prefetch.done(popped)
             self._tell()
 
-    def _return_later_ones(self, popped: Popped) -> None:
+    def _return_later_ones(self, popped: PoppedMessage) -> None:
         """*popped* will be redelivered: in order, the messages popped after it follow it."""
         for later in self._prefetch.release(popped):
             self._complete(later, self._suspend, 0.0)
 
     def _complete(
-        self, popped: Popped, how: Callable[..., Awaitable[None]], *arguments: object
+        self, popped: PoppedMessage, how: Callable[..., Awaitable[None]], *arguments: object
     ) -> None:
         self._completing += 1
         self._tasks.start_soon(self._complete_now, popped, how, arguments)
 
     async def _complete_now(
-        self, popped: Popped, how: Callable[..., Awaitable[None]], arguments: tuple[object, ...]
+        self,
+        popped: PoppedMessage,
+        how: Callable[..., Awaitable[None]],
+        arguments: tuple[object, ...],
     ) -> None:
         try:
             while popped.is_renewing:
@@ -323,18 +326,18 @@ class PopConsumer:
             self._completing -= 1
             self._tell()
 
-    async def _ack(self, popped: Popped) -> None:
+    async def _ack(self, popped: PoppedMessage) -> None:
         await self._acknowledger.acknowledge(popped.message.queue, popped.handle)
 
-    async def _change(self, popped: Popped, after_s: float) -> None:
+    async def _change(self, popped: PoppedMessage, after_s: float) -> None:
         await popped.change_time(self._services.asker, self.group, after_s)
 
-    async def _suspend(self, popped: Popped, after_s: float) -> None:
+    async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
         """Return a message that was not attempted."""
         if popped.until > anyio.current_time():
             await popped.change_time(self._services.asker, self.group, after_s, suspend=True)
 
-    async def _dead_letter(self, popped: Popped) -> None:
+    async def _dead_letter(self, popped: PoppedMessage) -> None:
         message = popped.message
         request = SendBack(
             offset=parse_offset_message_id(message.offset_message_id)[2],
@@ -472,7 +475,7 @@ class PopConsumer:
                 self._sends_own_time ^= {queue}
             await anyio.sleep(UNHELD_PAUSE_S)
 
-    def _messages_of(self, queue: Queue, reply: Reply[PopReply]) -> list[Popped]:
+    def _messages_of(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
         now = anyio.current_time()
         until = now + reply.header.invisible_time / 1000
         try:
@@ -487,14 +490,14 @@ class PopConsumer:
                 record = evolve(record, topic=queue.topic)
             message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), self)
             found.append(
-                Popped(
+                PoppedMessage(
                     message=message, handle=handle, since=now, since_ms=handle.pop_ms, until=until
                 )
             )
         return found
 
-    def _take(self, subscription: Subscription, found: Sequence[Popped]) -> None:
-        by_queue: dict[StoredQueue, list[Popped]] = {}
+    def _take(self, subscription: Subscription, found: Sequence[PoppedMessage]) -> None:
+        by_queue: dict[StoredQueue, list[PoppedMessage]] = {}
         for popped in found:
             if subscription.wants(popped.message.tag):
                 by_queue.setdefault(popped.stored_queue, []).append(popped)
@@ -521,7 +524,7 @@ class PopConsumer:
         """
         self.stop()
         self._loops.cancel()
-        parked: Sequence[Popped] = ()
+        parked: Sequence[PoppedMessage] = ()
         with anyio.move_on_after(CLOSE_S / 2, shield=True):
             await self._wait_for_pops(max(self._asked_at.values(), default=0.0) + RESPONSE_S)
             self._is_leaving = True
@@ -546,7 +549,7 @@ class PopConsumer:
             while self._asked_at:
                 await self._wait()
 
-    async def _return_now(self, unseen: Sequence[Popped]) -> None:
+    async def _return_now(self, unseen: Sequence[PoppedMessage]) -> None:
         """Make messages that were not handed out visible immediately, and wait for the broker."""
         self._completing += len(unseen)
         async with anyio.create_task_group() as calls:

@@ -15,8 +15,8 @@ from dledger_py.client.errors import (
 from dledger_py.client.messages import Message, as_message, checked_text
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From, Selection, Sql
-from dledger_py.client.transport.queue_requests import Asker
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.heartbeats import SQL_EXPRESSION, TAG_EXPRESSION
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.offsets import (
@@ -78,7 +78,7 @@ class PullResult:
 class Puller:
     """Reads queues by offset."""
 
-    def __init__(self, routes: Routes, asker: Asker) -> None:
+    def __init__(self, routes: RouteCache, asker: QueueRequester) -> None:
         self._routes = routes
         self._asker = asker
         self._checked_filter = ("", "*")  # the last one, so that a loop of pulls warns once

@@ -36,9 +36,9 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.message_trace import Tracer
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.heartbeats import Membership
-from dledger_py.client.transport.queue_requests import Asker
-from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.heartbeats import Heartbeats
+from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.commands.transactions import (
@@ -131,15 +131,15 @@ class _Half:
     end: EndTransaction
 
 
-class Transactions:
+class TransactionProducer:
     """The transactions of one client, and the answers to brokers that ask about them."""
 
     def __init__(
         self,
         tasks: Starter,
         producer: Sender,
-        asker: Asker,
-        membership: Membership,
+        asker: QueueRequester,
+        membership: Heartbeats,
         group: str,
         check: Check | None,
         tracer: Tracer | None,
@@ -266,10 +266,10 @@ class Transactions:
         self._verdict(half.unique_id, state)
         refusals = 0
 
-        def judge(code: int) -> Verdict:
+        def judge(code: int) -> RetryDecision:
             nonlocal refusals
             refusals += code == ResponseCode.SYSTEM_ERROR
-            return Verdict.GIVE_UP if refusals >= REFUSALS_MAX else retry.judge_read(code)
+            return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.judge_read(code)
 
         request = evolve(half.end, commit_or_rollback=state.value)
         await self._asker.ask(half.queue, request, timeout_s, judge=judge)

@@ -18,7 +18,7 @@ from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console import assets
 from dledger_py.console.checks import HEADERS, Rejected, is_own_host, read_form
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages import (
     cluster,
     errors,
@@ -30,11 +30,11 @@ from dledger_py.console.pages import (
     sign_in,
     topics,
 )
-from dledger_py.console.sessions import Sessions, new_cookie
+from dledger_py.console.sessions import LoginSessions, new_cookie
 
 log = structlog.get_logger()
 
-Page = Callable[[Visit], Awaitable[Response]]
+Page = Callable[[PageRequest], Awaitable[Response]]
 
 PAGES: Final[Mapping[str, Page]] = {
     "/": cluster.overview,
@@ -82,7 +82,7 @@ async def open_app(
     templates = await trio.to_thread.run_sync(assets.load_templates)
     async with trio.open_nursery() as nursery:
         dispatcher = _Dispatcher(
-            Sessions(nursery, name_servers, find_context(tls)),
+            LoginSessions(nursery, name_servers, find_context(tls)),
             templates,
             frozenset(each.lower() for each in host_names),
             trio.CapacityLimiter(PAGES_AT_ONCE),
@@ -99,7 +99,7 @@ async def open_app(
 
 @define(eq=False)
 class _Dispatcher:
-    sessions: Sessions
+    sessions: LoginSessions
     templates: Environment
     host_names: frozenset[str]
     limiter: trio.CapacityLimiter
@@ -110,7 +110,7 @@ class _Dispatcher:
             return PlainTextResponse(advice, 421, HEADERS)
         name = f"dledger-console-{request.scope['server'][1]}"  # cookies do not tell ports apart
         cookie = request.cookies.get(name, "")[:64] or new_cookie()
-        visit = Visit(
+        visit = PageRequest(
             request=request,
             fields=request.query_params,
             cookie=cookie,
@@ -133,7 +133,7 @@ class _Dispatcher:
         response.headers.update(HEADERS)
         return response
 
-    async def _open(self, page: Page, visit: Visit) -> Response:
+    async def _open(self, page: Page, visit: PageRequest) -> Response:
         if visit.request.method == "POST":
             visit.fields = await read_form(visit.request, self.sessions.token_of(visit.cookie))
         async with self.limiter:
@@ -141,7 +141,7 @@ class _Dispatcher:
                 await self._survey(visit)
             return await page(visit)
 
-    async def _survey(self, visit: Visit) -> None:
+    async def _survey(self, visit: PageRequest) -> None:
         """Find the servers that hang, and end a session whose keys are valid no more."""
         if not visit.is_refresh:
             visit.viewer.forget_answers()

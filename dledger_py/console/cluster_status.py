@@ -9,7 +9,7 @@ from dledger_py.admin.records import raft_states
 
 
 @frozen
-class BrokerGroup:
+class BrokerGroupStatus:
     """One broker group, with its members in the order of their names."""
 
     health: GroupHealth
@@ -64,17 +64,19 @@ class BrokerGroup:
 
 
 @frozen
-class Survey:
+class ClusterStatus:
     """What name servers and members said, and what that means."""
 
     health: Health
-    groups: tuple[BrokerGroup, ...]
+    groups: tuple[BrokerGroupStatus, ...]
 
     @classmethod
-    def of(cls, health: Health, members: Sequence[MemberState]) -> "Survey":
+    def of(cls, health: Health, members: Sequence[MemberState]) -> "ClusterStatus":
         ordered = sorted(members, key=lambda each: (len(each.node), each.node, each.address))
         groups = (
-            BrokerGroup(group, tuple(m for m in ordered if m.broker_name == group.broker_name))
+            BrokerGroupStatus(
+                group, tuple(m for m in ordered if m.broker_name == group.broker_name)
+            )
             for group in health.groups
         )
         return cls(health, tuple(groups))
@@ -88,7 +90,7 @@ class Survey:
             if not group.is_measured and not group.health.reached_node
         ]
 
-    def group(self, name: str) -> BrokerGroup:
+    def group(self, name: str) -> BrokerGroupStatus:
         """**Raises** UnknownName."""
         for each in self.groups:
             if each.name == name:

@@ -23,7 +23,7 @@ PROBE_PAUSE_S: Final = 1.0
 
 
 @define(eq=False)
-class Connections:
+class ConsoleConnections:
     """The connections of one user."""
 
     _pool: Pool
@@ -87,7 +87,7 @@ class Connections:
 class Reader(Admin):
     """Reads from the members that answer. Changes take a plain `Admin`, which skips no group."""
 
-    connections: Connections = field(kw_only=True)
+    connections: ConsoleConnections = field(kw_only=True)
 
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes = b""

@@ -15,9 +15,9 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from dledger_py.client import Queue
 from dledger_py.client.errors import Refused
 from dledger_py.console.checks import Rejected
-from dledger_py.console.cluster_status import Survey
+from dledger_py.console.cluster_status import ClusterStatus
 from dledger_py.console.formats import link
-from dledger_py.console.sessions import Sessions
+from dledger_py.console.sessions import LoginSessions
 from dledger_py.console.viewer import Viewer
 
 log = structlog.get_logger()
@@ -40,17 +40,17 @@ class Slice(Generic[T]):
 
 
 @define(kw_only=True, eq=False)
-class Visit:
+class PageRequest:
     """What every page gets. The methods that read fields raise `Rejected`."""
 
     request: Request
     fields: QueryParams
     """Of the address, or of the form that was posted."""
     cookie: str
-    sessions: Sessions
+    sessions: LoginSessions
     viewer: Viewer
     templates: Environment
-    survey: Survey | None = None
+    survey: ClusterStatus | None = None
     """None if the user may not see the cluster's servers."""
 
     @property

@@ -17,7 +17,13 @@ from dledger_py.runtime import descriptors, logs, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.certificates import Expiry, WatchedFiles, first_expiry
 from dledger_py.runtime.host import RealHost
-from dledger_py.runtime.port_checks import CannotListen, NameWaiter, Wanted, is_loopback, listen_at
+from dledger_py.runtime.port_checks import (
+    CannotListen,
+    ListenAddress,
+    NameWaiter,
+    is_loopback,
+    listen_at,
+)
 
 log = structlog.get_logger()
 
@@ -78,11 +84,11 @@ class _Https:
     expires: Expiry | None
 
 
-def _wanted(listen: str) -> Wanted:
+def _wanted(listen: str) -> ListenAddress:
     host, _, port = listen.rpartition(":")
     if not (port.isascii() and port.isdecimal() and int(port) < 65536):
         raise ValueError(f"--listen {listen!r}: a port or host:port is expected")
-    return Wanted(setting="--listen", host=host.strip("[]") or "127.0.0.1", port=int(port))
+    return ListenAddress(setting="--listen", host=host.strip("[]") or "127.0.0.1", port=int(port))
 
 
 def _watch_https(certificate: str | None, key: str | None) -> WatchedFiles[_Https] | None:

@@ -21,7 +21,7 @@ def new_cookie() -> str:
     return secrets.token_urlsafe(32)
 
 
-class Sessions:
+class LoginSessions:
     """Viewers by the cookie of their browser. All other browsers share the anonymous one."""
 
     def __init__(self, nursery: trio.Nursery, name_servers: str, tls: ssl.SSLContext | None):

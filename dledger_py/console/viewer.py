@@ -21,8 +21,8 @@ from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.pool import Pool
-from dledger_py.console.cluster_status import Survey
-from dledger_py.console.connections import Connections, Reader
+from dledger_py.console.cluster_status import ClusterStatus
+from dledger_py.console.connections import ConsoleConnections, Reader
 from dledger_py.console.history import KEPT_S, SAMPLE_S, History
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
@@ -55,7 +55,7 @@ class Viewer:
             "tls": tls or False,
         }
         self._pool = Pool(nursery, credentials=credentials, tls=tls)
-        connections = Connections(self._pool, nursery)
+        connections = ConsoleConnections(self._pool, nursery)
         self.reader = Reader(
             name_servers, READ_TIMEOUT_S, connections=connections, **self._security
         )
@@ -104,11 +104,11 @@ class Viewer:
     def forget_answers(self) -> None:
         self._answers.clear()
 
-    async def survey(self) -> Survey:
+    async def survey(self) -> ClusterStatus:
         """**Raises** AccessDenied; servers that do not answer are part of the result."""
         return await self.recent("survey", SURVEY_REUSED_S, self._survey)
 
-    async def _survey(self) -> Survey:
+    async def _survey(self) -> ClusterStatus:
         name_servers = await self.impatient_reader.name_server_states()
         if any(each.info for each in name_servers):
             self._known = name_servers
@@ -120,7 +120,7 @@ class Viewer:
                     raise each.error
         members = await self.impatient_reader.members_known_to(self._known) if self._known else ()
         stable = await self.impatient_reader.stable_address_states(self._known, members)
-        survey = Survey.of(judge(name_servers, members, stable=stable), members)
+        survey = ClusterStatus.of(judge(name_servers, members, stable=stable), members)
         if any(each.failure is None for each in members):
             now_s = trio.current_time()
             self.history.stored.add(now_s, sum(each.stored_per_s for each in survey.groups))

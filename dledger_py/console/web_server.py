@@ -18,7 +18,7 @@ from hypercorn.trio.worker_context import WorkerContext
 from starlette.applications import Starlette
 
 from dledger_py.runtime.addresses import join_address
-from dledger_py.runtime.descriptors import Slot, connection_budget
+from dledger_py.runtime.descriptors import ConnectionSlot, connection_budget
 from dledger_py.runtime.system import TCP_USER_TIMEOUT
 
 log = structlog.get_logger()
@@ -66,7 +66,10 @@ async def serve_app(
 
 
 async def _serve(
-    app: Starlette, accepted: trio.socket.SocketType, slot: Slot, https: ssl.SSLContext | None
+    app: Starlette,
+    accepted: trio.socket.SocketType,
+    slot: ConnectionSlot,
+    https: ssl.SSLContext | None,
 ) -> None:
     async def answer(scope: Any, receive: Any, send: Any) -> None:
         slot.used = True

@@ -20,7 +20,7 @@ from dledger_py.embedded.options import LOOPBACK, address
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.runtime import logs, process
 from dledger_py.runtime.interfaces import own_address
-from dledger_py.runtime.port_checks import CannotListen, Wanted, is_loopback, listen_at
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, is_loopback, listen_at
 from dledger_py.runtime.settings import SettingsError
 
 METRICS_PORT: Final = 5557
@@ -70,7 +70,7 @@ async def _serve_beside(cluster: Cluster, options: Options, arguments: Arguments
 
     def listen(option: str, given: int | None, default: int) -> socket.socket:
         port = arguments.choose_port(option, given, default)
-        return listen_at(Wanted(setting=option, host=host, port=port))
+        return listen_at(ListenAddress(setting=option, host=host, port=port))
 
     with (
         listen("--console-port", arguments.console_port, console.DEFAULT_PORT) as pages,

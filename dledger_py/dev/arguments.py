@@ -9,7 +9,7 @@ from attrs import frozen
 
 from dledger_py.embedded import Options
 from dledger_py.embedded.options import NODE_COUNTS
-from dledger_py.runtime.port_checks import CannotListen, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
 
 log = structlog.get_logger()
 
@@ -46,7 +46,7 @@ class Arguments:
         if members in NODE_COUNTS and members != self.nodes:
             raise ValueError(f"{self.data} was made with --nodes {members}, not {self.nodes}")
         # Never another port: programs would talk to the server that has this one.
-        listen_at(Wanted(setting="--host, --port", host=self.host, port=self.port)).close()
+        listen_at(ListenAddress(setting="--host, --port", host=self.host, port=self.port)).close()
         first = self.broker_port
         return Options(
             nodes=self.nodes,
@@ -67,7 +67,7 @@ class Arguments:
         if given is not None or not self.port:
             return given or 0
         try:
-            listen_at(Wanted(setting=option, host=self.host, port=default)).close()
+            listen_at(ListenAddress(setting=option, host=self.host, port=default)).close()
         except CannotListen:
             log.warning("dev.port_replaced", option=option, taken=default)
             return 0

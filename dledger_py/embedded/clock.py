@@ -24,7 +24,7 @@ from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import POLL_S, TIMEOUT_S, Group
 from dledger_py.embedded.journal import Journal
-from dledger_py.embedded.logs import Source, logged_as, logger
+from dledger_py.embedded.logs import LogSource, logged_as, logger
 from dledger_py.embedded.reactions import Reaction, Reactions
 from dledger_py.storage.formats import End
 
@@ -97,7 +97,7 @@ class Clock:
 
     async def wait_for_step(self, limit_ms: int) -> bool:
         """Whether anything is due within the limit; if so, clients have reacted on return."""
-        with logged_as(Source("clock")):
+        with logged_as(LogSource("clock")):
             if _next_due_in_ms(await self._run_due(), limit_ms + 1) > limit_ms:
                 return False
             await self._wait_reactions(PATIENCE_S)
@@ -125,7 +125,7 @@ class Clock:
     @asynccontextmanager
     async def _moving(self) -> AsyncIterator[None]:
         async with self._lock:
-            with logged_as(Source("clock")):
+            with logged_as(LogSource("clock")):
                 try:
                     yield
                 finally:

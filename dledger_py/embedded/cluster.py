@@ -16,7 +16,7 @@ from dledger_py.embedded.clock import Clock
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import Group
 from dledger_py.embedded.host import EmbeddedHost
-from dledger_py.embedded.logs import SOURCE, Source, diverted_logs, logged_as
+from dledger_py.embedded.logs import SOURCE, LogSource, diverted_logs, logged_as
 from dledger_py.embedded.member import Member
 from dledger_py.embedded.network import Network
 from dledger_py.embedded.options import LOOPBACK, Layout, Options, address
@@ -107,16 +107,16 @@ class Cluster:
         await self._nursery.start(self._run_name_server)
         for member in self.group.members.values():
             await self._nursery.start(member.run)
-        with logged_as(Source("cluster")):
+        with logged_as(LogSource("cluster")):
             await self.group.wait_started()
         self._nursery.start_soon(self._run_proxy)
 
     async def _run_name_server(self, task_status: trio.TaskStatus[object]) -> None:
-        SOURCE.set(Source(NAME_SERVER))
+        SOURCE.set(LogSource(NAME_SERVER))
         await self.name_server.run(task_status)
 
     async def _run_proxy(self) -> None:
-        SOURCE.set(Source(PROXY))
+        SOURCE.set(LogSource(PROXY))
         config, listener = self._config.proxy_config(), self._network.take(self._grpc_port)
         assert config is not None
         assert listener is not None

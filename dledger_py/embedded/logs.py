@@ -16,14 +16,14 @@ from structlog.typing import EventDict
 
 
 @define(eq=False)
-class Source:
+class LogSource:
     """A server as its log lines name it. A killed one is silent while its tasks end."""
 
     name: str
     silent: bool = False
 
 
-SOURCE: Final[ContextVar[Source | None]] = ContextVar("embedded server", default=None)
+SOURCE: Final[ContextVar[LogSource | None]] = ContextVar("embedded server", default=None)
 """The server that the current task belongs to."""
 
 logger = logging.getLogger("dledger_py.embedded")
@@ -46,7 +46,7 @@ def diverted_logs() -> Iterator[None]:
 
 
 @contextmanager
-def logged_as(source: Source) -> Iterator[None]:
+def logged_as(source: LogSource) -> Iterator[None]:
     """For a call into the servers from one of the program's own tasks."""
     token = SOURCE.set(source)
     try:

@@ -11,7 +11,7 @@ from dledger_py.broker.settings.group_identity import check_founders, note_found
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.host import EmbeddedHost
-from dledger_py.embedded.logs import SOURCE, Source, logged_as
+from dledger_py.embedded.logs import SOURCE, LogSource, logged_as
 from dledger_py.embedded.memory_files import MemoryFiles
 from dledger_py.embedded.network import Network
 from dledger_py.remoting.memory_budget import MemoryBudget
@@ -56,7 +56,7 @@ class Member:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until killed. **Raises** ClusterError where a process would have ended itself."""
         async with self._running:
-            self._source = Source(self.name)
+            self._source = LogSource(self.name)
             SOURCE.set(self._source)
             host = EmbeddedHost(self.name, self._network, self._offset, in_memory=self._in_memory)
             self._host = host

@@ -8,7 +8,7 @@ from typing import Any, Final
 import trio
 from attrs import define, field
 
-from dledger_py.runtime.port_checks import Wanted, listen_at
+from dledger_py.runtime.port_checks import ListenAddress, listen_at
 
 ATTEMPTS_MAX: Final = 20
 
@@ -31,7 +31,7 @@ class Network:
 
     def reserve(self, owner: str, host: str, port: int = 0) -> int:
         """Listen at this port, or at a free one. **Raises** CannotListen."""
-        wanted = Wanted(setting=owner, host=host, port=port)
+        wanted = ListenAddress(setting=owner, host=host, port=port)
         listener = listen_at(wanted)
         with ExitStack() as rejected:
             for _ in range(ATTEMPTS_MAX):

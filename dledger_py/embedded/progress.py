@@ -8,7 +8,7 @@ from dledger_py.embedded.journal import is_for
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 
 
-class GroupProgress:
+class ConsumerProgress:
     """Valid until the next checkpoint. The broker learns of an acknowledgement only with the next
     commit, so consumers in this process are looked at directly."""
 

@@ -13,7 +13,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.produce.half_records import read_half
 from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.journal import Journal, failures, is_kept
-from dledger_py.embedded.progress import GroupProgress
+from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION, MessageModel
 from dledger_py.remoting.wire import properties as props
 
@@ -56,18 +56,18 @@ class Reactions:
         """Those that only the caller receives for: they do nothing while it waits."""
         return {each.group for each in self._groups() if self._is_idle(each)}
 
-    def _groups(self) -> list[GroupProgress]:
+    def _groups(self) -> list[ConsumerProgress]:
         names = {each.name for each in self.broker.client_table.consumer_groups()}
         names |= {probe.group for probe in tuple(self.watch.probes)}
         # A proxy registers its consumers a moment after their first pop.
         popping = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
         names |= {name for name in popping if name not in self.watch.subscriptions}
-        return [GroupProgress(name, self.broker, self.watch) for name in names]
+        return [ConsumerProgress(name, self.broker, self.watch) for name in names]
 
-    def _is_idle(self, group: GroupProgress) -> bool:
+    def _is_idle(self, group: ConsumerProgress) -> bool:
         return _is_local(group) and not any(each.runs_beside(self.caller) for each in group.probes)
 
-    def _of_consumers(self, group: GroupProgress) -> Iterator[Reaction]:
+    def _of_consumers(self, group: ConsumerProgress) -> Iterator[Reaction]:
         if group.connected and group.connected.message_model is MessageModel.BROADCASTING:
             return  # the broker delivers nothing again
         ready = (
@@ -103,7 +103,7 @@ class Reactions:
                 yield Reaction(f"group {group} to answer check {half.checks}", position)
 
 
-def _is_local(group: GroupProgress) -> bool:
+def _is_local(group: ConsumerProgress) -> bool:
     """Whether all its consumers are watched."""
     connected = len(group.connected.clients) if group.connected else 0
     return len(group.probes) >= max(1, connected)

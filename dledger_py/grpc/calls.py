@@ -5,7 +5,7 @@ from enum import IntEnum
 from typing import Protocol
 
 
-class Call(Protocol):
+class GrpcCall(Protocol):
     """One call of any shape. Messages are serialized protobuf."""
 
     @property
@@ -43,7 +43,7 @@ class Call(Protocol):
 class Service(Protocol):
     """Answers calls."""
 
-    async def serve(self, call: Call, /) -> None:
+    async def serve(self, call: GrpcCall, /) -> None:
         """Answer one call in a task of its own; returning ends it with the status ``OK``.
 
         A reset, the deadline and a lost connection cancel the task.

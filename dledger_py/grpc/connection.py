@@ -13,7 +13,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from dledger_py.grpc import frames, headers
-from dledger_py.grpc.frames import ErrorCode, FrameReader, Http2Error, Setting, encode_frame
+from dledger_py.grpc.frames import ErrorCode, Http2Error, Http2FrameReader, Setting, encode_frame
 from dledger_py.grpc.header_decoder import HeaderDecoder
 from dledger_py.grpc.stream import Stream
 
@@ -36,13 +36,13 @@ RAPID_RESET_S: Final = 1.0
 """The reset of an older call is not counted: clients cancel many when brokers are slow."""
 
 
-class Connection:
+class Http2Connection:
     """Its server passes on what the socket has, and sends `take_output`."""
 
     def __init__(self, server: GrpcServer, remote: tuple[str, int], now_s: float) -> None:
         self.server = server
         self.remote = remote
-        self.reader = FrameReader()
+        self.reader = Http2FrameReader()
         self.streams: dict[int, Stream] = {}
         self.unauthenticated = False
         self.heard_s = self.used_s = now_s  # the last bytes of the client, and the last call

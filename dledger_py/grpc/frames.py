@@ -93,7 +93,7 @@ class Http2Error(Exception):
         self.code = code
 
 
-class FrameReader:
+class Http2FrameReader:
     """Splits a client's bytes into frames. HEADERS has the whole header block as its payload."""
 
     def __init__(self) -> None:

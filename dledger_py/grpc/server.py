@@ -21,7 +21,7 @@ import trio
 from attrs import Factory, define
 
 from dledger_py.grpc.calls import GrpcStatus, Service
-from dledger_py.grpc.connection import OUT_BYTES, Connection
+from dledger_py.grpc.connection import OUT_BYTES, Http2Connection
 from dledger_py.grpc.frames import ErrorCode, Http2Error
 from dledger_py.grpc.headers import encode_trailers
 from dledger_py.grpc.limits import GrpcLimits
@@ -34,7 +34,7 @@ from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
 from dledger_py.runtime import system
 from dledger_py.runtime.addresses import join_address
-from dledger_py.runtime.descriptors import Slot, connection_budget
+from dledger_py.runtime.descriptors import ConnectionSlot, connection_budget
 from dledger_py.runtime.host import Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
@@ -58,7 +58,7 @@ class _Transport:
     """The socket of a connection."""
 
     socket: Socket
-    slot: Slot
+    slot: ConnectionSlot
     handshake: trio.CancelScope = Factory(trio.CancelScope)
     events: int = 0  # that epoll watches; none until TLS or plain text is established
     unsent: memoryview = _NOTHING
@@ -88,11 +88,11 @@ class GrpcServer:
         self._tls = tls
         self._authenticates = authenticates
         self._balancers = TrustedBalancers(proxy_protocol_from)
-        self._transports: dict[Connection, _Transport] = {}
-        self._by_descriptor: dict[int, Connection] = {}
-        self._handshakes: PendingConnections[Connection] = PendingConnections()
-        self._unauthenticated: PendingConnections[Connection] = PendingConnections()
-        self._dirty: set[Connection] = set()
+        self._transports: dict[Http2Connection, _Transport] = {}
+        self._by_descriptor: dict[int, Http2Connection] = {}
+        self._handshakes: PendingConnections[Http2Connection] = PendingConnections()
+        self._unauthenticated: PendingConnections[Http2Connection] = PendingConnections()
+        self._dirty: set[Http2Connection] = set()
         self._flusher = trio.lowlevel.ParkingLot()
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._log_limit = LogLimit()
@@ -137,22 +137,22 @@ class GrpcServer:
     def start_call(self, stream: Stream) -> None:
         self._nursery.start_soon(stream.run, self._service, name="grpc call")
 
-    def flush_soon(self, connection: Connection) -> None:
+    def flush_soon(self, connection: Http2Connection) -> None:
         """Send what the connection has written, and count its memory."""
         if not self._dirty:
             self._flusher.unpark()
         self._dirty.add(connection)
 
-    def mark_authenticated(self, connection: Connection) -> None:
+    def mark_authenticated(self, connection: Http2Connection) -> None:
         connection.unauthenticated = False
         self._unauthenticated.discard(connection)
         self._mark_used(connection)
 
-    def _mark_used(self, connection: Connection) -> None:
+    def _mark_used(self, connection: Http2Connection) -> None:
         if transport := self._transports.get(connection):
             transport.slot.used = True
 
-    def may_log(self, connection: Connection, reason: str) -> bool:
+    def may_log(self, connection: Http2Connection, reason: str) -> bool:
         return self._log_limit.allows(connection.remote[0], reason, trio.current_time())
 
     # --- accepting -------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ class GrpcServer:
 
     def _admit(self, sock: Socket, remote: tuple[str, int]) -> None:
         limits, now_s = self.limits, trio.current_time()
-        connection = Connection(self, remote, now_s)
+        connection = Http2Connection(self, remote, now_s)
         close = partial(self._close, connection, "no call yet, and too many connections")
         slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None and self._unauthenticated:
@@ -197,7 +197,7 @@ class GrpcServer:
             self._close(pending.loser_by_count(), "too many connections")
         self._nursery.start_soon(self._establish, connection, transport)
 
-    async def _establish(self, connection: Connection, transport: _Transport) -> None:
+    async def _establish(self, connection: Http2Connection, transport: _Transport) -> None:
         sock = transport.socket
         assert isinstance(sock, socket.socket), "simulations have no gRPC"
         with transport.handshake:
@@ -218,7 +218,7 @@ class GrpcServer:
             if transport.socket is not sock:  # epoll cannot know what came with the handshake
                 self._read(connection)
 
-    async def _read_proxy_header(self, connection: Connection, sock: socket.socket) -> bytes:
+    async def _read_proxy_header(self, connection: Http2Connection, sock: socket.socket) -> bytes:
         """Returns what was read of the client's own data: HTTP/2's preface starts with the same two
         letters as a header. **Raises** ProxyHeaderError, OSError."""
         if connection.remote[0] not in self._balancers:
@@ -245,7 +245,7 @@ class GrpcServer:
                     self._read(connection)
                 self._flush(connection)
 
-    def _read(self, connection: Connection) -> None:
+    def _read(self, connection: Http2Connection) -> None:
         size = 0
         try:
             if not connection.reader.has_backlog:
@@ -272,7 +272,7 @@ class GrpcServer:
             for connection in dirty:
                 self._flush(connection)
 
-    def _flush(self, connection: Connection) -> None:
+    def _flush(self, connection: Http2Connection) -> None:
         if (transport := self._transports.get(connection)) is None:
             return
         try:
@@ -291,7 +291,7 @@ class GrpcServer:
 
     # --- closing ---------------------------------------------------------------------------------
 
-    def _count_memory(self, connection: Connection) -> None:
+    def _count_memory(self, connection: Http2Connection) -> None:
         budget, pending = self.budget, self._unauthenticated
         budget.count(connection)
         if connection.unauthenticated:
@@ -322,13 +322,13 @@ class GrpcServer:
                 elif now_s - connection.used_s >= limits.idle_timeout_s:
                     self._close(connection, "idle", ErrorCode.NO_ERROR)
 
-    def _keep_alive(self, connection: Connection, silent_s: float) -> None:
+    def _keep_alive(self, connection: Http2Connection, silent_s: float) -> None:
         if not connection.pinged and silent_s >= self.limits.keepalive_s:
             connection.ping()
         elif silent_s >= 2 * self.limits.keepalive_s:
             self._close(connection, "no answer to a PING", ErrorCode.CANCEL)
 
-    def _fail(self, connection: Connection, error: Exception) -> None:
+    def _fail(self, connection: Http2Connection, error: Exception) -> None:
         if isinstance(error, Http2Error):
             self._close(connection, str(error), error.code)
         elif isinstance(error, TlsError):
@@ -343,7 +343,10 @@ class GrpcServer:
             self._close(connection, "an error in the server", ErrorCode.INTERNAL_ERROR)
 
     def _close(
-        self, connection: Connection, reason: str, code: ErrorCode = ErrorCode.ENHANCE_YOUR_CALM
+        self,
+        connection: Http2Connection,
+        reason: str,
+        code: ErrorCode = ErrorCode.ENHANCE_YOUR_CALM,
     ) -> None:
         """Close at once, with a GOAWAY if the socket takes it."""
         if (transport := self._transports.pop(connection, None)) is None:
@@ -367,7 +370,7 @@ class GrpcServer:
         self.budget.forget(connection)
 
 
-def _send(connection: Connection, transport: _Transport) -> None:
+def _send(connection: Http2Connection, transport: _Transport) -> None:
     """Send once. Afterwards `unsent` is empty only if nothing can be sent. **Raises** OSError."""
     unsent = transport.unsent or memoryview(connection.take_output())
     if not unsent:

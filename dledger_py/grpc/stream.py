@@ -21,7 +21,7 @@ from dledger_py.grpc.calls import GrpcError, GrpcStatus, Service
 from dledger_py.grpc.frames import INITIAL_WINDOW_BYTES, ErrorCode, Http2Error
 
 if TYPE_CHECKING:
-    from dledger_py.grpc.connection import Connection
+    from dledger_py.grpc.connection import Http2Connection
 
 log = structlog.get_logger()
 
@@ -36,7 +36,11 @@ class Stream:
     """A `Call` for the service; the other methods are for its connection."""
 
     def __init__(
-        self, connection: Connection, stream_id: int, metadata: dict[str, str], header_bytes: int
+        self,
+        connection: Http2Connection,
+        stream_id: int,
+        metadata: dict[str, str],
+        header_bytes: int,
     ) -> None:
         self.id = stream_id
         self.method = metadata[":path"]

@@ -26,7 +26,7 @@ from dledger_py.actors import Actor, Child, Inbox, Restart, Supervisor
 from dledger_py.ledger.admission import Admission
 from dledger_py.ledger.applier import Applier
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.entry_reader import EntryReader
 from dledger_py.ledger.errors import as_fail_stop
@@ -44,7 +44,7 @@ from dledger_py.ledger.pending_proposals import PendingProposals
 from dledger_py.ledger.raft_core import hard_state, start_core
 from dledger_py.ledger.scrubber import Scrubber
 from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
-from dledger_py.ledger.ticker import Ticker
+from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft.membership import MEMBERS_MAX
 from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host, Socket
@@ -71,7 +71,7 @@ class Parts:
     driver: Driver
     applier: Applier
     writer: LogWriter
-    ticker: Ticker
+    ticker: RaftTicker
     links: Links
     members: Members
     snapshots: Snapshots | None
@@ -231,19 +231,19 @@ def _connections(
     host: Host,
 ) -> tuple[GroupAcceptor | PeerListener, Links]:
     """The connections from the other members, and those to them."""
-    credentials = Credentials.of(config)
+    credentials = PeerCredentials.of(config)
     links = Links(config, driver.hello_to, driver.lost, admission.refused, host, credentials)
     if peer_acceptor is not None:
         return GroupAcceptor(peer_acceptor, config.group, admission.admit), links
     return PeerListener(listener, admission.admit, host, credentials), links
 
 
-def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpWatch) -> Ticker:
+def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpWatch) -> RaftTicker:
     def tick() -> None:
         driver.tick()
         watch.tick()
 
-    return Ticker(
+    return RaftTicker(
         config.tick_ms / 1000,
         tick,
         stall_s=config.election_timeout_ms / 1000 / LATE_TICK,

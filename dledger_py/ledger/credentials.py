@@ -23,7 +23,7 @@ from dledger_py.runtime.tls import Contexts, TlsError, TlsFiles, TlsSocket, list
 
 
 @define(eq=False)
-class Credentials:
+class PeerCredentials:
     """One member's certificate, read when it is first needed and whenever its files change."""
 
     node: str
@@ -35,7 +35,7 @@ class Credentials:
         self._watched = WatchedFiles(files, self._load, used_for="members")
 
     @classmethod
-    def of(cls, config: LedgerConfig) -> Credentials | None:
+    def of(cls, config: LedgerConfig) -> PeerCredentials | None:
         """None for a member without TLS."""
         return cls(config.node, config.tls) if config.tls is not None else None
 

@@ -45,7 +45,7 @@ from dledger_py.ledger.peer_frames import Hello, decode_message, encode_head, en
 from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
-from dledger_py.ledger.ticker import Ticker
+from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft import types as raft
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
@@ -79,7 +79,7 @@ class Driver:
     _acceptor: GroupAcceptor | PeerListener
     _entry_reader: Ref[raft.ReadEntries]
     _on_members: Callable[[], None]
-    _ticker: Ticker
+    _ticker: RaftTicker
 
     def __init__(
         self,
@@ -149,7 +149,7 @@ class Driver:
         acceptor: GroupAcceptor | PeerListener,
         entry_reader: Ref[raft.ReadEntries],
         on_members: Callable[[], None],
-        ticker: Ticker,
+        ticker: RaftTicker,
     ) -> None:
         """Set the parts that the driver uses and that report to it. Call it before any event."""
         self._writer = writer

@@ -19,7 +19,7 @@ from attrs import define, field, frozen
 from dledger_py.ledger import details
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.configured_peers import addresses_of, has_moved
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.fetch_frames import (
     PIECE_MAX_BYTES,
     Answer,
@@ -37,9 +37,9 @@ from dledger_py.ledger.fetch_frames import (
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.peer_frames import (
     CHANNEL_FETCH,
-    FrameError,
     FrameReader,
     Hello,
+    PeerFrameError,
     encode_hello,
 )
 from dledger_py.ledger.peer_link import prepare
@@ -98,7 +98,7 @@ class Fetch:
             return decode_answer(*frame)
         except trio.TooSlowError as error:
             raise FetchFailed(f"{self.peer} did not answer within {ANSWER_S:g} s") from error
-        except (FrameError, OSError) as error:
+        except (PeerFrameError, OSError) as error:
             raise FetchFailed(f"{self.peer}: {error}") from error
 
     def _wrong(self, answer: Answer) -> FetchFailed:
@@ -112,7 +112,7 @@ async def open_fetch(
     hello: Hello,
     addresses: Iterable[tuple[str, int]],
     host: Host,
-    credentials: Credentials | None = None,
+    credentials: PeerCredentials | None = None,
 ) -> AsyncIterator[Fetch]:
     """A connection to the fetch channel of `hello.receiver`, at the first of these addresses that
     answers. **Raises** FetchFailed."""
@@ -121,7 +121,10 @@ async def open_fetch(
 
 
 async def dial_channel(
-    hello: Hello, addresses: Iterable[tuple[str, int]], host: Host, credentials: Credentials | None
+    hello: Hello,
+    addresses: Iterable[tuple[str, int]],
+    host: Host,
+    credentials: PeerCredentials | None,
 ) -> FrameStream:
     """Connect to the channel that the hello names. The caller closes the stream. **Raises**
     FetchFailed."""
@@ -141,7 +144,7 @@ async def _dial(
     peer: str,
     addresses: Iterable[tuple[str, int]],
     host: Host,
-    credentials: Credentials | None,
+    credentials: PeerCredentials | None,
 ) -> Socket:
     reasons = []
     for name, port in addresses:
@@ -170,11 +173,11 @@ class FetchSources:
     addresses: dict[str, tuple[str, ...]]
     """Of each member, best first: those of the settings before those of the log, as in
     `members`."""
-    credentials: Credentials | None = field(init=False)
+    credentials: PeerCredentials | None = field(init=False)
 
     @credentials.default
-    def _own(self) -> Credentials | None:
-        return Credentials.of(self.config)
+    def _own(self) -> PeerCredentials | None:
+        return PeerCredentials.of(self.config)
 
     @classmethod
     def of(

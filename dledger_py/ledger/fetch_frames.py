@@ -26,8 +26,8 @@ from attrs import fields, frozen
 from crc32c import crc32c
 
 from dledger_py.ledger.peer_frames import (
-    FrameError,
     FrameReader,
+    PeerFrameError,
     are_integers,
     decode_array,
     encode_array,
@@ -152,7 +152,7 @@ def decode_request(header: bytes, body: bytes) -> Request:
     values = _numbers(header)
     kind = _REQUESTS.get(values[0])
     if kind is None or body or len(values) != 1 + len(_NUMBERS[kind]):
-        raise FrameError(
+        raise PeerFrameError(
             f"no request of the fetch channel: {values!r:.80}, {len(body)} bytes behind"
         )
     return kind(**dict(zip(_NUMBERS[kind], values[1:], strict=True)))
@@ -176,15 +176,17 @@ def decode_answer(header: bytes, body: bytes) -> Answer:
         return Unavailable(reason=body[:REASON_MAX_BYTES].decode(errors="replace"))
     kind = _ANSWERS.get(values[0])
     if kind is None or len(values) != 1 + len(_NUMBERS[kind]):
-        raise FrameError(f"no answer of the fetch channel: {values!r:.80}")
+        raise PeerFrameError(f"no answer of the fetch channel: {values!r:.80}")
     # Any: numbers and bytes side by side.
     named: dict[str, Any] = dict(zip(_NUMBERS[kind], values[1:], strict=True))
     named[_BODIES[kind]] = body
     answer = kind(**named)
     if isinstance(answer, LogRead | SnapshotRead) and not 0 < len(body) <= PIECE_MAX_BYTES:
-        raise FrameError(f"{len(body)} bytes in one answer: 1 to {PIECE_MAX_BYTES} are possible")
+        raise PeerFrameError(
+            f"{len(body)} bytes in one answer: 1 to {PIECE_MAX_BYTES} are possible"
+        )
     if isinstance(answer, SnapshotRead) and crc32c(body) != answer.crc:
-        raise FrameError(f"a piece of snapshot {answer.index} at {answer.offset}: wrong crc")
+        raise PeerFrameError(f"a piece of snapshot {answer.index} at {answer.offset}: wrong crc")
     return answer
 
 
@@ -198,7 +200,7 @@ def decode_refusal(content: bytes) -> str:
     try:
         frames = FrameReader(REFUSAL_MAX_BYTES, first=False).feed(memoryview(content))
         answer = decode_answer(*frames[0]) if frames else None
-    except FrameError:
+    except PeerFrameError:
         return ""
     return answer.reason if isinstance(answer, Unavailable) else ""
 
@@ -206,5 +208,5 @@ def decode_refusal(content: bytes) -> str:
 def _numbers(header: bytes) -> list[int]:
     values = decode_array(header)
     if not values or not are_integers(values):
-        raise FrameError(f"a tag and integers were expected, not {values!r:.80}")
+        raise PeerFrameError(f"a tag and integers were expected, not {values!r:.80}")
     return values

@@ -40,7 +40,7 @@ from dledger_py.ledger.fetch_frames import (
 )
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.machine import StatePlace
-from dledger_py.ledger.peer_frames import FrameError, Hello
+from dledger_py.ledger.peer_frames import Hello, PeerFrameError
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log, Snapshots
 from dledger_py.storage.snapshots import NO_SNAPSHOT
@@ -89,7 +89,7 @@ class FetchServer:
         """Answer until the other side closes. **Raises** FrameError to have the connection closed,
         OSError."""
         if self._fetchers >= FETCHERS_MAX:
-            raise FrameError(f"{self._fetchers} members are fetching already")
+            raise PeerFrameError(f"{self._fetchers} members are fetching already")
         self._fetchers += 1
         log.info("fetch.began", peer=hello.sender)
         sent_bytes = 0
@@ -105,7 +105,7 @@ class FetchServer:
                 with trio.move_on_after(IDLE_S) as timeout:
                     await stream.send(head, body)
                 if timeout.cancelled_caught:
-                    raise FrameError(f"{hello.sender!r} reads nothing")
+                    raise PeerFrameError(f"{hello.sender!r} reads nothing")
                 sent_bytes += len(body)
         finally:
             self._fetchers -= 1

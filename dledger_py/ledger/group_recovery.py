@@ -30,7 +30,7 @@ from dledger_py.ledger.details import decode as decode_details
 from dledger_py.ledger.details import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import Entry, Kind, NodeId
-from dledger_py.runtime.progress import SILENT, Progress
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Corrupt, DirectoryId, FileSystem, Identity, recover
 from dledger_py.storage.backup import read_manifest
 from dledger_py.storage.directory_id import DIRECTORY_ID_BITS, replace_directory_id
@@ -91,7 +91,7 @@ def restore_member(
     group: str | None,
     random_bits: RandomBits,
     on_file: Callable[[BackupFile], None] = lambda file: None,
-    progress: Progress = SILENT,
+    progress: ProgressReporter = SILENT,
 ) -> RecoveredMember:
     """Make the data directory of one initial member of a new group, in a new or empty directory.
 
@@ -119,7 +119,7 @@ def restore_member(
     return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
 
 
-def reach(files: FileSystem, directory: str, progress: Progress = SILENT) -> LogReach:
+def reach(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> LogReach:
     """What would be kept if this member rescued the group. Changes nothing.
 
     **Raises** NoLog; DirectoryInUse; Corrupt if the member would not start; OSError.
@@ -143,7 +143,7 @@ def reach(files: FileSystem, directory: str, progress: Progress = SILENT) -> Log
 
 
 def rescue_member(
-    files: FileSystem, directory: str, random_bits: RandomBits, progress: Progress = SILENT
+    files: FileSystem, directory: str, random_bits: RandomBits, progress: ProgressReporter = SILENT
 ) -> RecoveredMember:
     """Make this member the only one of its group, with the log it has.
 

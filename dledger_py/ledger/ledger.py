@@ -38,7 +38,7 @@ from dledger_py.ledger.errors import (
 )
 from dledger_py.ledger.fetch_client import dial_channel
 from dledger_py.ledger.frame_stream import FrameStream
-from dledger_py.ledger.log_opener import Opening
+from dledger_py.ledger.log_opener import LogOpener
 from dledger_py.ledger.log_writer import WriterStatistics
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView
 from dledger_py.ledger.members import Members
@@ -516,7 +516,7 @@ class Ledger:
     async def _open(self, inbox: Inbox[Never]) -> Recovered | None:
         """The open data directory; None if a stop was requested before that."""
         recovered: Recovered | None = None
-        opening = Opening(
+        opening = LogOpener(
             config=self.config, files=self._files, host=self._host, on_delay=self._refuse_peers
         )
         async with trio.open_nursery() as nursery:

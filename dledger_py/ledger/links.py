@@ -20,7 +20,7 @@ from attrs import define, field
 
 from dledger_py.actors import Child, DynamicSupervisor, StartChild, StopChild, SupervisedTask
 from dledger_py.ledger.config import LedgerConfig, split_address
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.runtime.host import Host
 
@@ -42,7 +42,7 @@ class Links(SupervisedTask):
     on_lost: Callable[[str], None]
     on_refused: Callable[[str, str], None]
     host: Host
-    credentials: Credentials | None
+    credentials: PeerCredentials | None
     supervisor: Child[Any] = field(
         init=False,
         factory=lambda: Child(

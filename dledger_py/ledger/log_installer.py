@@ -71,7 +71,7 @@ class Outcome(Enum):
 
 
 @define(eq=False, kw_only=True)
-class Installing:
+class LogInstaller:
     """One copy into one data directory. `of` is the log to replace or, if that is damaged, the
     position below which all of it is."""
 

@@ -16,8 +16,8 @@ from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import MemberRejected
 from dledger_py.ledger.fetch_client import FetchSources
-from dledger_py.ledger.log_installer import Installing
-from dledger_py.ledger.log_repairer import NeedsCopy, Repairing
+from dledger_py.ledger.log_installer import LogInstaller
+from dledger_py.ledger.log_repairer import LogRepairer, NeedsCopy
 from dledger_py.raft.log_view import LogView
 from dledger_py.runtime.host import Host
 from dledger_py.storage import (
@@ -37,7 +37,7 @@ log = structlog.get_logger()
 
 
 @define(eq=False, kw_only=True)
-class Opening:
+class LogOpener:
     """Opens one member's data directory."""
 
     config: LedgerConfig
@@ -105,7 +105,7 @@ class Opening:
         except Corrupt as error:
             damage = error
         self.on_delay()
-        repairing = Repairing(
+        repairing = LogRepairer(
             config=self.config, identity=identity, files=self.files, host=self.host
         )
         await repairing.run(damage)
@@ -127,8 +127,8 @@ class Opening:
 
     def _installing(
         self, identity: Identity, others: FetchSources, of: LogView | int
-    ) -> Installing:
-        return Installing(
+    ) -> LogInstaller:
+        return LogInstaller(
             config=self.config,
             identity=identity,
             files=self.files,

@@ -61,7 +61,7 @@ LOG_DELAY_S = 5.0
 
 
 @define(eq=False, kw_only=True)
-class Repairing:
+class LogRepairer:
     """The repair of one member's data directory."""
 
     config: LedgerConfig

@@ -48,7 +48,7 @@ from dledger_py.ledger.configured_peers import (
     other_addresses,
 )
 from dledger_py.ledger.details import Details, decode
-from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, FrameError, Hello, encode_hello
+from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, Hello, PeerFrameError, encode_hello
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import decode as decode_configuration
 from dledger_py.raft.types import NodeId
@@ -423,5 +423,5 @@ def _directory_ids(hello: Hello) -> dict[str, int]:
         raise _unreadable(hello, error) from error
 
 
-def _unreadable(hello: Hello, error: ValueError) -> FrameError:
-    return FrameError(f"{hello.sender!r} sent a configuration that cannot be read: {error}")
+def _unreadable(hello: Hello, error: ValueError) -> PeerFrameError:
+    return PeerFrameError(f"{hello.sender!r} sent a configuration that cannot be read: {error}")

@@ -26,7 +26,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import Inbox
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.peer_frames import Hello
 from dledger_py.ledger.peer_listener import PeerListener, Receiver, RequestServer
@@ -40,7 +40,7 @@ class PeerAcceptor:
     """Accepts connections for all groups and passes each to the group that its hello names."""
 
     def __init__(
-        self, listener: Socket, host: Host, credentials: Credentials | None = None
+        self, listener: Socket, host: Host, credentials: PeerCredentials | None = None
     ) -> None:
         """The caller closes `listener`, after everything else has ended."""
         self.listener = listener

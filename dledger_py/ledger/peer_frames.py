@@ -105,7 +105,7 @@ _PLAIN: dict[int, tuple[Callable[..., Message], tuple[str, ...]]] = {
 _ACCEPTED_TAG = _TAGS[AppendAccepted]
 
 
-class FrameError(Exception):
+class PeerFrameError(Exception):
     """A peer sent bytes that are no frame of this protocol. Only its connection is closed."""
 
 
@@ -156,17 +156,17 @@ def decode_hello(header: bytes, body: bytes) -> Hello:
     read."""
     values = decode_array(header)
     if body or len(values) < 2 or values[0] != _HELLO_TAG or not are_integers(values[1:2]):
-        raise FrameError(
+        raise PeerFrameError(
             f"a hello was expected, not {values!r:.80} with {len(body)} bytes behind it"
         )
     if values[1] != PROTOCOL_VERSION:
-        raise FrameError(f"peer protocol {values[1]}, ours is {PROTOCOL_VERSION}")
+        raise PeerFrameError(f"peer protocol {values[1]}, ours is {PROTOCOL_VERSION}")
     fitting = [
         type(value) is kind and (kind is not int or are_integers((value,)))
         for value, kind in zip(values[1:], _HELLO_TYPES, strict=False)
     ]
     if len(values) != 1 + len(_HELLO_TYPES) or not all(fitting):
-        raise FrameError(f"fields of wrong number or types in the hello {values!r:.80}")
+        raise PeerFrameError(f"fields of wrong number or types in the hello {values!r:.80}")
     return Hello(**dict(zip(_HELLO_NAMES, values[1:], strict=True)))
 
 
@@ -207,10 +207,10 @@ def decode_message(header: bytes, body: bytes) -> Message:
     if tag == _ACCEPTED_TAG and len(values) == 4 and not body:  # as below, for the most frequent
         return AppendAccepted(term=values[1], match=values[2], round=values[3])
     if tag not in _PLAIN:
-        raise FrameError(f"no message has the tag {tag}")
+        raise PeerFrameError(f"no message has the tag {tag}")
     kind, names = _PLAIN[tag]
     if body or len(values) != 1 + len(names):
-        raise FrameError(
+        raise PeerFrameError(
             f"{kind.__name__} has {len(names)} fields and no body, "
             f"not {len(values) - 1} and {len(body)} bytes"
         )
@@ -222,13 +222,13 @@ def _decode_integers(header: bytes) -> list[int]:
         return integers
     values = decode_array(header)
     if not values or not are_integers(values):
-        raise FrameError(f"a message is a tag and integers, not {values!r:.80}")
+        raise PeerFrameError(f"a message is a tag and integers, not {values!r:.80}")
     return values
 
 
 def _decode_append(values: list[int], body: bytes) -> AppendEntries:
     if len(values) != 7:
-        raise FrameError(f"Append has 6 fields, not {len(values) - 1}")
+        raise PeerFrameError(f"Append has 6 fields, not {len(values) - 1}")
     _, term, prev_index, prev_term, commit, round_, count = values
     return AppendEntries(
         term=term,
@@ -251,13 +251,13 @@ def split_entries(
     if count == 0 and not body:
         return ()
     if len(body) < ENTRY_HEADER_BYTES:
-        raise FrameError(f"{count} entries in {len(body)} bytes")
+        raise PeerFrameError(f"{count} entries in {len(body)} bytes")
     _, position, crc = peek_place(body)
     walked = walk(body, End(before_index, before_term, position, crc))
     if walked.bad is not None:
-        raise FrameError(f"entries, byte {walked.bad.at}: {walked.bad.reason}")
+        raise PeerFrameError(f"entries, byte {walked.bad.at}: {walked.bad.reason}")
     if len(walked.entries) != count:
-        raise FrameError(f"{count} entries were announced, {len(walked.entries)} are there")
+        raise PeerFrameError(f"{count} entries were announced, {len(walked.entries)} are there")
     view, entries = memoryview(body), []
     for index, term, kind, start, stop in walked.entries:
         payload = view[start + ENTRY_HEADER_BYTES : stop]
@@ -327,11 +327,11 @@ class FrameReader:
     def _lengths(self, data: memoryview | bytearray, at: int) -> tuple[int, int]:
         total, header_length = _LENGTHS.unpack_from(data, at)
         if total >> 16 == _TLS_HANDSHAKE:
-            raise FrameError("speaks TLS, and tls_certificate is not set here")
+            raise PeerFrameError("speaks TLS, and tls_certificate is not set here")
         if not 4 <= total <= self._limit_bytes:
-            raise FrameError(f"a frame of {total} bytes; 4 to {self._limit_bytes} are possible")
+            raise PeerFrameError(f"a frame of {total} bytes; 4 to {self._limit_bytes} are possible")
         if header_length > min(total - 4, HELLO_LIMIT_BYTES):
-            raise FrameError(f"a header of {header_length} bytes in a frame of {total}")
+            raise PeerFrameError(f"a header of {header_length} bytes in a frame of {total}")
         return total, header_length
 
 
@@ -342,9 +342,9 @@ def decode_array(header: bytes) -> list[Any]:
         values = cbor2.loads(header, max_depth=1, allow_indefinite=False)
         canonical = cbor2.dumps(values)
     except (cbor2.CBORError, ValueError, OverflowError, RecursionError) as error:
-        raise FrameError(f"a header that is not CBOR: {header[:32].hex()}") from error
+        raise PeerFrameError(f"a header that is not CBOR: {header[:32].hex()}") from error
     if type(values) is not list or canonical != header:
-        raise FrameError(f"a header that is not one canonical array: {header[:32].hex()}")
+        raise PeerFrameError(f"a header that is not one canonical array: {header[:32].hex()}")
     return values
 
 

@@ -30,7 +30,7 @@ import trio
 from attrs import frozen
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.fetch_frames import (
     REFUSAL_MAX_BYTES,
     decode_refusal,
@@ -86,7 +86,7 @@ class PeerLink(SupervisedTask):
         on_lost: Callable[[str], None],
         on_refused: Callable[[str, str], None] = lambda peer, reason: None,
         host: Host,
-        credentials: Credentials | None = None,
+        credentials: PeerCredentials | None = None,
     ) -> None:
         """`on_refused` gets the reason that the peer gave for closing a connection. Without
         `credentials` there is no TLS."""

@@ -25,13 +25,13 @@ import trio
 from attrs import frozen
 
 from dledger_py.actors import Inbox
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.duplicates import PeerConnection, PeerConnections, Process
 from dledger_py.ledger.fetch_frames import (
     encode_refusal,
 )
 from dledger_py.ledger.frame_stream import FrameStream
-from dledger_py.ledger.peer_frames import FrameError, FrameReader, Hello, decode_hello
+from dledger_py.ledger.peer_frames import FrameReader, Hello, PeerFrameError, decode_hello
 from dledger_py.ledger.peer_link import prepare
 from dledger_py.runtime.addresses import own_address_of
 from dledger_py.runtime.descriptors import FIRST_REQUEST_S
@@ -114,7 +114,7 @@ class PeerListener:
         listener: Socket,
         admit: Callable[[Hello], Receiver | RequestServer | str],
         host: Host,
-        credentials: Credentials | None = None,
+        credentials: PeerCredentials | None = None,
     ) -> None:
         """`admit` returns what reads the frames after a hello, or the reason to refuse it. Without
         `credentials` there is no TLS."""
@@ -202,7 +202,7 @@ class PeerListener:
                     self._unidentified.remove(accepted)
             if identified is not None:
                 await self._read(identified, remote)
-        except FrameError as error:
+        except PeerFrameError as error:
             self._log_refusal(remote, str(error))
             if identified is not None:
                 _send_refusal(identified.sock, str(error))
@@ -244,17 +244,17 @@ class PeerListener:
                     return _Identified(sock, reader, hello, frames, names)
                 await self._host.wait_readable(sock)
             return None
-        raise FrameError(f"no hello within {HELLO_TIMEOUT_S:g} s")
+        raise PeerFrameError(f"no hello within {HELLO_TIMEOUT_S:g} s")
 
     async def _read(self, identified: _Identified, remote: str) -> None:
         """Read this connection, if its hello is accepted, until it ends or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
         reader, frames = identified.reader, identified.frames
         if names is not None and hello.sender not in names:
-            raise FrameError(f"{hello.sender!r} came with a certificate for {listed(names)}")
+            raise PeerFrameError(f"{hello.sender!r} came with a certificate for {listed(names)}")
         receiver = self._admit(hello)
         if isinstance(receiver, str):
-            raise FrameError(receiver)
+            raise PeerFrameError(receiver)
         if isinstance(receiver, RequestServer):
             with trio.CancelScope() as scope:
                 self._request_scopes[scope] = hello.group
@@ -270,7 +270,7 @@ class PeerListener:
         )  # this task serves only this group
         connection = PeerConnection(Process(hello.incarnation, _machine(remote)), hello)
         if (reason := await self._connections.refusal(key, connection)) is not None:
-            raise FrameError(reason)
+            raise PeerFrameError(reason)
         log.info("peer.accepted", peer=peer, remote=remote, incarnation=hello.incarnation)
         receiver.found(hello)
         error: Exception | None = None
@@ -278,7 +278,7 @@ class PeerListener:
         with connection.scope:
             try:
                 await self._read_frames(sock, reader, receiver, peer, frames, connection.scope)
-            except (OSError, FrameError) as raised:
+            except (OSError, PeerFrameError) as raised:
                 error = raised
         if self._connections.ended(key, connection):
             log.info("peer.lost", peer=peer, direction="from")

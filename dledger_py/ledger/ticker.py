@@ -19,7 +19,7 @@ from dledger_py.runtime.histogram import Histogram
 log = structlog.get_logger()
 
 
-class Ticker(SupervisedTask):
+class RaftTicker(SupervisedTask):
     """Calls `tick` every `tick_s` seconds."""
 
     def __init__(

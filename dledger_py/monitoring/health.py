@@ -41,7 +41,7 @@ class Finding:
 
 
 @frozen(kw_only=True)
-class MemberView:
+class MemberReport:
     """What the judge knows of a member."""
 
     broker_name: str
@@ -66,7 +66,7 @@ Routes = Mapping[str, Mapping[int, str]]
 """By name server: the address for each broker id of the group."""
 
 
-def judge_group(members: Sequence[MemberView], routes: Routes) -> tuple[Finding, ...]:
+def judge_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
     """What is missing in the group of these members."""
     leader = next((each for each in members if each.leads), None)
     voters = voters_among(members)
@@ -79,13 +79,15 @@ def judge_group(members: Sequence[MemberView], routes: Routes) -> tuple[Finding,
     return tuple(each for each in findings if each is not None)
 
 
-def voters_among(members: Sequence[MemberView]) -> list[MemberView]:
+def voters_among(members: Sequence[MemberReport]) -> list[MemberReport]:
     """Those that count for a majority; without Raft, all."""
     replicated = any(each.membership for each in members)
     return [each for each in members if each.membership not in ("", "learner") or not replicated]
 
 
-def _broken(name: str, voters: Sequence[MemberView], leader: MemberView | None) -> Finding | None:
+def _broken(
+    name: str, voters: Sequence[MemberReport], leader: MemberReport | None
+) -> Finding | None:
     """The finding that a group cannot store messages, because a majority or a leader is missing."""
     in_touch = any(each.in_touch for each in voters)
     old = [each for each in voters if each.membership != "joining"]
@@ -113,7 +115,9 @@ def _broken(name: str, voters: Sequence[MemberView], leader: MemberView | None) 
     return None
 
 
-def _of_member(member: MemberView, leader: MemberView | None, *, counts: bool) -> Finding | None:
+def _of_member(
+    member: MemberReport, leader: MemberReport | None, *, counts: bool
+) -> Finding | None:
     """The problem of one member; only a note unless the member *counts* for a majority."""
     if member.failure is not None:
         text = f"is down: {member.failure}"
@@ -139,7 +143,7 @@ def _of_member(member: MemberView, leader: MemberView | None, *, counts: bool) -
     )
 
 
-def _of_disk(member: MemberView, leader: MemberView | None) -> Finding | None:
+def _of_disk(member: MemberReport, leader: MemberReport | None) -> Finding | None:
     if not member.disk_low:
         return None
     free, floor = member.disk_free_bytes, member.disk_floor_bytes
@@ -157,7 +161,7 @@ def _of_disk(member: MemberView, leader: MemberView | None) -> Finding | None:
     )
 
 
-def _of_clock(member: MemberView) -> Finding | None:
+def _of_clock(member: MemberReport) -> Finding | None:
     if not member.wrong_clock_ms:
         return None
     return Finding(
@@ -188,7 +192,9 @@ def describe_span(span_ms: int) -> str:
     return f"{span_ms / 1000:.0f} seconds"
 
 
-def _of_routes(leader: MemberView, members: Sequence[MemberView], routes: Routes) -> list[Finding]:
+def _of_routes(
+    leader: MemberReport, members: Sequence[MemberReport], routes: Routes
+) -> list[Finding]:
     """Name servers that do not send clients to the leader, or do not know a member that runs."""
     name = leader.broker_name
     routed = [address for address, ids in routes.items() if ids.get(0) == leader.address]

@@ -8,7 +8,7 @@ from attrs import frozen
 
 from dledger_py.actors import FailStop
 from dledger_py.runtime.addresses import join_address
-from dledger_py.runtime.port_checks import CannotListen, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
 from dledger_py.runtime.settings import setting
 
 log = structlog.get_logger()
@@ -30,12 +30,12 @@ class MetricsSettings:
         if self.listen and not (host and port.isdecimal() and int(port) <= 65535):
             raise ValueError(f"listen = {self.listen!r}: host:port is expected")
 
-    def given_addresses(self) -> list[Wanted]:
+    def given_addresses(self) -> list[ListenAddress]:
         """The address in `listen`, if there is one and metrics are on."""
         if not (self.enabled and self.listen):
             return []
         host, _, port = self.listen.rpartition(":")
-        return [Wanted(setting="metrics.listen", host=host.strip("[]"), port=int(port))]
+        return [ListenAddress(setting="metrics.listen", host=host.strip("[]"), port=int(port))]
 
     def open_port(
         self, host: str, port: int, *, protected: bool, own_ports: Collection[int]
@@ -50,7 +50,7 @@ class MetricsSettings:
         """
         if not self.enabled:
             return None
-        default = Wanted(
+        default = ListenAddress(
             setting="metrics.listen", host="127.0.0.1" if protected else host.strip("[]"), port=port
         )
         (wanted,) = self.given_addresses() or [default]

@@ -23,7 +23,7 @@ class HotPath(Protocol):
         publisher_secret: Callable[[Any, str, str], bytes | None] | None,
         /,
     ) -> tuple[int, int, int]:
-        """`Framer.feed`, then `FastSends.try_handle` or, for a batch, `Sending.send`, up to the
+        """`Framer.feed`, then `FastSends.try_handle` or, for a batch, `SendMessageHandler.send`, up to the
         first frame that it declines. Returns the number of frames, their bytes, and the bytes of
         their records. With `publisher_secret`, it declines what is not signed with the secret that
         this gives. (sends.c, signatures.c)"""
@@ -31,7 +31,7 @@ class HotPath(Protocol):
     def render_answers(
         self, sends: Sequence[Any], replies: Sequence[Any], template: tuple[bytes, ...], /
     ) -> tuple[list[tuple[Any, int, int, bytes]], list[tuple[Any, int, int]]] | None:
-        """`FastAnswers._render`. (answers.c)"""
+        """`FastResponses._render`. (answers.c)"""
 
     def add_identities(
         self,

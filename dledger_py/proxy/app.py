@@ -18,7 +18,7 @@ from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import RealHost
-from dledger_py.runtime.port_checks import CannotListen, NameWaiter, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, NameWaiter, listen_at
 
 log = structlog.get_logger()
 
@@ -32,7 +32,7 @@ async def serve(config: ProxyConfig) -> None:
     """Run `dledger proxy` until cancelled. **Raises** FailStop, SettingsError."""
     descriptors.reserve()
     host, port = config.listen_address
-    await NameWaiter().wait_local(Wanted(setting="listen", host=host, port=port))
+    await NameWaiter().wait_local(ListenAddress(setting="listen", host=host, port=port))
     try:
         listener = await trio.to_thread.run_sync(open_port, config, "listen")
     except CannotListen as error:
@@ -69,7 +69,7 @@ def open_port(config: ProxyConfig, setting: str) -> socket.socket:
     """**Blocks** for the resolver and the disk. **Raises** CannotListen, SettingsError."""
     host, port = config.listen_address
     config.access.check_start(host, port)
-    listener = listen_at(Wanted(setting=setting, host=host, port=port))
+    listener = listen_at(ListenAddress(setting=setting, host=host, port=port))
     log.info("proxy.started", address=_address_of(listener))
     return listener
 

@@ -15,7 +15,7 @@ from attrs import define, field
 
 from dledger_py.access.guard import AccessDenied
 from dledger_py.client.credentials import Credentials
-from dledger_py.grpc.calls import Call
+from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.clocks import wall_ms
@@ -39,7 +39,7 @@ class Authenticator:
     _brokers: Brokers
     _signers: dict[tuple[str, int], Credentials] = field(factory=dict, init=False)
 
-    async def caller_of(self, call: Call) -> Caller:
+    async def caller_of(self, call: GrpcCall) -> Caller:
         """**Raises** ProxyError."""
         users, metadata, credentials = self._users, call.metadata, None
         if users:
@@ -59,7 +59,7 @@ class Authenticator:
             raise ProxyError(pb.BAD_REQUEST, f"client id is too long, max is {CLIENT_ID_CHARS_MAX}")
         return Caller(client_id, metadata, call.remote, call.deadline, users, credentials)
 
-    async def _verify(self, users: UserTables, name: str, call: Call) -> Credentials:
+    async def _verify(self, users: UserTables, name: str, call: GrpcCall) -> Credentials:
         if not name:
             raise AccessDenied("no access key")
         signed_at = call.metadata.get("x-mq-date-time", "")

@@ -22,7 +22,7 @@ from attrs import frozen
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import CallTimedOut, ClientError, ConnectionLost
 from dledger_py.client.transport.connection import Connection, HeaderT, Reply
-from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, BackOff
 from dledger_py.proxy.clocks import BrokerClocks
 from dledger_py.proxy.connections import Connections
@@ -42,7 +42,7 @@ CLOCKS_S: Final = 10.0  # between readings; a refusal because of a time causes o
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
-class Sender(Protocol):
+class RequestSender(Protocol):
     """In whose name a request is made, and until when."""
 
     @property
@@ -71,7 +71,7 @@ class Brokers:
         self._prompt = prompt
         self._held = held
         self._pops = pops
-        self._members = Members()
+        self._members = MemberChooser()
         self.clocks = BrokerClocks()
         self._clock_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._clock_asked_at: dict[str, float] = {}
@@ -121,7 +121,7 @@ class Brokers:
             return True
         return False
 
-    def as_server(self) -> Sender:
+    def as_server(self) -> RequestSender:
         """For one request of the proxy itself, with time for a second member."""
         return _Server(self._prompt.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5)
 
@@ -136,7 +136,7 @@ class Brokers:
 
     async def call(
         self,
-        sender: Sender,
+        sender: RequestSender,
         broker: str,
         request: schema.Request[HeaderT],
         body: bytes = b"",
@@ -151,7 +151,7 @@ class Brokers:
 
     async def attempt(
         self,
-        sender: Sender,
+        sender: RequestSender,
         broker: str,
         request: schema.Request[HeaderT],
         body: bytes = b"",
@@ -166,7 +166,7 @@ class Brokers:
 
     async def exchange(
         self,
-        sender: Sender,
+        sender: RequestSender,
         broker: str,
         code: int,
         fields: dict[str, str],

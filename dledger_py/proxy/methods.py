@@ -6,7 +6,7 @@ from typing import Generic, Protocol, TypeVar
 from attrs import frozen
 from google.protobuf.message import DecodeError, Message
 
-from dledger_py.grpc.calls import Call, GrpcError, GrpcStatus
+from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy.callers import Caller
 
 RequestT = TypeVar("RequestT", bound=Message)
@@ -19,7 +19,7 @@ class Method(Protocol):
     def response(self) -> Callable[..., Message]:
         """The class of its answers, which have a `status`."""
 
-    async def serve(self, caller: Caller, call: Call) -> None:
+    async def serve(self, caller: Caller, call: GrpcCall) -> None:
         """**Raises** ProxyError, which becomes the last answer; GrpcError."""
 
 
@@ -31,7 +31,7 @@ class Unary(Generic[RequestT]):
     response: type[Message]
     handler: Callable[[Caller, RequestT], Awaitable[Message]]
 
-    async def serve(self, caller: Caller, call: Call) -> None:
+    async def serve(self, caller: Caller, call: GrpcCall) -> None:
         response = await self.handler(caller, decode(self.request, await call.receive()))
         await call.send(response.SerializeToString())
 
@@ -42,9 +42,9 @@ class Streaming(Generic[RequestT]):
 
     request: type[RequestT]
     response: type[Message]
-    handler: Callable[[Caller, RequestT, Call], Awaitable[None]]
+    handler: Callable[[Caller, RequestT, GrpcCall], Awaitable[None]]
 
-    async def serve(self, caller: Caller, call: Call) -> None:
+    async def serve(self, caller: Caller, call: GrpcCall) -> None:
         await self.handler(caller, decode(self.request, await call.receive()), call)
 
 

@@ -34,7 +34,7 @@ before 5.2 know only these four, and none knows `MESSAGE_TYPE_UNSPECIFIED`."""
 
 
 @define(eq=False)
-class Routing:
+class RouteHandler:
     """Tells clients the queues of topics."""
 
     proxy: ProxyContext

@@ -7,11 +7,11 @@ from typing import Final
 import trio
 
 from dledger_py.access.settings import AccessSettings
-from dledger_py.grpc.calls import Call, GrpcError, GrpcStatus
+from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy.authentication import Authenticator
 from dledger_py.proxy.brokers import Brokers
-from dledger_py.proxy.clients.registrar import Registrar
-from dledger_py.proxy.clients.relays import Relays
+from dledger_py.proxy.clients.registrar import SessionRegistrar
+from dledger_py.proxy.clients.relays import ClientRelays
 from dledger_py.proxy.clients.telemetry import Telemetry
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.consume.methods import consumer_methods
@@ -19,10 +19,10 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.methods import Method, Unary
 from dledger_py.proxy.name_servers import NameServers
-from dledger_py.proxy.produce.send_handler import Sending
-from dledger_py.proxy.produce.transactions import Transactions
+from dledger_py.proxy.produce.send_handler import SendMessageHandler
+from dledger_py.proxy.produce.transactions import TransactionHandler
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.route_handler import Routing
+from dledger_py.proxy.route_handler import RouteHandler
 from dledger_py.proxy.sessions import Sessions
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.proxy.users import UserTables
@@ -42,7 +42,7 @@ class MessagingService:
         self._authenticator = Authenticator(users, proxy.brokers)
         self._methods = {PATH + name: method for name, method in methods.items()}
 
-    async def serve(self, call: Call) -> None:
+    async def serve(self, call: GrpcCall) -> None:
         """Answer one call; its request is read only after the caller is authenticated."""
         method = self._methods.get(call.method)
         if method is None:
@@ -75,10 +75,10 @@ async def open_service(
         proxy = ProxyContext(
             nursery=nursery, brokers=brokers, metadata=metadata, sessions=Sessions()
         )
-        transactions = Transactions(proxy)
-        relays = Relays(proxy, names, transactions)
+        transactions = TransactionHandler(proxy)
+        relays = ClientRelays(proxy, names, transactions)
         registered = Connections(nursery, keys, tls, relays.on_request)
-        nursery.start_soon(Registrar(proxy.sessions, names, registered).run)
+        nursery.start_soon(SessionRegistrar(proxy.sessions, names, registered).run)
         nursery.start_soon(brokers.run)
         nursery.start_soon(brokers.follow_clocks)
         users = UserTables(access, keys, names, brokers) if keys else None
@@ -88,10 +88,12 @@ async def open_service(
         nursery.cancel_scope.cancel()
 
 
-def _methods(proxy: ProxyContext, transactions: Transactions) -> dict[str, Method]:
-    sending, telemetry = Sending(proxy, transactions), Telemetry(proxy)
+def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str, Method]:
+    sending, telemetry = SendMessageHandler(proxy, transactions), Telemetry(proxy)
     return {
-        "QueryRoute": Unary(rpc.QueryRouteRequest, rpc.QueryRouteResponse, Routing(proxy).query),
+        "QueryRoute": Unary(
+            rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query
+        ),
         "SendMessage": Unary(rpc.SendMessageRequest, rpc.SendMessageResponse, sending.send),
         "RecallMessage": Unary(rpc.RecallMessageRequest, rpc.RecallMessageResponse, sending.recall),
         "EndTransaction": Unary(

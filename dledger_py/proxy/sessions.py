@@ -8,7 +8,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.grpc.calls import Call
+from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -52,7 +52,7 @@ class Session:
     """A Telemetry stream, and the last settings that came on it."""
 
     caller: Caller
-    call: Call
+    call: GrpcCall
     settings: pb.Settings = field(factory=pb.Settings)
     consumer: ConsumerData | None = None
     topics: set[str] = field(factory=set)

@@ -23,7 +23,7 @@ from attrs import define
 
 from dledger_py.raft import membership
 from dledger_py.raft.membership import Configuration
-from dledger_py.raft.progress import Progress, ProgressState
+from dledger_py.raft.progress import FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
 from dledger_py.raft.types import (
     ChangeMembers,
@@ -132,7 +132,7 @@ def update_followers(raft: "Raft", leader: Leader) -> None:
     window = raft.config.window_messages
     for peer in raft.peers:
         if peer not in leader.followers:
-            leader.followers[peer] = Progress(peer, start, window, window)
+            leader.followers[peer] = FollowerProgress(peer, start, window, window)
             leader.match[peer] = leader.answered[peer] = 0
             leader.heard[peer] = raft.now
     for gone in [peer for peer in leader.followers if peer not in raft.peers]:

@@ -35,7 +35,7 @@ See also: followers that lack other entries (replication.py), trimming (`Raft` a
 from typing import TYPE_CHECKING
 
 from dledger_py.raft.log_view import LogView
-from dledger_py.raft.progress import Progress, ProgressState
+from dledger_py.raft.progress import FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
 from dledger_py.raft.types import FellBehind, HardState, Index, NodeId, Term, TooFarBehind
 
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-def needs_trimmed_entries(raft: "Raft", progress: Progress) -> bool:
+def needs_trimmed_entries(raft: "Raft", progress: FollowerProgress) -> bool:
     """Whether this leader has trimmed the entry that a follower needs next; notes it in
     `progress`.
     """

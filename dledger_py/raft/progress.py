@@ -34,7 +34,7 @@ SERVED = (ProgressState.STREAMING, ProgressState.CATCHING_UP)
 
 
 @define(eq=False)
-class Progress:
+class FollowerProgress:
     """What one leader has sent to one follower in one term. The answers are in `roles.Leader`."""
 
     peer: NodeId

@@ -28,7 +28,7 @@ from dledger_py.raft import changes, lease, reads, replication, transfer
 from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView
 from dledger_py.raft.membership import Configuration
-from dledger_py.raft.progress import Progress
+from dledger_py.raft.progress import FollowerProgress
 from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
 from dledger_py.raft.rules import RULES, STALE
 from dledger_py.raft.statistics import RaftStatistics
@@ -469,7 +469,7 @@ class Raft:
         window = self.config.window_messages
         leader = Leader(
             start_index=start,
-            followers={peer: Progress(peer, start, window, window) for peer in self.peers},
+            followers={peer: FollowerProgress(peer, start, window, window) for peer in self.peers},
             match=dict.fromkeys(self.configuration.members, 0),
             heard=dict.fromkeys(self.configuration.members, self.now),
             answered=dict.fromkeys(self.configuration.members, 0),

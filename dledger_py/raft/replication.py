@@ -14,7 +14,7 @@ See also: the follower's side (follower_log.py), what answers commit (rules.py).
 from typing import TYPE_CHECKING
 
 from dledger_py.raft import far_behind
-from dledger_py.raft.progress import SERVED, Progress, ProgressState
+from dledger_py.raft.progress import SERVED, FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
 from dledger_py.raft.types import (
     AppendEntries,
@@ -46,7 +46,7 @@ def send_new(raft: "Raft", leader: Leader, entry: Entry) -> None:
         send(raft, progress, append)
 
 
-def send_more(raft: "Raft", leader: Leader, progress: Progress) -> None:
+def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
     """Send one follower as much of what it lacks as its window allows."""
     log = raft.log
     config = raft.config
@@ -100,7 +100,7 @@ def send_to_all(raft: "Raft", leader: Leader) -> None:
         send_heartbeat(raft, leader, progress)
 
 
-def send_heartbeat(raft: "Raft", leader: Leader, progress: Progress) -> None:
+def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
     """Send an append without entries. It names the last entry sent, so a refusal also shows that an
     append was lost.
     """
@@ -110,7 +110,7 @@ def send_heartbeat(raft: "Raft", leader: Leader, progress: Progress) -> None:
     send(raft, progress, new_append(raft, leader, progress.next - 1, ()))
 
 
-def has_room(raft: "Raft", progress: Progress) -> bool:
+def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
     """Whether the window allows another append with entries."""
     return (
         progress.state in SERVED
@@ -120,7 +120,7 @@ def has_room(raft: "Raft", progress: Progress) -> bool:
     )
 
 
-def read_from_disk(raft: "Raft", progress: Progress) -> None:
+def read_from_disk(raft: "Raft", progress: FollowerProgress) -> None:
     """Ask for entries that are no longer in memory."""
     if far_behind.needs_trimmed_entries(raft, progress):
         return
@@ -132,7 +132,7 @@ def read_from_disk(raft: "Raft", progress: Progress) -> None:
 
 
 def send_entries(
-    raft: "Raft", leader: Leader, progress: Progress, entries: tuple[Entry, ...]
+    raft: "Raft", leader: Leader, progress: FollowerProgress, entries: tuple[Entry, ...]
 ) -> None:
     """Send `entries`, which start at the follower's `next`."""
     append = new_append(raft, leader, progress.next - 1, entries)
@@ -155,7 +155,7 @@ def new_append(
     )
 
 
-def send(raft: "Raft", progress: Progress, message: AppendEntries | TooFarBehind) -> None:
+def send(raft: "Raft", progress: FollowerProgress, message: AppendEntries | TooFarBehind) -> None:
     """Send at once, without waiting for this member's disk: a leader replicates while its own disk
     is busy.
     """

@@ -6,7 +6,7 @@ from typing import TypeAlias
 from attrs import define, field
 
 from dledger_py.raft.lease import Lease
-from dledger_py.raft.progress import Progress
+from dledger_py.raft.progress import FollowerProgress
 from dledger_py.raft.statistics import PeerStatistics
 from dledger_py.raft.types import (
     Index,
@@ -55,7 +55,7 @@ class Leader:
     start_index: Index
     """The no-op of this term: until it is committed, the leader does not know what else is (§8)."""
 
-    followers: dict[NodeId, Progress]
+    followers: dict[NodeId, FollowerProgress]
     match: dict[NodeId, Index]
     """Up to where each member's log equals this one and is durable there. Within a term it falls
     only when the member itself says that it does not match.

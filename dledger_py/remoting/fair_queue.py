@@ -30,14 +30,14 @@ CREDIT_NS: Final = 5_000_000
 """How far a tag may be behind virtual time: members that asked for little come before new ones."""
 
 
-class Member(Protocol):
+class QueuedConnection(Protocol):
     """A connection, as the queue sees it."""
 
     tag_ns: int
     queued: bool
 
 
-MemberT = TypeVar("MemberT", bound=Member)
+MemberT = TypeVar("MemberT", bound=QueuedConnection)
 
 
 class FairQueue(Generic[MemberT]):

@@ -23,7 +23,7 @@ from dledger_py.remoting.wire.frame import JSON, Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host, unpack_host
 from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.remoting.wire.schema import Request, encode
-from dledger_py.runtime.descriptors import Slot
+from dledger_py.runtime.descriptors import ConnectionSlot
 from dledger_py.runtime.host import Socket
 
 log = structlog.get_logger()
@@ -142,7 +142,7 @@ class InboundConnection:
         "uses_bulk",
     )
 
-    slot: Slot  # set by the server once it has admitted the connection
+    slot: ConnectionSlot  # set by the server once it has admitted the connection
 
     def __init__(self, number: int, sock: Socket, peer: Any, server: ServerView) -> None:
         self.id = number

@@ -35,7 +35,7 @@ LOG_INTERVAL_S: Final = 10.0  # per port; clients that are refused try again imm
 
 
 @define(eq=False)
-class Slot:
+class ConnectionSlot:
     """The right of one client connection to its descriptor."""
 
     port: str
@@ -54,26 +54,26 @@ class ConnectionBudget:
     limit: int | None = None
     refused: Counter[str] = field(factory=Counter, init=False)
     """By port: the connections that were refused or replaced."""
-    _slots: set[Slot] = field(factory=set, init=False)
+    _slots: set[ConnectionSlot] = field(factory=set, init=False)
     # The oldest is first. Slots that are in use by now are dropped when they reach the front.
-    _unused: OrderedDict[Slot, None] = field(factory=OrderedDict, init=False)
+    _unused: OrderedDict[ConnectionSlot, None] = field(factory=OrderedDict, init=False)
     _logged_s: dict[str, float] = field(factory=dict, init=False)
 
     @property
     def connections(self) -> int:
         return len(self._slots)
 
-    def acquire(self, port: str, peer: str, close: Callable[[], None]) -> Slot | None:
+    def acquire(self, port: str, peer: str, close: Callable[[], None]) -> ConnectionSlot | None:
         """A slot for a connection that was just accepted; None if the caller must close it."""
         if self.limit is not None and len(self._slots) >= self.limit and not self._close_unused():
             self._count_refusal(port, peer)
             return None
-        slot = Slot(port, peer, trio.current_time(), close)
+        slot = ConnectionSlot(port, peer, trio.current_time(), close)
         self._slots.add(slot)
         self._unused[slot] = None
         return slot
 
-    def release(self, slot: Slot) -> None:
+    def release(self, slot: ConnectionSlot) -> None:
         """The connection is closed. A second call has no effect."""
         self._slots.discard(slot)
         self._unused.pop(slot, None)

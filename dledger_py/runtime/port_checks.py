@@ -30,7 +30,7 @@ a replaced pod keeps its old address for as long as the DNS caches it, which is 
 
 
 @frozen(kw_only=True)
-class Wanted:
+class ListenAddress:
     """An address to listen at, and the setting that says so."""
 
     setting: str
@@ -42,7 +42,7 @@ class CannotListen(Exception):
     """Refused: a server cannot listen at an address. Nothing was started. The message is one
     sentence for an operator."""
 
-    def __init__(self, wanted: Wanted, reason: str, *, absent: bool = False) -> None:
+    def __init__(self, wanted: ListenAddress, reason: str, *, absent: bool = False) -> None:
         address = join_address(wanted.host, wanted.port)
         super().__init__(f"cannot listen at {address} ({wanted.setting}): {reason}")
         self.wanted = wanted
@@ -57,15 +57,15 @@ class NameWaiter:
     reason: str = ""
     """What it waits for, as a sentence; empty until a name was missing."""
 
-    async def wait_resolved(self, wanted: Wanted) -> None:
+    async def wait_resolved(self, wanted: ListenAddress) -> None:
         """Wait without a limit until the name has an address."""
         await self._wait(wanted, stale_s=0)
 
-    async def wait_local(self, wanted: Wanted) -> None:
+    async def wait_local(self, wanted: ListenAddress) -> None:
         """Also wait, for `STALE_S` at most, until that is an address of this machine."""
         await self._wait(wanted, stale_s=STALE_S)
 
-    async def _wait(self, wanted: Wanted, *, stale_s: float) -> None:
+    async def _wait(self, wanted: ListenAddress, *, stale_s: float) -> None:
         host = wanted.host
         if is_ip(host):
             return
@@ -92,7 +92,7 @@ class NameWaiter:
             log.info("address.resolved", host=host, addresses=[address.ip for address in found])
 
 
-def check_listening(addresses: Sequence[Wanted]) -> None:
+def check_listening(addresses: Sequence[ListenAddress]) -> None:
     """**Blocks** for the resolver, if hosts are names. **Raises** CannotListen."""
     with ExitStack() as sockets:
         for wanted in addresses:
@@ -116,7 +116,7 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def listen_at(wanted: Wanted) -> socket.socket:
+def listen_at(wanted: ListenAddress) -> socket.socket:
     """A listening socket. **Blocks** for the resolver. **Raises** CannotListen."""
     try:
         address = own_address_of(wanted.host)
@@ -144,7 +144,7 @@ def bind_and_listen(listener: Socket, family: int, address: object, backlog: int
         raise
 
 
-def _explained(wanted: Wanted, error: OSError) -> CannotListen:
+def _explained(wanted: ListenAddress, error: OSError) -> CannotListen:
     match error.errno:
         case errno.EADDRINUSE:
             holder = holder_of(wanted.port) or "another process, which cannot be seen from here"

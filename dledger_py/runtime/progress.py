@@ -1,4 +1,4 @@
-"""The course of long work: the work reports to a `Progress`, and its caller decides what is shown.
+"""The course of long work: the work reports to a `ProgressReporter`, and its caller decides what is shown.
 
 See also: log lines (`dledger_py.ledger.logged_progress`), terminals (`dledger_py.cli.progress`).
 """
@@ -12,7 +12,7 @@ from attrs import frozen
 BYTES: Final = "bytes"
 
 
-class Progress:
+class ProgressReporter:
     """Takes the reports of work that has one step after the other, and shows nothing."""
 
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
@@ -28,7 +28,7 @@ class Progress:
         """The step has ended well."""
 
 
-SILENT: Final = Progress()
+SILENT: Final = ProgressReporter()
 
 
 @frozen(kw_only=True)
@@ -47,7 +47,7 @@ class StepState:
         return 100 * self.done // self.total if self.total else 100
 
 
-class TimedProgress(Progress, ABC):
+class TimedProgress(ProgressReporter, ABC):
     """Shows a step once it has taken `after_s`, then every `every_s`, and at its end. Short steps
     are never shown."""
 

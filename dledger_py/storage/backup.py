@@ -39,7 +39,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from attrs import define, field, frozen
 from crc32c import crc32c
 
-from dledger_py.runtime.progress import SILENT, Progress
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.files import DirectoryInUse, File, FileSystem
 from dledger_py.storage.formats import (
     ENTRY_HEADER_BYTES,
@@ -134,7 +134,7 @@ def back_up(
     members_of: Callable[[bytes], tuple[str, ...]],
     keep_waiting: Callable[[], bool] = lambda: False,
     on_file: Callable[[BackupFile], None] = lambda file: None,
-    progress: Progress = SILENT,
+    progress: ProgressReporter = SILENT,
     whole: bool = False,
 ) -> BackedUp:
     """Copy a member's committed log to a new or empty directory.
@@ -223,7 +223,7 @@ def check_backup(
     files: FileSystem,
     backup: str,
     on_file: Callable[[BackupFile], None] = lambda file: None,
-    progress: Progress = SILENT,
+    progress: ProgressReporter = SILENT,
 ) -> Checked:
     """Read all of a backup and compare it with its manifest.
 
@@ -241,7 +241,7 @@ def check_backup(
 
 
 def _difference(
-    files: FileSystem, path: str, expected: BackupFile, progress: Progress
+    files: FileSystem, path: str, expected: BackupFile, progress: ProgressReporter
 ) -> str | None:
     try:
         file = files.open(path)
@@ -296,7 +296,7 @@ class _BackingUp:
     _taken: str
     _members_of: Callable[[bytes], tuple[str, ...]]
     _on_file: Callable[[BackupFile], None]
-    _progress: Progress
+    _progress: ProgressReporter
     _copied: list[BackupFile] = field(init=False, factory=list)
     _configuration: bytes | None = field(init=False, default=None)
 

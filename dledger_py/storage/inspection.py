@@ -18,7 +18,7 @@ from enum import Enum
 
 from attrs import define, field, frozen
 
-from dledger_py.runtime.progress import SILENT, Progress
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     ADVICE_UPGRADE,
@@ -46,8 +46,8 @@ from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.scan import (
     SCAN_BYTES,
+    LogScan,
     SegmentFound,
-    Survey,
     check_continues,
     check_end,
     find_segments,
@@ -148,7 +148,7 @@ class DumpedEntry:
     preview: bytes
 
 
-def inspect(files: FileSystem, directory: str, progress: Progress = SILENT) -> Inspection:
+def inspect(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> Inspection:
     """Check everything in a stopped member's directory, changing nothing.
 
     **Blocks**: reads the whole log once. **Raises** NoLog; DirectoryInUse while a process has it
@@ -249,7 +249,7 @@ class _Inspector:
     _files: FileSystem
     _directory: str
     _names: list[str]
-    _progress: Progress
+    _progress: ProgressReporter
     _summaries: list[SegmentSummary] = field(init=False, factory=list)
     _findings: list[Finding] = field(init=False, factory=list)
     _configuration: bytes | None = field(init=False, default=None)
@@ -308,7 +308,7 @@ class _Inspector:
                 check_continues(segment, before)
             except Corrupt as error:
                 self._damaged(error, segment.header.before.index + 1)
-        survey = Survey(watermark, segment.header.before)
+        survey = LogScan(watermark, segment.header.before)
         file = self._files.open(segment.path)
         try:
             size = file.size()
@@ -340,7 +340,7 @@ class _Inspector:
         self,
         file: File,
         segment: SegmentFound,
-        survey: Survey,
+        survey: LogScan,
         last: tuple[int, int | None] | None,
     ) -> bool:
         try:

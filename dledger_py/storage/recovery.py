@@ -69,8 +69,8 @@ from dledger_py.storage.log_replacement import finish_switch
 from dledger_py.storage.retention import mark_start, remove_trimmed
 from dledger_py.storage.scan import (
     SCAN_BYTES,
+    LogScan,
     SegmentFound,
-    Survey,
     check_continues,
     check_end,
     has_no_entry,
@@ -244,7 +244,7 @@ class _Opening:
             reason = "term and vote are missing beside a log (they are created before it)"
             raise Corrupt(path, 0, reason) from error
 
-    def _take_start_configuration(self, first: SegmentFound, survey: Survey) -> None:
+    def _take_start_configuration(self, first: SegmentFound, survey: LogScan) -> None:
         if first.start == 0:
             return
         index, payload = read_start_configuration(self._files, self._directory)
@@ -268,8 +268,8 @@ class _Opening:
                 f"Nothing was changed; check the data directory setting"
             )
 
-    def _scan(self, found: list[SegmentFound], watermark: Watermark) -> Survey:
-        survey = Survey(watermark, found[0].header.before if found[0].start_marks else EMPTY)
+    def _scan(self, found: list[SegmentFound], watermark: Watermark) -> LogScan:
+        survey = LogScan(watermark, found[0].header.before if found[0].start_marks else EMPTY)
         buffer = memoryview(bytearray(SCAN_BYTES))
         for segment, following in zip_longest(found, found[1:]):
             check_continues(segment, survey.end)
@@ -313,7 +313,7 @@ class _Opening:
 
     # -- repairing
 
-    def _repair(self, found: list[SegmentFound], survey: Survey) -> TornTail | None:
+    def _repair(self, found: list[SegmentFound], survey: LogScan) -> TornTail | None:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
         first = found[0]
@@ -362,7 +362,7 @@ class _Opening:
     def _opened(
         self,
         found: list[SegmentFound],
-        survey: Survey,
+        survey: LogScan,
         torn_tail: TornTail | None,
         record: HardRecord,
         directory_id: DirectoryId,
@@ -433,7 +433,7 @@ class _Opening:
         create_segment(self._files, self._directory, self._identity, EMPTY, watermark).close()
         record = read_hard_state(self._files, self._directory)
         found = self._find_segments()
-        survey = Survey(found[0].watermarks[-1])
+        survey = LogScan(found[0].watermarks[-1])
         return self._opened(found, survey, None, record, directory_id, created=True)
 
     def _check_never_used(self) -> None:
@@ -450,7 +450,7 @@ class _Opening:
             raise Corrupt(path, 0, reason)
 
 
-def _truncate_torn_tail(file: File, start: int, survey: Survey) -> TornTail | None:
+def _truncate_torn_tail(file: File, start: int, survey: LogScan) -> TornTail | None:
     """Truncate behind the last good entry. A remainder of zeros goes without a report: it never
     held anything.
     """

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from dledger_py.runtime.progress import SILENT, Progress
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.appender import create_segment, mark_successor
 from dledger_py.storage.backup import check_backup, check_empty
 from dledger_py.storage.directory_id import DirectoryId, create_directory_id
@@ -62,7 +62,7 @@ def restore(
     configuration: bytes,
     directory_id: int,
     on_file: Callable[[BackupFile], None] = lambda file: None,
-    progress: Progress = SILENT,
+    progress: ProgressReporter = SILENT,
 ) -> End:
     """Make the directory of a member that does not exist yet; return where its log ends.
 
@@ -99,7 +99,7 @@ def _copy_log(
     directory: str,
     identity: Identity,
     configuration: bytes,
-    progress: Progress,
+    progress: ProgressReporter,
 ) -> End:
     progress.begin("restoring", manifest.end.position - manifest.start.position)
     found = _segments(files, backup)
@@ -134,7 +134,9 @@ def _segments(files: FileSystem, backup: str) -> list[SegmentFound]:
     return good
 
 
-def _copy_entries(files: FileSystem, segment: SegmentFound, new: File, progress: Progress) -> End:
+def _copy_entries(
+    files: FileSystem, segment: SegmentFound, new: File, progress: ProgressReporter
+) -> End:
     end = segment.header.before
     file = files.open(segment.path)
     try:

@@ -11,7 +11,7 @@ from contextlib import closing
 
 from attrs import define, evolve, field, frozen
 
-from dledger_py.runtime.progress import SILENT, Progress
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     EMPTY,
@@ -98,7 +98,7 @@ def find_segments(
 
 
 @define(eq=False)
-class Survey:
+class LogScan:
     """What a scan of entries learns. `bad.at` is an offset in the file; `configurations` are the
     payloads of the CONFIG entries by index.
     """
@@ -151,7 +151,7 @@ class Survey:
 
 
 def survey_segment(
-    file: File, start: int, survey: Survey, buffer: memoryview, progress: Progress = SILENT
+    file: File, start: int, survey: LogScan, buffer: memoryview, progress: ProgressReporter = SILENT
 ) -> None:
     """Walk all entries of a segment; `survey.bad` says what stopped the walk before the file's
     end.
@@ -210,7 +210,7 @@ def check_continues(segment: SegmentFound, end: End) -> None:
 
 
 def check_end(
-    last: SegmentFound, survey: Survey, commit: int, unfinished_segment: int | None
+    last: SegmentFound, survey: LogScan, commit: int, unfinished_segment: int | None
 ) -> None:
     """Check that what follows the last good entry may be removed. **Raises** Corrupt if not.
 

@@ -12,7 +12,7 @@ from dledger_py.client import Message
 from dledger_py.client.messages import checked_body, checked_topic
 from dledger_py.embedded.clock import span_ms
 from dledger_py.embedded.journal import destination, failures, is_for
-from dledger_py.testing.backends import Site, Stored
+from dledger_py.testing.backends import Backend, Stored
 from dledger_py.testing.message_history import describe
 
 
@@ -53,7 +53,7 @@ class _Wanted:
 class Assertions:
     """Its methods run in the fixture's thread."""
 
-    site: Site
+    site: Backend
     _timeout_s: float
     _has_failed: bool = field(default=False, init=False)
 

@@ -20,7 +20,7 @@ from dledger_py.embedded import Cluster, Options, open_cluster
 from dledger_py.embedded.group import TIMEOUT_S
 from dledger_py.embedded.journal import is_for, is_kept, retry_topics
 from dledger_py.embedded.logs import diverted_logs
-from dledger_py.embedded.progress import GroupProgress
+from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
@@ -40,7 +40,7 @@ class Stored:
     """What the clock has given up waiting for."""
 
 
-class Site(ABC):
+class Backend(ABC):
     """Its methods run in the fixture's thread."""
 
     poll_s: float
@@ -83,7 +83,7 @@ class Site(ABC):
             return await mq.send(topic, body, tag=tag, keys=keys, properties=half)
 
 
-class EmbeddedSite(Site):
+class EmbeddedBackend(Backend):
     """Reads the leader's state."""
 
     poll_s = 0.002
@@ -103,7 +103,7 @@ class EmbeddedSite(Site):
         groups = {*broker.state.offsets.groups(), *clock.watch.subscriptions}
         groups |= {each.name for each in broker.client_table.consumer_groups()}
         for name in [group] if group else sorted(groups):
-            _add_progress(stored, GroupProgress(name, broker, clock.watch))
+            _add_progress(stored, ConsumerProgress(name, broker, clock.watch))
         for copy in copies:
             if copy.queue.topic == names.HALF_TOPIC:
                 place = copy.offset_message_id
@@ -112,7 +112,7 @@ class EmbeddedSite(Site):
         return stored
 
 
-def _add_progress(stored: Stored, progress: GroupProgress) -> None:
+def _add_progress(stored: Stored, progress: ConsumerProgress) -> None:
     group = progress.group
     passed = stored.passed[group] = set()
     for copy in stored.copies:
@@ -131,7 +131,7 @@ def _add_progress(stored: Stored, progress: GroupProgress) -> None:
         stored.remarks.setdefault(copy.offset_message_id, []).append(remark)
 
 
-class ExternalSite(Site):
+class ExternalBackend(Backend):
     """Reads as a client, and only what was stored since the test began."""
 
     poll_s = 0.1
@@ -184,15 +184,15 @@ class ExternalSite(Site):
 
 
 @asynccontextmanager
-async def open_embedded(options: Options) -> AsyncIterator[Site]:
+async def open_embedded(options: Options) -> AsyncIterator[Backend]:
     with diverted_logs():  # also from the structlog of the program under test
         async with open_cluster(options) as cluster:
-            yield EmbeddedSite(cluster.address, cluster.grpc_address, cluster)
+            yield EmbeddedBackend(cluster.address, cluster.grpc_address, cluster)
 
 
 @asynccontextmanager
-async def open_external(address: str, grpc_address: str | None) -> AsyncIterator[Site]:
+async def open_external(address: str, grpc_address: str | None) -> AsyncIterator[Backend]:
     """Credentials and TLS come from the client's environment variables."""
     async with connect(address, timeout_s=TIMEOUT_S) as client:
         await trio.sleep(0.001)  # the last test's messages are of an earlier millisecond
-        yield ExternalSite(address, grpc_address, client)
+        yield ExternalBackend(address, grpc_address, client)

@@ -9,7 +9,7 @@ import pytest
 from dledger_py.embedded import AsyncCluster, BlockingCluster, ClusterError
 from dledger_py.embedded.cluster_thread import ClusterThread, Handle, awaitable, blocking
 from dledger_py.testing.assertions import Assertions
-from dledger_py.testing.backends import Site
+from dledger_py.testing.backends import Backend
 
 
 class _Fixture(Handle):
@@ -32,8 +32,8 @@ class RocketMQ(_Fixture, BlockingCluster):
     assert_delivered = blocking(Assertions.assert_delivered)
     assert_not_delivered = blocking(Assertions.assert_not_delivered)
     assert_dead_letter = blocking(Assertions.assert_dead_letter)
-    create_topic = blocking(Site.create_topic)
-    abandon_transaction = blocking(Site.abandon_transaction)
+    create_topic = blocking(Backend.create_topic)
+    abandon_transaction = blocking(Backend.abandon_transaction)
 
     @property
     def blocking(self) -> "RocketMQ":
@@ -61,8 +61,8 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
     assert_delivered = awaitable(Assertions.assert_delivered)
     assert_not_delivered = awaitable(Assertions.assert_not_delivered)
     assert_dead_letter = awaitable(Assertions.assert_dead_letter)
-    create_topic = awaitable(Site.create_topic)
-    abandon_transaction = awaitable(Site.abandon_transaction)
+    create_topic = awaitable(Backend.create_topic)
+    abandon_transaction = awaitable(Backend.abandon_transaction)
 
     @property
     def blocking(self) -> RocketMQ:
@@ -76,7 +76,7 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
 
 
 @contextmanager
-def running(site: AbstractAsyncContextManager[Site], timeout_s: float) -> Iterator[RocketMQ]:
+def running(site: AbstractAsyncContextManager[Backend], timeout_s: float) -> Iterator[RocketMQ]:
     """For one test, which fails if it has not awaited a call."""
     thread = ClusterThread(site)
     opened = thread.wait_opened()

@@ -7,7 +7,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dledger_py.access.permissions import SUB, on_consumed_topic, on_topic
-from dledger_py.broker.original_topics import UNKNOWN, OwnTopics
+from dledger_py.broker.original_topics import UNKNOWN, OriginalTopics
 from dledger_py.client.errors import is_denial
 from dledger_py.remoting.commands.access import CreateAcl
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -181,7 +181,7 @@ def test_a_trace_needs_the_permissions_of_all_topics_that_it_describes(
 def test_the_own_topic_of_a_copy(broker, expected, topic, properties):
     broker.ask(CreateTopic(topic="ns%wages", read_queue_nums=1, write_queue_nums=1, perm=6))
 
-    assert expected == list(OwnTopics(broker.context).of_properties(topic, properties))
+    assert expected == list(OriginalTopics(broker.context).of_properties(topic, properties))
 
 
 def test_both_names_of_a_pop_retry_topic_count_as_the_popped_topic():

@@ -24,7 +24,7 @@ from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.commands.topics_and_groups import Initialise
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import standard_groups
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.topics import standard_topics
 from dledger_py.broker.store.cold_reads import ColdReads
 from dledger_py.broker.store.consume_queues import ConsumeQueues
@@ -134,7 +134,7 @@ class Entry:
 class FakeLedger:
     """Proposals wait in a list until `complete`, or are refused by `refuse`."""
 
-    machine: Machine
+    machine: ReplicatedState
     perform: Callable[[Entry, Applied], None]
     set_electable: Callable[[bool], None]
     members: "Members"
@@ -304,7 +304,7 @@ class BrokerHarness:
     deduplication_messages: int = 0
     now_ms: int = 1_700_000_000_000
     ticks_ms: int = 0
-    machine: Machine = field(factory=Machine)
+    machine: ReplicatedState = field(factory=ReplicatedState)
     leadership: FakeLeadership = field(factory=FakeLeadership)
     cold_reads: FakeColdReads = field(factory=FakeColdReads)
     free_bytes: int = 1000

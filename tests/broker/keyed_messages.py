@@ -3,7 +3,7 @@
 from attrs import define, field, frozen
 
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.store.stored_records import Wanted
+from dledger_py.broker.store.stored_records import KeyQuery
 from dledger_py.remoting.wire.message import encode_record, pack_host
 from dledger_py.storage.batch import StoredEntry, encode, stored_entries
 from dledger_py.storage.formats import EMPTY, KIND_COMMAND, End, walk
@@ -32,9 +32,9 @@ def put(*records: bytes, topic="orders", stamped_ms=NOW_MS) -> bytes:
     return encode_put_messages(stamped_ms, [(topic, 0, 0, each) for each in records])
 
 
-def wanted(key: str, **fields) -> Wanted:
+def wanted(key: str, **fields) -> KeyQuery:
     defaults = {"topic": "orders", "begin_ms": 0, "end_ms": FOR_EVER[1], "unique": False}
-    return Wanted(key=key, **(defaults | fields))
+    return KeyQuery(key=key, **(defaults | fields))
 
 
 @frozen

@@ -1,4 +1,4 @@
-"""The fast path of sends stores and answers the same bytes as `Sending` alone."""
+"""The fast path of sends stores and answers the same bytes as `SendMessageHandler` alone."""
 
 from collections.abc import Callable
 from pathlib import Path

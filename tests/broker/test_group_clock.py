@@ -10,10 +10,10 @@ from dledger_py.broker.clock.group_clock import (
     NS_PER_MS,
     SINGLE_NODE_PATIENCE_MS,
     STEPS_MAX,
+    ClockReading,
     GroupClock,
-    Reading,
 )
-from dledger_py.broker.clock.saved_time import FILE_NAME, SavedTime, Step, load_time, save_time
+from dledger_py.broker.clock.saved_time import FILE_NAME, ClockStep, SavedTime, load_time, save_time
 from dledger_py.storage import RealFiles
 
 HOUR_MS = 3_600_000
@@ -59,7 +59,7 @@ class Member:
                 wall_ns = true_ns + error_ms * NS_PER_MS
                 agreed_ns = true_ns if peers_agreed else None
                 readings.append(
-                    Reading(wall_min_ns=wall_ns, wall_max_ns=wall_ns, agreed_ns=agreed_ns)
+                    ClockReading(wall_min_ns=wall_ns, wall_max_ns=wall_ns, agreed_ns=agreed_ns)
                 )
         self.clock.review(readings, 1 + len(errors_ms))
 
@@ -244,7 +244,10 @@ def test_many_steps_take_limited_memory_and_none_is_forgotten():
 
 
 def test_the_saved_time_is_read_back_and_a_damaged_file_is_ignored(tmp_path):
-    files, saved = RealFiles(), SavedTime(time_ms=3, uptime_ms=2, steps=(Step(to_ms=3, size_ms=1),))
+    files, saved = (
+        RealFiles(),
+        SavedTime(time_ms=3, uptime_ms=2, steps=(ClockStep(to_ms=3, size_ms=1),)),
+    )
     assert load_time(files, str(tmp_path)) is None
 
     save_time(files, str(tmp_path), saved)

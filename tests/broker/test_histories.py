@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.broker.statistics import histories
-from dledger_py.broker.statistics.histories import Histories, History, Passed
+from dledger_py.broker.statistics.histories import TrafficHistories, TrafficHistory, TrafficWindows
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.operations import ViewStatistic
@@ -18,17 +18,17 @@ START_S = 10 * DAY_S
 @pytest.mark.parametrize(
     "later_s, passed",
     [
-        (0, Passed(minute=3, hour=3, day=3)),
-        (59, Passed(minute=3, hour=3, day=3)),
-        (60, Passed(minute=0, hour=3, day=3)),
-        (3599, Passed(minute=0, hour=3, day=3)),
-        (3600, Passed(minute=0, hour=0, day=3)),
-        (DAY_S - 1, Passed(minute=0, hour=0, day=3)),
-        (DAY_S, Passed()),
+        (0, TrafficWindows(minute=3, hour=3, day=3)),
+        (59, TrafficWindows(minute=3, hour=3, day=3)),
+        (60, TrafficWindows(minute=0, hour=3, day=3)),
+        (3599, TrafficWindows(minute=0, hour=3, day=3)),
+        (3600, TrafficWindows(minute=0, hour=0, day=3)),
+        (DAY_S - 1, TrafficWindows(minute=0, hour=0, day=3)),
+        (DAY_S, TrafficWindows()),
     ],
 )
 def test_what_passed_grows_old(later_s, passed) -> None:
-    history = History()
+    history = TrafficHistory()
     history.add(1, START_S)
     history.add(2, START_S)
 
@@ -36,16 +36,16 @@ def test_what_passed_grows_old(later_s, passed) -> None:
 
 
 def test_slots_of_the_past_are_dropped() -> None:
-    history = History()
+    history = TrafficHistory()
     for second in range(0, 3 * DAY_S, 10):
         history.add(1, START_S + second)
 
     assert [6, 6, 24] == [len(counts) for counts in history._counts]
-    assert Passed(minute=6, hour=360, day=8640) == history.passed(START_S + 3 * DAY_S - 10)
+    assert TrafficWindows(minute=6, hour=360, day=8640) == history.passed(START_S + 3 * DAY_S - 10)
 
 
 def test_what_had_nothing_for_a_day_is_forgotten_within_an_hour() -> None:
-    table: Histories[str] = Histories()
+    table: TrafficHistories[str] = TrafficHistories()
     table.add("old", 1, START_S)
     table.add("new", 1, START_S + DAY_S)
     list(table.sweeping(START_S + DAY_S))
@@ -55,12 +55,12 @@ def test_what_had_nothing_for_a_day_is_forgotten_within_an_hour() -> None:
 
 def test_so_many_and_no_more(monkeypatch) -> None:
     monkeypatch.setattr(histories, "HISTORIES_MAX", 2)
-    table: Histories[str] = Histories()
+    table: TrafficHistories[str] = TrafficHistories()
     for name in ("a", "b", "c", "a"):
         table.add(name, 1, START_S)
 
     assert ["a", "b"] == list(table)
-    assert Passed(minute=2, hour=2, day=2) == table.passed("a", START_S)
+    assert TrafficWindows(minute=2, hour=2, day=2) == table.passed("a", START_S)
 
 
 def test_a_meter_that_is_dropped_has_been_noted() -> None:
@@ -71,8 +71,10 @@ def test_a_meter_that_is_dropped_has_been_noted() -> None:
         list(rates.sampling(START_S + second))
 
     assert "orders" not in rates.put_by_topic.meters
-    assert Passed(minute=5, hour=5, day=5) == rates.put_by_topic.passed("orders")
-    assert Passed(minute=500, hour=500, day=500) == rates.put_bytes_by_topic.passed("orders")
+    assert TrafficWindows(minute=5, hour=5, day=5) == rates.put_by_topic.passed("orders")
+    assert TrafficWindows(minute=500, hour=500, day=500) == rates.put_bytes_by_topic.passed(
+        "orders"
+    )
 
 
 def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
@@ -87,7 +89,7 @@ def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
 
     assert ["a", "c", "d"] == list(rates.put_by_topic.meters)
     assert rates.put_by_topic.passed("b") is None
-    assert Passed(minute=1, hour=1, day=1) == rates.put_by_topic.passed("c")
+    assert TrafficWindows(minute=1, hour=1, day=1) == rates.put_by_topic.passed("c")
 
 
 def test_a_new_day_notes_what_there_was_in_its_morning() -> None:

@@ -7,11 +7,11 @@ import pytest
 import trio
 from attrs import define, field
 
-from dledger_py.broker.admin.members import Consensus
+from dledger_py.broker.admin.members import MemberHandler
 from dledger_py.broker.admin.unsupported import with_refusals
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership import feature_levels as level_keeper
-from dledger_py.broker.leadership.feature_levels import LevelKeeper
+from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST, FeatureLevel
 from dledger_py.remoting.router import routes
@@ -26,10 +26,10 @@ class Group:
 
     addresses: Mapping[str, str | None]
     level: FeatureLevel = field(factory=FeatureLevel)
-    keeper: LevelKeeper = field(init=False)
+    keeper: FeatureLevelUpgrader = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.keeper = LevelKeeper(
+        self.keeper = FeatureLevelUpgrader(
             SimpleNamespace(
                 state=SimpleNamespace(feature_level=self.level),
                 leadership=SimpleNamespace(leads=True),
@@ -45,9 +45,9 @@ class Group:
         self.level.number = decode_command(payload).level
 
 
-def consensus() -> Consensus:
+def consensus() -> MemberHandler:
     """A member that knows all levels."""
-    return Consensus(SimpleNamespace(state=SimpleNamespace(feature_level=FeatureLevel())))
+    return MemberHandler(SimpleNamespace(state=SimpleNamespace(feature_level=FeatureLevel())))
 
 
 @pytest.mark.parametrize(

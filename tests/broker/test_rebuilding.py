@@ -24,7 +24,7 @@ from dledger_py.broker.state.commands.transactions import EndTransaction, Verdic
 from dledger_py.broker.state.effects import BeginQueues, DropQueues, IndexMessages
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.state.put_messages import encode_put_messages
@@ -75,7 +75,7 @@ def perform(queues: ConsumeQueues, effects) -> None:
                     queues.begin(topic, queue_id, first_offset)
 
 
-def proposable(machine: Machine, messages) -> list:
+def proposable(machine: ReplicatedState, messages) -> list:
     """The messages that a leader would propose: those for existing queues."""
     found = []
     for message in messages:
@@ -89,7 +89,7 @@ def units_of(queues: ConsumeQueues, topic: str, queue_id: int, first: int) -> by
     return queues.range(topic, queue_id, first, 10_000)
 
 
-def end_of(machine: Machine, topic: str, queue_id: int) -> EndTransaction | None:
+def end_of(machine: ReplicatedState, topic: str, queue_id: int) -> EndTransaction | None:
     """The command that commits the oldest pending half message to this queue."""
     oldest = machine.transactions.lowest_position()
     if oldest is None:
@@ -115,7 +115,7 @@ _end = st.tuples(_topic, st.integers(0, 3))
 )
 def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
-    machine, queues = Machine(), ConsumeQueues.create(folder / "whole")
+    machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
     halves = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
     payloads = [encode_command(halves)]
     machine.apply(log_of(payloads)[0])
@@ -167,7 +167,7 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     tmp_path_factory, moved, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
-    machine, queues = Machine(), ConsumeQueues.create(folder / "whole")
+    machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
     topics = tuple(TopicConfig(name=name) for name in ("later", *TOPICS))
     waiting = [("later", 0, 5, b"waits")] * 6
     payloads = [encode_command(EnsureTopics(stamped_ms=1, topics=topics))]
@@ -211,7 +211,7 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
     tmp_path_factory, redelivered, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
-    machine, queues = Machine(), ConsumeQueues.create(folder / "whole")
+    machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
     topics = tuple(TopicConfig(name=name) for name in TOPICS)
     claims = tuple(
         Claim(topic="b", queue_id=0, first_offset=at, next_offset=at + 1, runs=((at, 1),))
@@ -253,7 +253,7 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
 
 
 def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     put = encode_put_messages(2, [("a", 0, 0, b"x")])
     log = log_of([topic, put, put])
@@ -265,7 +265,7 @@ def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
 
 
 def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_path) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     topics = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC, TopicConfig(name="a")))
     put = encode_put_messages(2, [("a", 0, 0, b"x")])
     payloads = [
@@ -290,7 +290,7 @@ def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_pa
 
 
 def test_a_restored_state_is_enough(tmp_path) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     log: list[Entry] = log_of(
         [topic, *(encode_put_messages(2, [("a", 3, 0, b"x")]) for _ in "12345")]
@@ -306,7 +306,7 @@ def test_a_restored_state_is_enough(tmp_path) -> None:
 
 
 def test_queues_that_were_trimmed_begin_where_the_state_says(tmp_path) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     puts = [encode_put_messages(2, [("a", 3, 0, b"x"), ("a", 4, 0, b"y")]) for _ in range(5)]
     trim = TrimLog(stamped_ms=3, index=4, position=9, queues=(("a", 3, 3), ("a", 4, 5)))

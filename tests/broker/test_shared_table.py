@@ -5,11 +5,11 @@ from attrs import evolve
 
 from dledger_py.broker.clients import shared_table
 from dledger_py.broker.clients.client_table import RETURN_MS, SILENCE_MS
-from dledger_py.broker.clients.shared_table import Identity, SharedTable
+from dledger_py.broker.clients.shared_table import ClientIdentity, SharedTable
 from dledger_py.remoting.commands.shared_clients import Presence, SharedClient
 
 CONNECTED, UNCERTAIN, DISCONNECTED, UNREGISTERED = Presence
-IDENTITY = Identity("c1", "shop", True)
+IDENTITY = ClientIdentity("c1", "shop", True)
 NOW_MS = 1_000_000
 
 

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import HIGHEST
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.snapshot import Place, encode_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
@@ -155,7 +155,7 @@ async def test_without_the_index_files_the_whole_log_is_applied_again(tmp_path) 
 def test_an_empty_state_can_be_saved_while_the_first_command_arrives(tmp_path) -> None:
     """A member that is stopped as soon as it has started."""
     folder = tmp_path / "consumequeue"
-    of = BrokerStateMachine(Machine(), ConsumeQueues(QueueFiles(folder)))
+    of = BrokerStateMachine(ReplicatedState(), ConsumeQueues(QueueFiles(folder)))
     written = of.capture(StatePlace(index=1, term=1, position=40))
     more = written.prepare()
     command = encode_command(commands.DeleteTopic(stamped_ms=1, name="none"))
@@ -169,7 +169,7 @@ def test_an_empty_state_can_be_saved_while_the_first_command_arrives(tmp_path) -
 
 
 def test_a_large_state_is_encoded_in_slices_as_it_was_captured(tmp_path) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     machine.topics.put([TopicConfig(name=f"t{number}") for number in range(3000)], 0)
     expected = encode_snapshot(machine, Place(index=1, term=1, position=40))
     of = BrokerStateMachine(machine, ConsumeQueues(QueueFiles(tmp_path / "consumequeue")))

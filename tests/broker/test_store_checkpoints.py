@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
 from dledger_py.broker.formats import UNIT, queue_file_name
-from dledger_py.broker.store.checkpoints import CannotResume, Checkpoint, Reached
+from dledger_py.broker.store.checkpoints import CannotResume, QueueCheckpoint, Reached
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import ASIDE, QueueFiles
 
@@ -177,7 +177,7 @@ def small(directory: Path) -> ConsumeQueues:
     )
 
 
-def finish(queues: ConsumeQueues, work: Checkpoint) -> None:
+def finish(queues: ConsumeQueues, work: QueueCheckpoint) -> None:
     while work.write_some(1):
         pass
     work.sync()
@@ -661,10 +661,10 @@ def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
     lives = 0
     (root / "0").mkdir()
     life = Life(small(root / "0" / "q"))
-    work: Checkpoint | None = None
+    work: QueueCheckpoint | None = None
     pending: Saved | None = None
     saved: Saved | None = None
-    finished: Checkpoint | None = None
+    finished: QueueCheckpoint | None = None
     for step in [*steps, ("power cut",)]:
         match step:
             case ("index", topic, queue_id, messages):

@@ -13,7 +13,7 @@ import trustme
 from anyio.from_thread import start_blocking_portal
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin.all_groups import BrokerGroup
+from dledger_py.admin.all_groups import GroupEndpoint
 from dledger_py.client import Unreachable, connect
 from dledger_py.client.shared import SharedClient
 from dledger_py.cluster.local import LocalCluster
@@ -93,7 +93,7 @@ def test_policies_decide_what_commands_may_do(access, dledger):
 
 
 def test_a_partial_failure_is_named_and_a_repetition_completes_it(access, monkeypatch):
-    ask = BrokerGroup.ask
+    ask = GroupEndpoint.ask
 
     async def failing(group, request, body=b""):
         if group.name == "broker-b" and isinstance(request, CreateUser):
@@ -101,7 +101,7 @@ def test_a_partial_failure_is_named_and_a_repetition_completes_it(access, monkey
         return await ask(group, request, body)
 
     with monkeypatch.context() as patch:
-        patch.setattr(BrokerGroup, "ask", failing)
+        patch.setattr(GroupEndpoint, "ask", failing)
         ended = access("add-user half", 4)
     assert "done in broker-a; not in broker-b" in ended.err
     assert "secret_key" in ended.out

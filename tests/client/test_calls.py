@@ -45,7 +45,7 @@ async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
     kind, now = pending_call.of_this_loop()
     ended: list[str] = []
 
-    async def wait(call: pending_call.Call) -> None:
+    async def wait(call: pending_call.PendingCall) -> None:
         try:
             await call.wait()
         except anyio.get_cancelled_exc_class():

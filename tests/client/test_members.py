@@ -4,22 +4,22 @@ import anyio
 import pytest
 from trio.testing import MockClock
 
-from dledger_py.client.transport.member_choice import AVOID_S, STALE_S, Members
+from dledger_py.client.transport.member_choice import AVOID_S, STALE_S, MemberChooser
 from dledger_py.client.transport.route_tables import BrokerGroup
 
 GROUP = BrokerGroup("broker-a", {0: "h:0", 2: "h:2", 3: "h:3"})
 
 
 async def test_the_leader_is_asked_first() -> None:
-    assert Members().address(GROUP) == "h:0"
+    assert MemberChooser().address(GROUP) == "h:0"
 
 
 async def test_without_a_leader_any_member_is_asked() -> None:
-    assert Members().address(BrokerGroup("broker-a", {2: "h:2", 3: "h:3"})) == "h:2"
+    assert MemberChooser().address(BrokerGroup("broker-a", {2: "h:2", 3: "h:3"})) == "h:2"
 
 
 async def test_after_each_failure_the_next_member_is_asked() -> None:
-    members = Members()
+    members = MemberChooser()
     asked = []
     for _ in range(4):
         asked.append(members.address(GROUP))
@@ -29,7 +29,7 @@ async def test_after_each_failure_the_next_member_is_asked() -> None:
 
 
 async def test_those_who_failed_together_move_on_together() -> None:
-    members = Members()
+    members = MemberChooser()
     for _ in range(5):
         members.failed(GROUP, "h:0")
 
@@ -37,7 +37,7 @@ async def test_those_who_failed_together_move_on_together() -> None:
 
 
 async def test_a_new_leader_is_asked_even_if_it_failed_before() -> None:
-    members = Members()
+    members = MemberChooser()
     members.failed(GROUP, "h:0")
     members.failed(GROUP, "h:2")
 
@@ -46,7 +46,7 @@ async def test_a_new_leader_is_asked_even_if_it_failed_before() -> None:
 
 async def test_a_deposed_leader_is_avoided_while_there_is_no_leader() -> None:
     """Its broker id is the lowest now, so it is the first of the members."""
-    members = Members()
+    members = MemberChooser()
     leaderless = BrokerGroup("broker-a", {1: "h:0", 2: "h:2", 3: "h:3"})
     members.failed(GROUP, "h:0")
 
@@ -59,7 +59,7 @@ async def test_a_route_that_may_be_older_than_the_failure_is_no_news(
     autojump_clock: MockClock,
 ) -> None:
     """The client knew no leader, and the new route names the member that has just failed."""
-    members = Members()
+    members = MemberChooser()
     leaderless = BrokerGroup("broker-a", {1: "h:0", 2: "h:2", 3: "h:3"})
     members.failed(leaderless, "h:0")
     assert members.address(GROUP) == "h:2"
@@ -70,7 +70,7 @@ async def test_a_route_that_may_be_older_than_the_failure_is_no_news(
 
 
 async def test_the_leader_is_tried_again_after_a_while(autojump_clock: MockClock) -> None:
-    members = Members()
+    members = MemberChooser()
     members.failed(GROUP, "h:0")
     await anyio.sleep(AVOID_S - 0.1)
     assert members.address(GROUP) == "h:2"
@@ -82,7 +82,7 @@ async def test_the_leader_is_tried_again_after_a_while(autojump_clock: MockClock
 
 @pytest.mark.parametrize("address", ["h:2", "elsewhere:1"])
 async def test_a_failure_of_another_member_changes_nothing(address: str) -> None:
-    members = Members()
+    members = MemberChooser()
     members.failed(GROUP, address)
 
     assert members.address(GROUP) == "h:0"

@@ -3,17 +3,17 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.client.consume.offset_tracker import Progress
+from dledger_py.client.consume.offset_tracker import OffsetTracker
 
 
 def test_with_nothing_in_hand_the_next_offset_is_committed() -> None:
-    progress = Progress(7)
+    progress = OffsetTracker(7)
 
     assert (progress.commit_offset, progress.span, progress.in_hand) == (7, 0, 0)
 
 
 def test_the_oldest_incomplete_message_holds_the_commit_back() -> None:
-    progress = Progress(0)
+    progress = OffsetTracker(0)
     progress.took([0, 1, 2], 3)
 
     progress.complete(2)
@@ -25,7 +25,7 @@ def test_the_oldest_incomplete_message_holds_the_commit_back() -> None:
 
 
 def test_offsets_skipped_by_a_filter_hold_nothing_back() -> None:
-    progress = Progress(0)
+    progress = OffsetTracker(0)
     progress.took([4], 10)
 
     progress.complete(4)
@@ -35,7 +35,7 @@ def test_offsets_skipped_by_a_filter_hold_nothing_back() -> None:
 
 @given(st.permutations(range(12)), st.integers(0, 12))
 def test_the_commit_never_passes_an_incomplete_message(order: list[int], completed: int) -> None:
-    progress = Progress(0)
+    progress = OffsetTracker(0)
     progress.took(list(range(12)), 12)
     for offset in order[:completed]:
         progress.complete(offset)
@@ -44,7 +44,7 @@ def test_the_commit_never_passes_an_incomplete_message(order: list[int], complet
 
 
 def test_incomplete_messages_before_complete_ones_are_stragglers() -> None:
-    progress = Progress(0)
+    progress = OffsetTracker(0)
     progress.took([0, 1, 2, 3], 4)
     assert progress.stragglers == []
     progress.complete(0)

@@ -3,38 +3,43 @@
 import pytest
 
 from dledger_py.client.transport import retry
-from dledger_py.client.transport.retry import BackOff, Verdict
+from dledger_py.client.transport.retry import BackOff, RetryDecision
 
 
 @pytest.mark.parametrize(
     "code, verdict",
     [
-        (0, Verdict.DONE),
-        (10, Verdict.DONE),
-        (11, Verdict.DONE),
-        (12, Verdict.DONE),
-        (1, Verdict.UNCERTAIN),
-        (2, Verdict.TRY_AGAIN),
-        (14, Verdict.TRY_AGAIN),
-        (17, Verdict.TRY_AGAIN),
-        (215, Verdict.TRY_AGAIN),
-        (1500, Verdict.TRY_AGAIN),
-        (16, Verdict.TRY_ELSEWHERE),
-        (13, Verdict.GIVE_UP),
-        (29, Verdict.GIVE_UP),
-        (26, Verdict.GIVE_UP),
-        (-7, Verdict.GIVE_UP),
+        (0, RetryDecision.DONE),
+        (10, RetryDecision.DONE),
+        (11, RetryDecision.DONE),
+        (12, RetryDecision.DONE),
+        (1, RetryDecision.UNCERTAIN),
+        (2, RetryDecision.TRY_AGAIN),
+        (14, RetryDecision.TRY_AGAIN),
+        (17, RetryDecision.TRY_AGAIN),
+        (215, RetryDecision.TRY_AGAIN),
+        (1500, RetryDecision.TRY_AGAIN),
+        (16, RetryDecision.TRY_ELSEWHERE),
+        (13, RetryDecision.GIVE_UP),
+        (29, RetryDecision.GIVE_UP),
+        (26, RetryDecision.GIVE_UP),
+        (-7, RetryDecision.GIVE_UP),
     ],
 )
-def test_a_send_is_judged_by_its_code(code: int, verdict: Verdict) -> None:
+def test_a_send_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None:
     assert retry.judge_send(code) is verdict
 
 
 @pytest.mark.parametrize(
     "code, verdict",
-    [(0, Verdict.DONE), (1, Verdict.TRY_AGAIN), (14, Verdict.TRY_AGAIN), (29, Verdict.GIVE_UP)],
+    [
+        (0, RetryDecision.DONE),
+        (1, RetryDecision.TRY_AGAIN),
+        (14, RetryDecision.TRY_AGAIN),
+        (29, RetryDecision.GIVE_UP),
+    ],
 )
-def test_a_read_is_judged_by_its_code(code: int, verdict: Verdict) -> None:
+def test_a_read_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None:
     assert retry.judge_read(code) is verdict
 
 

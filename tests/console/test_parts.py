@@ -10,7 +10,7 @@ import trio
 from dledger_py.admin import Event
 from dledger_py.client.errors import Unreachable
 from dledger_py.console import bodies, charts, history, sessions
-from dledger_py.console.connections import Connections
+from dledger_py.console.connections import ConsoleConnections
 from dledger_py.console.pages.cluster import standing_warnings
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.wire.message import COMPRESSED
@@ -102,7 +102,7 @@ def test_messages_that_expired_unread_need_attention_for_a_day():
 
 
 async def test_sessions_are_bounded_and_expire(nursery, mock_clock, reserved_port):
-    table = sessions.Sessions(nursery, f"127.0.0.1:{reserved_port}", None)
+    table = sessions.LoginSessions(nursery, f"127.0.0.1:{reserved_port}", None)
 
     def begin(user):
         return table.begin(SimpleNamespace(user=user, close=lambda: None))
@@ -131,7 +131,7 @@ class HangingPool:
 
 async def test_a_server_that_hangs_is_waited_for_once(nursery, autojump_clock):
     pool = HangingPool()
-    connections = Connections(pool, nursery)
+    connections = ConsoleConnections(pool, nursery)
     group = BrokerData(cluster="c", broker_name="a", broker_addrs={0: "n0", 1: "n1"})
     for _ in range(3):
         with pytest.raises(Unreachable):

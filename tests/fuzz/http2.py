@@ -14,7 +14,7 @@ from hyperframe.frame import Frame
 from chaos.sim.nodes import scheduling
 from dledger_py.grpc import frames
 from dledger_py.grpc.calls import GrpcError, GrpcStatus
-from dledger_py.grpc.connection import Connection
+from dledger_py.grpc.connection import Http2Connection
 from dledger_py.grpc.frames import Http2Error
 from dledger_py.grpc.header_decoder import HeaderDecoder
 from dledger_py.grpc.limits import GrpcLimits
@@ -44,10 +44,10 @@ class Server:
     def start_call(self, stream) -> None:
         self.nursery.start_soon(stream.run, self)
 
-    def flush_soon(self, connection: Connection) -> None:
+    def flush_soon(self, connection: Http2Connection) -> None:
         """The output is collected after each read."""
 
-    def may_log(self, connection: Connection, reason: str) -> bool:
+    def may_log(self, connection: Http2Connection, reason: str) -> bool:
         raise AssertionError(reason)  # a call asks only after an unexpected exception
 
     async def serve(self, call) -> None:
@@ -83,7 +83,7 @@ async def converse(_agenda, reads: list[bytes]) -> bytes:
     """Returns what the server wrote."""
     output = bytearray()
     async with trio.open_nursery() as nursery:  # a task that survives its stream hangs here
-        connection = Connection(Server(nursery), ("192.0.2.1", 1), trio.current_time())
+        connection = Http2Connection(Server(nursery), ("192.0.2.1", 1), trio.current_time())
         connection.start()
         try:
             for read in reads:

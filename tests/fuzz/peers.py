@@ -1,6 +1,6 @@
 """Fuzz target: the frames between members, on the Raft channel and on the fetch channel.
 
-Decoding raises only `FrameError`, and gives the same result compiled and in Python, however the
+Decoding raises only `PeerFrameError`, and gives the same result compiled and in Python, however the
 stream is split. What is accepted is encoded to the same bytes again.
 """
 
@@ -11,7 +11,7 @@ import pytest
 from crc32c import crc32c
 
 from dledger_py.ledger import fetch_frames, peer_frames
-from dledger_py.ledger.peer_frames import FrameError, FrameReader, encode_array
+from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError, encode_array
 from dledger_py.storage import batch
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, End
 from tests.fuzz import inputs
@@ -42,7 +42,7 @@ def check(data: bytes) -> None:
         for header, body in (frames or ())[:4]:
             header = header[: peer_frames.HELLO_LIMIT_BYTES]  # as `FrameReader` guarantees
             body = sealed(body) if options & SEALED else body
-            both.agree(check_message, header, body, raising=(FrameError,))
+            both.agree(check_message, header, body, raising=(PeerFrameError,))
             check_other_frames(header, body)
 
 
@@ -50,7 +50,7 @@ def read_frames(reads: list[bytes]) -> list[tuple[bytes, bytes]] | None:
     reader = FrameReader()
     try:
         frames = [frame for read in reads for frame in reader.feed(memoryview(read))]
-    except FrameError:
+    except PeerFrameError:
         return None
     framed_bytes = sum(8 + len(header) + len(body) for header, body in frames)
     assert sum(map(len, reads)) == framed_bytes + reader.held_bytes
@@ -77,11 +77,11 @@ def check_message(header: bytes, body: bytes) -> object:
 
 
 def check_other_frames(header: bytes, body: bytes) -> None:
-    with suppress(FrameError):
+    with suppress(PeerFrameError):
         assert header == peer_frames.encode_hello(peer_frames.decode_hello(header, body))[8:]
-    with suppress(FrameError):
+    with suppress(PeerFrameError):
         assert header == fetch_frames.encode_request(fetch_frames.decode_request(header, body))[8:]
-    with suppress(FrameError):
+    with suppress(PeerFrameError):
         assert header == fetch_frames.encode_answer(fetch_frames.decode_answer(header, body))[0][8:]
 
 

@@ -64,11 +64,11 @@ async def test_h2_exchanges_messages_of_all_sizes_on_parallel_streams(tls, tmp_p
 
 
 def test_frames_are_the_same_when_they_arrive_byte_by_byte():
-    sent, reader = HELLO + request(1), f.FrameReader()
+    sent, reader = HELLO + request(1), f.Http2FrameReader()
 
     found = [each for byte in sent for each in reader.read(bytes([byte]))]
 
-    assert (4, list(f.FrameReader().read(sent))) == (len(found), found)
+    assert (4, list(f.Http2FrameReader().read(sent))) == (len(found), found)
 
 
 async def test_padding_priorities_continuations_and_unknown_frames_are_accepted():

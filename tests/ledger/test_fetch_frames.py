@@ -26,7 +26,7 @@ from dledger_py.ledger.fetch_frames import (
     encode_refusal,
     encode_request,
 )
-from dledger_py.ledger.peer_frames import FrameError, FrameReader
+from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError
 
 NUMBERS = st.integers(0, 2**63 - 1)
 SEVENS = LogDescribed(
@@ -116,7 +116,7 @@ def test_bytes_that_are_no_refusal_give_no_reason(content):
 )
 def test_what_is_no_request_is_refused(header, body):
     assert ReadLog(position=1, max_bytes=2) == decode_request(cbor2.dumps([2, 1, 2]), b"")
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         decode_request(header, body)
 
 
@@ -136,7 +136,7 @@ def test_what_is_no_request_is_refused(header, body):
 )
 def test_what_is_no_answer_is_refused(header, body):
     assert b"abc" == decode_answer(cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abc").piece
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         decode_answer(header, body)
 
 

@@ -6,7 +6,7 @@ from attrs import evolve
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.details import Details, encode
 from dledger_py.ledger.members import PLACED, Members
-from dledger_py.ledger.peer_frames import FrameError, Hello
+from dledger_py.ledger.peer_frames import Hello, PeerFrameError
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.storage import DirectoryId
@@ -148,7 +148,7 @@ def test_only_known_members_tell_of_newer_configurations(fields):
 
 def test_what_cannot_be_read_is_refused():
     one = members(n0=100, n1=101)
-    with pytest.raises(FrameError, match="'n1' sent a configuration that cannot be read"):
+    with pytest.raises(PeerFrameError, match="'n1' sent a configuration that cannot be read"):
         one.record_hello(evolve(told_by_n1(6, configuration()), configuration=b"rubbish"))
 
 

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from dledger_py.ledger.peer_frames import (
     FRAME_LIMIT_BYTES,
     HELLO_LIMIT_BYTES,
-    FrameError,
     FrameReader,
     Hello,
+    PeerFrameError,
     decode_hello,
     decode_message,
     encode_head,
@@ -103,7 +103,7 @@ def test_rubbish_is_refused_or_waited_for_but_never_taken(data):
         frames = reader.feed(memoryview(data))
         for header, body in frames:
             decode_hello(header, body)
-    except FrameError:
+    except PeerFrameError:
         return
     assert reader.held_bytes <= len(data)
 
@@ -117,7 +117,7 @@ def test_an_append_with_any_bit_flipped_is_refused(data):
     damaged[at] ^= 1 << bit
     ((header, body),) = frames_of(encode_head(message, len(raw)) + bytes(damaged))
 
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         decode_message(header, body)
 
 
@@ -126,18 +126,18 @@ def test_a_length_that_cannot_be_is_refused_before_anything_is_kept(length):
     reader = FrameReader()
     reader.feed(memoryview(encode_hello(HELLO)))
 
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         reader.feed(memoryview(struct.pack(">II", length, 1) + bytes(100)))
     assert 0 == reader.held_bytes
 
 
 def test_the_first_frame_of_a_connection_has_a_small_limit():
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         FrameReader().feed(memoryview(struct.pack(">II", HELLO_LIMIT_BYTES + 1, 8)))
 
 
 def test_a_header_longer_than_its_frame_is_refused():
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         frames_of(struct.pack(">II", 20, 17) + bytes(16))
 
 
@@ -173,7 +173,7 @@ def test_a_header_that_is_not_one_canonical_array_of_a_message_is_refused(header
     assert PreVote(term=1, last_index=2, last_term=3) == decode_message(
         cbor2.dumps([1, 1, 2, 3]), b""
     )
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         decode_message(header, b"")
 
 
@@ -197,12 +197,12 @@ GOOD = [0, 3, "c", "g", "raft", "a", "b", 6, 7, 8, True, "h", "i", 9, b"z"]
 )
 def test_a_first_frame_that_is_no_hello_is_refused(header):
     assert "i" == decode_hello(cbor2.dumps(GOOD), b"").contact
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         decode_hello(header, b"")
 
 
 def test_a_hello_of_another_version_is_refused_whatever_else_it_says():
-    with pytest.raises(FrameError, match="peer protocol 2, ours is 3"):
+    with pytest.raises(PeerFrameError, match="peer protocol 2, ours is 3"):
         decode_hello(cbor2.dumps([0, 2, "c", "g", "a", "b", 6]), b"")
 
 
@@ -213,7 +213,7 @@ def test_an_append_must_hold_exactly_the_entries_it_announces():
 
     assert 2 == len(decode_message(header, raw).entries)
     for body in (b"", raw[:second], raw[:-1], raw + b"\0", raw[second:] + raw[:second], raw[:20]):
-        with pytest.raises(FrameError):
+        with pytest.raises(PeerFrameError):
             decode_message(header, body)
 
 
@@ -222,14 +222,14 @@ def test_an_append_whose_entries_start_elsewhere_is_refused():
     deferred = replace(message, prev_index=5)
     ((header, _),) = frames_of(encode_head(deferred))
 
-    with pytest.raises(FrameError):
+    with pytest.raises(PeerFrameError):
         decode_message(header, raw)
 
 
 def test_a_tls_handshake_is_recognised_among_long_frames():
-    with pytest.raises(FrameError, match="speaks TLS, and tls_certificate is not set here"):
+    with pytest.raises(PeerFrameError, match="speaks TLS, and tls_certificate is not set here"):
         FrameReader().feed(memoryview(bytes.fromhex("1603010200010001")))
-    with pytest.raises(FrameError, match="a frame of"):
+    with pytest.raises(PeerFrameError, match="a frame of"):
         FrameReader().feed(memoryview(bytes.fromhex("1604010200010001")))
 
 

@@ -6,12 +6,12 @@ import trio
 import trio.testing
 
 from dledger_py.actors import Child, Supervisor
-from dledger_py.ledger.ticker import Ticker
+from dledger_py.ledger.ticker import RaftTicker
 
 
 async def test_ticks_come_at_their_pace_and_missed_ones_are_not_made_up_for(mock_clock):
     times = []
-    ticker = Ticker(
+    ticker = RaftTicker(
         0.02, lambda: times.append(trio.current_time()), stall_s=0.1, stalled=lambda: None
     )
     async with trio.open_nursery() as nursery:
@@ -33,7 +33,7 @@ async def test_ticks_come_at_their_pace_and_missed_ones_are_not_made_up_for(mock
 
 async def test_missing_ticks_are_reported_before_the_next_and_when_checked(mock_clock):
     seen = []
-    ticker = Ticker(
+    ticker = RaftTicker(
         0.02, lambda: seen.append("tick"), stall_s=0.1, stalled=lambda: seen.append("stalled")
     )
     async with trio.open_nursery() as nursery:

@@ -15,7 +15,7 @@ import trustme
 from structlog.testing import capture_logs
 
 from dledger_py.ledger import log_repairer
-from dledger_py.ledger.credentials import Credentials
+from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.fetch_client import FetchFailed, open_fetch
 from dledger_py.ledger.fetch_frames import decode_refusal
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
@@ -48,7 +48,7 @@ def certified(tmp_path):
 
 
 def credentials(name, settings):
-    return Credentials(name, TlsFiles(**{kind[4:]: file for kind, file in settings.items()}))
+    return PeerCredentials(name, TlsFiles(**{kind[4:]: file for kind, file in settings.items()}))
 
 
 # ---- members of one CA

@@ -22,7 +22,7 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime import interfaces, port_checks, process
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.host import RealHost
-from dledger_py.runtime.port_checks import CannotListen, NameWaiter, Wanted, listen_at
+from dledger_py.runtime.port_checks import CannotListen, ListenAddress, NameWaiter, listen_at
 from dledger_py.runtime.resolver import SharedResolver
 from dledger_py.runtime.settings import load_with_origins
 from tests.broker.running_brokers import brokers
@@ -85,7 +85,7 @@ async def test_a_server_waits_for_its_name_and_answers_probes_meanwhile(
 
 
 async def test_a_name_with_its_old_address_is_waited_for_and_then_kept(hosts):
-    wanted, names = Wanted(setting="listen", host="pod.test", port=0), NameWaiter()
+    wanted, names = ListenAddress(setting="listen", host="pod.test", port=0), NameWaiter()
     hosts["pod.test"] = [NOT_HERE]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(names.wait_local, wanted)
@@ -100,7 +100,7 @@ async def test_a_name_with_its_old_address_is_waited_for_and_then_kept(hosts):
 async def test_the_name_of_another_machine_is_refused_in_the_end(hosts, monkeypatch):
     monkeypatch.setattr(port_checks, "STALE_S", 0.02)
     hosts["other.test"] = [NOT_HERE]
-    wanted = Wanted(setting="listen", host="other.test", port=0)
+    wanted = ListenAddress(setting="listen", host="other.test", port=0)
     await NameWaiter().wait_local(wanted)
 
     with pytest.raises(CannotListen, match="this machine has no such address"):
@@ -108,7 +108,7 @@ async def test_the_name_of_another_machine_is_refused_in_the_end(hosts, monkeypa
 
 
 async def test_a_name_that_cannot_exist_is_refused_immediately():
-    wanted = Wanted(setting="listen", host="two..dots", port=0)
+    wanted = ListenAddress(setting="listen", host="two..dots", port=0)
     await NameWaiter().wait_local(wanted)
 
     with pytest.raises(CannotListen, match="not a valid host name"):
@@ -124,7 +124,7 @@ async def test_all_ports_listen_at_the_same_address_of_a_name(hosts, found, boun
     _, for_clients = await RealHost().resolve("own.test", 0)
     with (
         closing(open_listener("own.test", 0)) as for_peers,
-        listen_at(Wanted(setting="", host="own.test", port=0)) as for_grpc,
+        listen_at(ListenAddress(setting="", host="own.test", port=0)) as for_grpc,
     ):
         assert {bound} == {for_clients[0], for_peers.getsockname()[0], for_grpc.getsockname()[0]}
 

@@ -10,7 +10,7 @@ from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
 from dledger_py.broker.monitoring.name_metrics import version_text
 from dledger_py.broker.settings.config import BrokerMetricsSettings
 from dledger_py.broker.state.pops import Claim
-from dledger_py.broker.state.queues import Queue
+from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -22,7 +22,7 @@ TOPIC = "BenchmarkTest"  # every broker has it
 @pytest.fixture
 def member(tmp_path) -> BrokerHarness:
     harness = BrokerHarness(tmp_path)
-    harness.machine.queues.restore(TOPIC, 0, Queue(next_offset=100))
+    harness.machine.queues.restore(TOPIC, 0, QueueRange(next_offset=100))
     return harness
 
 

@@ -12,10 +12,10 @@ from structlog.testing import capture_logs
 from dledger_py import __version__
 from dledger_py.namesrv.handlers import (
     SERVICE_WAIT_MS,
-    ConfigEntries,
-    Operations,
-    Registrations,
-    Routes,
+    ConfigEntryHandler,
+    OperatorHandler,
+    RegistrationHandler,
+    RouteQueryHandler,
 )
 from dledger_py.namesrv.kv import KvTable
 from dledger_py.namesrv.policy_settings import PolicySettings
@@ -88,12 +88,12 @@ class NameServer:
         self.now_ms = 1000
         self.table = RouteTable()
         self.saved: list[str] = []
-        self.entries = ConfigEntries(KvTable(), SimpleNamespace(save=self.saved.append))
+        self.entries = ConfigEntryHandler(KvTable(), SimpleNamespace(save=self.saved.append))
         handlers = [
-            Registrations(self.table, self.entries, lambda: self.now_ms),
-            Routes(self.table, self.entries, lambda: self.now_ms, self.now_ms),
+            RegistrationHandler(self.table, self.entries, lambda: self.now_ms),
+            RouteQueryHandler(self.table, self.entries, lambda: self.now_ms, self.now_ms),
             self.entries,
-            Operations(self.table),
+            OperatorHandler(self.table),
             PolicySettings(self.table, SimpleNamespace(load=dict, save=lambda changed: None)),
         ]
         self.routes = routes(handlers)

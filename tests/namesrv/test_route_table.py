@@ -4,9 +4,9 @@ import pytest
 from attrs import evolve
 
 from dledger_py.namesrv.records import (
-    Origin,
     Registered,
     Registration,
+    RegistrationOrigin,
     RegistrationRefused,
     RoutePolicy,
 )
@@ -35,7 +35,7 @@ def registration(
     acting: bool | None = None,
     timeout_ms: int | None = None,
     zone: str | None = None,
-    origin: Origin | None = None,
+    origin: RegistrationOrigin | None = None,
 ) -> Registration:
     return Registration(
         cluster=cluster,
@@ -157,13 +157,13 @@ def test_the_same_term_may_take_an_id_over(registry: Registry) -> None:
     assert registry.members() == {0: N1}
 
 
-def founded(*directory_ids: str, cluster: str = "dledger") -> Origin:
-    return Origin(cluster=cluster, directory_ids=frozenset(directory_ids))
+def founded(*directory_ids: str, cluster: str = "dledger") -> RegistrationOrigin:
+    return RegistrationOrigin(cluster=cluster, directory_ids=frozenset(directory_ids))
 
 
-def copied(*places: str) -> Origin:
+def copied(*places: str) -> RegistrationOrigin:
     """The data directories a0 and a1, at these addresses."""
-    origin = Origin.of("dledger", ",".join(("a0", "a1", *places)))
+    origin = RegistrationOrigin.of("dledger", ",".join(("a0", "a1", *places)))
     assert origin is not None
     return origin
 
@@ -183,7 +183,7 @@ UNSURE = founded()
     ],
 )
 def test_a_broker_of_another_group_does_not_get_the_name(
-    registry: Registry, stray: Origin, remark: str
+    registry: Registry, stray: RegistrationOrigin, remark: str
 ) -> None:
     registry.register(N0, 0, term=1, origin=OURS)
 
@@ -200,7 +200,7 @@ def test_a_broker_of_another_group_does_not_get_the_name(
     ids=["behind", "a folder was replaced", "says nothing"],
 )
 def test_a_broker_that_may_be_of_the_group_gets_the_name(
-    registry: Registry, origin: Origin | None
+    registry: Registry, origin: RegistrationOrigin | None
 ) -> None:
     registry.register(N0, 0, term=1, origin=OURS)
 

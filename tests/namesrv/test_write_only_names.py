@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from attrs import evolve, field, frozen
 
-from dledger_py.namesrv.handlers import ConfigEntries, Routes
+from dledger_py.namesrv.handlers import ConfigEntryHandler, RouteQueryHandler
 from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, KvTable
-from dledger_py.namesrv.records import Origin, Registration
+from dledger_py.namesrv.records import Registration, RegistrationOrigin
 from dledger_py.namesrv.routes import LEADERLESS_SCANS, RouteTable
 from dledger_py.remoting.commands.registrations import RegisterBody
 from dledger_py.remoting.commands.routing import GetAllTopicNames, GetClusterInfo, GetRoute
@@ -17,7 +17,7 @@ from dledger_py.remoting.commands.topics import TopicConfig
 OWN, SECOND = "broker-a", "broker-a~write-only"
 INTERNAL = ["%RETRY%shop", "%DLQ%shop", "rmq_sys_wheel_timer", "RMQ_SYS_TRACE_TOPIC", "c", OWN]
 PERMS = {"orders": 6, "TBW102": 7, "archive": 4} | dict.fromkeys(INTERNAL, 6)
-OURS = Origin(cluster="c", directory_ids=frozenset({"1"}))
+OURS = RegistrationOrigin(cluster="c", directory_ids=frozenset({"1"}))
 
 
 @frozen
@@ -67,8 +67,8 @@ def masters(server, topic="orders", client=None):
 
 @pytest.fixture
 def empty():
-    entries = ConfigEntries(KvTable(), SimpleNamespace())
-    return Routes(RouteTable(), entries, lambda: 0, 0, write_only_names=True)
+    entries = ConfigEntryHandler(KvTable(), SimpleNamespace())
+    return RouteQueryHandler(RouteTable(), entries, lambda: 0, 0, write_only_names=True)
 
 
 @pytest.fixture
@@ -176,7 +176,10 @@ def test_our_own_programs_get_no_second_name(server):
 
 @pytest.mark.parametrize(
     ("handler", "listing"),
-    [(Routes.cluster_info, GetClusterInfo()), (Routes.all_topics, GetAllTopicNames())],
+    [
+        (RouteQueryHandler.cluster_info, GetClusterInfo()),
+        (RouteQueryHandler.all_topics, GetAllTopicNames()),
+    ],
 )
 def test_a_connection_that_has_listed_brokers_or_topics_gets_no_second_name(
     server, handler, listing

@@ -10,7 +10,7 @@ from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.store.message_reader import _extract_records, _runs
 from dledger_py.ledger.errors import Reopen
-from dledger_py.ledger.peer_frames import FrameError, _decode_integers, encode_array
+from dledger_py.ledger.peer_frames import PeerFrameError, _decode_integers, encode_array
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from tests.native.mutations import mutated, seeds
 
@@ -107,6 +107,6 @@ def test_headers_of_raft_messages(both, seed) -> None:
         values = random.choices(9 * edges + [2**63, -1, True, "text"], k=count)
         header = both.agree(encode_array, values, random.randrange(2**24))[8:]
         for each in (header, *(mutated(header, random) for _ in range(5))):
-            both.agree(_decode_integers, each, raising=(FrameError,))
+            both.agree(_decode_integers, each, raising=(PeerFrameError,))
 
     assert ROUNDS / 3 < min(both.taken["encode_integers"], both.taken["decode_integers"])

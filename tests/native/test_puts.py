@@ -7,7 +7,7 @@ import pytest
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.state.errors import Unappliable
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import HEAD, MESSAGE, QUEUE, encode_put_messages
 from dledger_py.broker.state.topics import TopicConfig
@@ -29,7 +29,7 @@ UNUSUAL = [SHRUNK, HALF, ("a", -1), ("ä", 7), ("missing", 0)]
 
 
 def applied(payload: bytes):
-    machine = Machine()
+    machine = ReplicatedState()
     machine.topics.put(TOPICS, 0)
     machine.queues.begin_at({key: 2**40 * n for n, key in enumerate([*USUAL, SHRUNK, HALF])})
     try:

@@ -9,7 +9,7 @@ from random import seed as seed_globally
 import pytest
 
 from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.state.queues import Queue
+from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueue
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
@@ -247,7 +247,7 @@ def test_sends_leave_no_objects_behind(pair) -> None:
             assert 100 == len(messages)
             payload = compiled.encode_put_messages(1, messages)
             topic, queue_id, *_ = messages[0]
-            tables = ({topic: TopicConfig(name=topic)}, {topic: {queue_id: Queue(0, 1000)}})
+            tables = ({topic: TopicConfig(name=topic)}, {topic: {queue_id: QueueRange(0, 1000)}})
             replies, effects, _ = compiled.apply_put_messages(
                 payload, 9, *tables, "", IndexMessages
             )

@@ -204,7 +204,7 @@ EXAMPLES: dict[str, Command] = {
         name="shop",
         by_super=True,
         entries=(
-            policies.Entry(
+            policies.PolicyRule(
                 policy_type="Custom",
                 resource="Topic:a*",
                 actions=("Pub",),

@@ -9,7 +9,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.effects import BeginQueues, DropQueues, IndexMessages
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import HEAD, MESSAGE, QUEUE, encode_put_messages
 from dledger_py.broker.state.topics import TopicConfig
 from tests.state.example_commands import EXAMPLES, Entry, log_of, payloads
@@ -19,7 +19,7 @@ logs = st.lists(payloads, max_size=25)
 
 @given(logs)
 def test_equal_logs_give_equal_states(log: list[bytes]) -> None:
-    one, other = Machine(), Machine()
+    one, other = ReplicatedState(), ReplicatedState()
     for entry in log_of(log):
         assert one.apply(entry) == other.apply(Entry(entry.position, memoryview(entry.payload)))
 
@@ -30,7 +30,7 @@ def test_equal_logs_give_equal_states(log: list[bytes]) -> None:
 @given(logs)
 def test_the_effects_alone_rebuild_every_queue(log: list[bytes]) -> None:
     """The consume queues of a member have every offset that the state has assigned."""
-    machine = Machine()
+    machine = ReplicatedState()
     index: dict[str, dict[int, bytes]] = {}
     starts: dict[tuple[str, int], int] = {}
     for entry in log_of(log):
@@ -57,7 +57,7 @@ def test_the_effects_alone_rebuild_every_queue(log: list[bytes]) -> None:
 
 @given(logs)
 def test_no_offset_outlives_its_topic(log: list[bytes]) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     for entry in log_of(log):
         machine.apply(entry)
 
@@ -68,7 +68,7 @@ def test_no_offset_outlives_its_topic(log: list[bytes]) -> None:
 
 def test_the_digest_sees_every_table() -> None:
     """Each example changes something, so each digest is a new one."""
-    machine = Machine()
+    machine = ReplicatedState()
     digests = {machine.state_digest()}
     names = ("02-initialise", "09-commit-offsets", "08-delete-group")
     log = [encode_command(EXAMPLES[name]) for name in names]
@@ -81,7 +81,7 @@ def test_the_digest_sees_every_table() -> None:
 
 
 def test_the_digest_does_not_depend_on_the_order_of_creation() -> None:
-    one, other = Machine(), Machine()
+    one, other = ReplicatedState(), ReplicatedState()
     names = ("a", "b")
     for machine, order in ((one, names), (other, names[::-1])):
         topics = tuple(TopicConfig(name=name) for name in order)
@@ -100,7 +100,7 @@ def test_the_digest_does_not_depend_on_the_order_of_creation() -> None:
     ids=["short", "long", "no such queue"],
 )
 def test_a_malformed_entry_changes_nothing(payload: bytes) -> None:
-    machine = Machine()
+    machine = ReplicatedState()
     topics = (TopicConfig(name="orders"),)
     machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=topics))))
     before = machine.state_digest()

@@ -76,7 +76,7 @@ def test_every_field_of_a_pop_is_on_the_page() -> None:
 
 
 def test_every_section_of_a_snapshot_is_on_the_page() -> None:
-    kinds = [(str(kind.value), kind.name) for kind in snapshot.Kind]
+    kinds = [(str(kind.value), kind.name) for kind in snapshot.SectionKind]
 
     assert kinds == [row[:2] for row in table("kind", "section", "body")]
     assert f"version: {snapshot.VERSION} " in PAGE[PAGE.index("## Snapshot") :]

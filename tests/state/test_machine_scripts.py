@@ -64,7 +64,7 @@ from dledger_py.broker.state.effects import (
     TrimQueues,
 )
 from dledger_py.broker.state.groups import GroupConfig, standard_groups
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import Claim, offsets_of, runs_of
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
@@ -84,7 +84,7 @@ class Entry:
 class ScriptRunner:
     """Runs the lines of a script on a machine, and returns the replies and effects as text."""
 
-    machine: Machine = field(factory=Machine)
+    machine: ReplicatedState = field(factory=ReplicatedState)
     stamped_ms: int = 1000
     position: int = 0
 

@@ -20,7 +20,7 @@ from dledger_py.broker.state.commands.pops import (
 )
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.pops import Claim, offsets_of, runs_of
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Completed, Done, Popped, Reason
@@ -31,8 +31,8 @@ KEY = ("shop", "orders", 0)
 MESSAGES = 40
 
 
-def machine_with(messages: int = MESSAGES) -> Machine:
-    machine = Machine()
+def machine_with(messages: int = MESSAGES) -> ReplicatedState:
+    machine = ReplicatedState()
     topics = tuple(TopicConfig(name=name) for name in ("orders", "again"))
     for payload in (
         encode_command(EnsureTopics(stamped_ms=1, topics=topics)),
@@ -44,7 +44,7 @@ def machine_with(messages: int = MESSAGES) -> Machine:
 
 
 def pop(
-    machine: Machine, first: int, count: int, *, at_ms: int = 1, ordered: bool = False
+    machine: ReplicatedState, first: int, count: int, *, at_ms: int = 1, ordered: bool = False
 ) -> object:
     claim = Claim(
         topic="orders",
@@ -62,7 +62,7 @@ def pop(
 
 
 def complete(
-    machine: Machine, *, at_ms: int = 2, acks: tuple = (), changes: tuple = ()
+    machine: ReplicatedState, *, at_ms: int = 2, acks: tuple = (), changes: tuple = ()
 ) -> Completed:
     command = AcknowledgeMessages(stamped_ms=at_ms, acks=acks, changes=changes)
     reply = machine.apply(Entry(0, encode_command(command))).reply
@@ -162,7 +162,7 @@ def test_every_message_is_with_one_consumer_then_acknowledged_or_moved(plan: lis
     assert not acked & moved.keys()
 
 
-def follows(machine: Machine, with_whom: dict[int, tuple[int, int]]) -> None:
+def follows(machine: ReplicatedState, with_whom: dict[int, tuple[int, int]]) -> None:
     """Check that derived fields match the checkpoints."""
     queue = machine.pops.get(KEY)
     if queue is None:

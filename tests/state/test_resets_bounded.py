@@ -11,16 +11,16 @@ from dledger_py.broker.state.commands.topics_and_groups import (
     EnsureTopics,
 )
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.topics import TopicConfig
 from tests.state.example_commands import Entry
 
 
 @pytest.fixture
-def machine(monkeypatch) -> Machine:
+def machine(monkeypatch) -> ReplicatedState:
     monkeypatch.setattr(resets, "RESETS_MAX", 2)
-    machine = Machine()
+    machine = ReplicatedState()
     topics = tuple(TopicConfig(name=name) for name in ("orders", "bills"))
     groups = tuple(GroupConfig(name=name) for name in ("shop", "audit"))
     for command in (
@@ -31,7 +31,7 @@ def machine(monkeypatch) -> Machine:
     return machine
 
 
-def reset(machine: Machine, group: str, topic: str, *queue_ids: int) -> object:
+def reset(machine: ReplicatedState, group: str, topic: str, *queue_ids: int) -> object:
     queues = tuple((queue_id, 5) for queue_id in queue_ids)
     command = ResetOffsets(stamped_ms=2, group=group, topic=topic, queues=queues)
     return machine.apply(Entry(0, encode_command(command))).reply

@@ -22,22 +22,22 @@ from dledger_py.broker.state.deletions import Deletion, Deletions
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
-from dledger_py.broker.state.locks import Lock, Locks
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.locks import Locks, QueueLock
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Moves, Recall
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.pops import Checkpoint, Held, Order, PopQueue, Pops
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.queues import Queue, Queues
+from dledger_py.broker.state.queues import QueueRange, Queues
 from dledger_py.broker.state.recalls import Minute, Recalls
 from dledger_py.broker.state.request_modes import RequestMode, RequestModes
 from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.snapshot import (
     HEADER,
     SECTION,
-    Kind,
     Place,
+    SectionKind,
     capture,
     encode_snapshot,
     restore_snapshot,
@@ -50,18 +50,18 @@ GOLDEN = Path(__file__).parents[1] / "golden" / "state" / "snapshots"
 AT = Place(index=7, term=3, position=4096)
 
 
-def machine_of(log: list[bytes]) -> Machine:
-    machine = Machine()
+def machine_of(log: list[bytes]) -> ReplicatedState:
+    machine = ReplicatedState()
     for entry in log_of(log):
         machine.apply(entry)
     return machine
 
 
-def tables_of(machine: Machine) -> list[object]:
-    return [getattr(machine, field.name) for field in attrs.fields(Machine)]
+def tables_of(machine: ReplicatedState) -> list[object]:
+    return [getattr(machine, field.name) for field in attrs.fields(ReplicatedState)]
 
 
-def example(version: int = snapshot.VERSION) -> Machine:
+def example(version: int = snapshot.VERSION) -> ReplicatedState:
     """A machine with rows in every table that a version has."""
     names = ["bills", "%RETRY%shop"] + ["SCHEDULE_TOPIC_XXXX"] * (version >= 3)
     topics = tuple(TopicConfig(name=name) for name in names)
@@ -133,12 +133,12 @@ def sections(data: bytes) -> list[tuple[int, bytes]]:
 
 def snapshot_of(*parts: tuple[int, object]) -> bytes:
     """Sections with these contents and an end that fits."""
-    data = encode_snapshot(Machine(), AT)[: HEADER.size]
+    data = encode_snapshot(ReplicatedState(), AT)[: HEADER.size]
     for kind, plain in parts:
         body = encode(plain)
         data += SECTION.pack(kind, len(body), 0) + body
     body = encode([len(data)])
-    return with_checksums(data + SECTION.pack(Kind.END, len(body), 0) + body)
+    return with_checksums(data + SECTION.pack(SectionKind.END, len(body), 0) + body)
 
 
 logs = st.lists(payloads, max_size=15)
@@ -225,9 +225,13 @@ def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
 
 def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     """A new field of the state must be added to the snapshot, in a new version, and then here."""
-    fields = {kind: {f.name for f in attrs.fields(kind)} for kind in (Machine, Topics, Groups)}
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Queues, Queue, Offsets)}
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Locks, Lock, Moves, Recall)}
+    fields = {
+        kind: {f.name for f in attrs.fields(kind)} for kind in (ReplicatedState, Topics, Groups)
+    }
+    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Queues, QueueRange, Offsets)}
+    fields |= {
+        kind: {f.name for f in attrs.fields(kind)} for kind in (Locks, QueueLock, Moves, Recall)
+    }
     fields[DeclinedPuts] = {f.name for f in attrs.fields(DeclinedPuts)}
     fields[Resets] = {f.name for f in attrs.fields(Resets)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Transactions, Half)}
@@ -240,7 +244,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     fields[FeatureLevel] = {f.name for f in attrs.fields(FeatureLevel)}
 
     assert {
-        Machine: {
+        ReplicatedState: {
             *("topics", "groups", "queues", "offsets", "locks", "moves", "declined_puts"),
             *(
                 "resets",
@@ -255,10 +259,10 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Topics: {"data_version", "by_name", "_sorted"},  # the last follows from the others
         Groups: {"data_version", "by_name"},
         Queues: {"messages_total", "bytes_total", "by_topic"},
-        Queue: {"min_offset", "next_offset", "last_stored_ms"},
+        QueueRange: {"min_offset", "next_offset", "last_stored_ms"},
         Offsets: {"_groups", "_pairs"},  # the last follows from the first
         Locks: {"_groups", "_keys"},  # likewise
-        Lock: {"owner", "renewed_ms"},
+        QueueLock: {"owner", "renewed_ms"},
         Moves: {
             *("moved_ms", "recalls_count", "last_deletion", "_cursors", "_recalls", "condensed"),
         },
@@ -324,8 +328,10 @@ def test_chunks_stay_small_however_large_the_state(monkeypatch: pytest.MonkeyPat
     assert max(map(len, chunks)) <= 300 + SECTION.size
     assert machine.state() == restore_snapshot(b"".join(chunks))[0].state()
     per_kind = [kind for kind, _body in sections(b"".join(chunks))]
-    assert per_kind.count(Kind.TOPICS) > 20, "a section is halved where ten rows are too large"
-    assert per_kind.count(Kind.QUEUES) >= 20
+    assert per_kind.count(SectionKind.TOPICS) > 20, (
+        "a section is halved where ten rows are too large"
+    )
+    assert per_kind.count(SectionKind.QUEUES) >= 20
 
 
 def test_a_row_larger_than_a_chunk_has_a_section_of_its_own(
@@ -337,7 +343,7 @@ def test_a_row_larger_than_a_chunk_has_a_section_of_its_own(
 
     data = encode_snapshot(machine, AT)
 
-    assert 3 == [kind for kind, _body in sections(data)].count(Kind.GROUPS)
+    assert 3 == [kind for kind, _body in sections(data)].count(SectionKind.GROUPS)
     assert machine.state() == restore_snapshot(data)[0].state()
 
 
@@ -369,7 +375,7 @@ def damaged(at: int) -> bytes:
     return bytes(data)
 
 
-def without(kind: Kind) -> bytes:
+def without(kind: SectionKind) -> bytes:
     """The valid snapshot without one section."""
     at = HEADER.size
     for number, body in sections(GOOD):
@@ -385,7 +391,7 @@ def headed(version: int, flags: int = 0) -> bytes:
 
 
 GOOD = encode_snapshot(example(), AT)
-COUNTERS = (Kind.COUNTERS, [[0, 0], [0, 0], 0, 0])
+COUNTERS = (SectionKind.COUNTERS, [[0, 0], [0, 0], 0, 0])
 TOPIC = ["a", 1, 1, 6, "SINGLE_TAG", 0, False, []]
 
 
@@ -409,64 +415,94 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (GOOD[:-1], "only 3 follow: truncated or damaged"),
         (damaged(HEADER.size + SECTION.size), "byte 40: section crc .* damaged or out of place"),
         (damaged(HEADER.size), "byte 40: section crc"),
-        (without(Kind.GROUPS), "section crc .* out of place"),
-        (with_checksums(without(Kind.LOCKS)), "the end claims .* bytes before it"),
+        (without(SectionKind.GROUPS), "section crc .* out of place"),
+        (with_checksums(without(SectionKind.LOCKS)), "the end claims .* bytes before it"),
         (GOOD + b"\0", "1 bytes follow the end"),
         (GOOD + GOOD, f"{len(GOOD)} bytes follow the end"),
         (snapshot_of(), "there were no counters"),
         (snapshot_of(COUNTERS, COUNTERS), "COUNTERS: they are there already"),
         (snapshot_of(COUNTERS, (99, [])), "section kind 99 is unknown"),
-        (snapshot_of(COUNTERS, (Kind.CURSORS, [["a", 0, 1]])), "cursor 1 of queue 0 of 'a' cannot"),
         (
-            snapshot_of(COUNTERS, (Kind.RECALLS, [[1, "a", "U1", 5], [1, "a", "U2", 5]])),
+            snapshot_of(COUNTERS, (SectionKind.CURSORS, [["a", 0, 1]])),
+            "cursor 1 of queue 0 of 'a' cannot",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.RECALLS, [[1, "a", "U1", 5], [1, "a", "U2", 5]])),
             "RECALLS: 1 comes after 1",
         ),
-        (snapshot_of((Kind.TOPICS, [TOPIC]), COUNTERS), "there were no counters"),
+        (snapshot_of((SectionKind.TOPICS, [TOPIC]), COUNTERS), "there were no counters"),
         (
-            snapshot_of(COUNTERS, (Kind.GROUPS, []), (Kind.TOPICS, [TOPIC])),
+            snapshot_of(COUNTERS, (SectionKind.GROUPS, []), (SectionKind.TOPICS, [TOPIC])),
             "TOPICS come after GROUPS",
         ),
-        (snapshot_of(COUNTERS, (Kind.TOPICS, [TOPIC, TOPIC])), "'a' comes after 'a'"),
-        (snapshot_of(COUNTERS, (Kind.TOPICS, [TOPIC]), (Kind.TOPICS, [TOPIC])), "'a' comes after"),
-        (snapshot_of(COUNTERS, (Kind.TOPICS, [TOPIC[:-1]])), "TOPICS: expected 8 fields, found 7"),
-        (snapshot_of(COUNTERS, (Kind.QUEUES, [["a", 0, 0, 1, 1]])), "queue 0 of 'a' cannot be"),
+        (snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC, TOPIC])), "'a' comes after 'a'"),
         (
-            snapshot_of(COUNTERS, (Kind.TRANSACTIONS, [[9, 0, 1, 1, -1, 0]])),
+            snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.TOPICS, [TOPIC])),
+            "'a' comes after",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC[:-1]])),
+            "TOPICS: expected 8 fields, found 7",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.QUEUES, [["a", 0, 0, 1, 1]])),
+            "queue 0 of 'a' cannot be",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.TRANSACTIONS, [[9, 0, 1, 1, -1, 0]])),
             "a half message at 9 cannot be",
         ),
         (
-            snapshot_of(COUNTERS, (Kind.TRANSACTIONS, [[9, 0, 1, 1, 0, 0], [8, 1, 1, 1, 0, 0]])),
+            snapshot_of(
+                COUNTERS, (SectionKind.TRANSACTIONS, [[9, 0, 1, 1, 0, 0], [8, 1, 1, 1, 0, 0]])
+            ),
             "8 comes after 9",
         ),
         (
-            snapshot_of(COUNTERS, (Kind.LOCKS, [["g", "a", 0, "one", 1]])),
+            snapshot_of(COUNTERS, (SectionKind.LOCKS, [["g", "a", 0, "one", 1]])),
             "a lock of queue 0 of 'a' cannot be",
         ),
         (
             snapshot_of(
                 COUNTERS,
-                (Kind.TOPICS, [TOPIC]),
-                (Kind.OFFSETS, [["g", "a", 0, 2]]),
-                (Kind.RESETS, [["g", "a", 0, 1, 0]]),
+                (SectionKind.TOPICS, [TOPIC]),
+                (SectionKind.OFFSETS, [["g", "a", 0, 2]]),
+                (SectionKind.RESETS, [["g", "a", 0, 1, 0]]),
             ),
             "a reset of queue 0 of 'a' to 1 cannot be",
         ),
         (
-            snapshot_of(COUNTERS, (Kind.TOPICS, [TOPIC]), (Kind.QUEUES, [["a", 0, 2, 1, 1]])),
+            snapshot_of(
+                COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.QUEUES, [["a", 0, 2, 1, 1]])
+            ),
             "queue 0 of 'a' cannot be: 2-1",
         ),
-        (snapshot_of(COUNTERS, (Kind.POPS, [pops()])), "in flight from 5 cannot be"),
-        (snapshot_of(COUNTERS, (Kind.POPS, [pops([])])), "nothing in flight"),
-        (snapshot_of(COUNTERS, (Kind.POPS, [pops([[5, 1, 9, 0, [[5, 2]]]])])), "with bits 0"),
-        (snapshot_of(COUNTERS, (Kind.POPS, [pops([[5, 1, 9, 4, [[5, 2]]]])])), "with bits 4"),
-        (snapshot_of(COUNTERS, (Kind.POPS, [pops([[5, 1, 9, 1, [[5, 1]]]] * 2)])), "5 of 1 with"),
-        (snapshot_of(COUNTERS, (Kind.POPS, [pops([[5, 1, 9, 1, [[5, 99]]]])])), "of 99 messages"),
+        (snapshot_of(COUNTERS, (SectionKind.POPS, [pops()])), "in flight from 5 cannot be"),
+        (snapshot_of(COUNTERS, (SectionKind.POPS, [pops([])])), "nothing in flight"),
         (
-            snapshot_of(COUNTERS, (Kind.POPS, [pops([], [[6, 1, 9, 0], [5, 1, 9, 0]])])),
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 0, [[5, 2]]]])])),
+            "with bits 0",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 4, [[5, 2]]]])])),
+            "with bits 4",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 1, [[5, 1]]]] * 2)])),
+            "5 of 1 with",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 1, [[5, 99]]]])])),
+            "of 99 messages",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops([], [[6, 1, 9, 0], [5, 1, 9, 0]])])),
             "in no order",
         ),
         (
-            snapshot_of(COUNTERS, (Kind.TOPICS, [TOPIC]), (Kind.OFFSETS, [["g", "a", 0, -1]])),
+            snapshot_of(
+                COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.OFFSETS, [["g", "a", 0, -1]])
+            ),
             "offset -1 of queue 0 of 'a' cannot be",
         ),
     ],
@@ -478,4 +514,4 @@ def test_a_refusal_names_what_is_wrong(data: bytes, reason: str) -> None:
 
 def test_the_examples_for_refusals_are_valid_without_the_damage() -> None:
     assert GOOD == with_checksums(GOOD)
-    restore_snapshot(snapshot_of(COUNTERS, (Kind.TOPICS, [TOPIC])))
+    restore_snapshot(snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC])))

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
-from dledger_py.broker.state.machine import Machine
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined, Done
@@ -26,7 +26,7 @@ _steps = st.lists(
 
 @given(_steps)
 def test_the_first_verdict_counts_and_puts_its_message_with_it(steps) -> None:
-    machine, position = Machine(), 40
+    machine, position = ReplicatedState(), 40
     machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=TOPICS))))
     halves: list[int] = []
     ended: dict[int, Verdict] = {}

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 
 from attrs import evolve, frozen
 
-from dledger_py.access.policies import Entry
+from dledger_py.access.policies import PolicyRule
 from dledger_py.access.users import TABLE_BYTES_MAX, User
 from dledger_py.broker.state.effects import UsersChanged
 from dledger_py.broker.state.replies import Declined, Done, Reason
@@ -92,7 +92,7 @@ class DeleteUser(UserChange):
 class PutPolicies(UserChange):
     """Add entries, in place of those for the same resources."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[PolicyRule, ...]
 
     def _change(self, tables: Tables, user: User) -> Applied:
         merged = {entry.key: entry for entry in user.entries + self.entries}

@@ -11,7 +11,7 @@ from chaos.sim.node import Node
 from chaos.sim.retention import Retention
 from dledger_py.raft import far_behind, follower_log, replication, rules
 from dledger_py.raft.log_view import LogView
-from dledger_py.raft.progress import Progress
+from dledger_py.raft.progress import FollowerProgress
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Follower, Leader
 from dledger_py.raft.rules import RULES, STALE
@@ -88,7 +88,9 @@ def answer_every_refusal(raft: Raft, sender: NodeId, message: AppendRefused) -> 
 original_send_heartbeat = replication.send_heartbeat
 
 
-def send_nothing_to_a_follower_far_behind(raft: Raft, leader: Leader, progress: Progress) -> None:
+def send_nothing_to_a_follower_far_behind(
+    raft: Raft, leader: Leader, progress: FollowerProgress
+) -> None:
     if not far_behind.needs_trimmed_entries(raft, progress):
         original_send_heartbeat(raft, leader, progress)
 

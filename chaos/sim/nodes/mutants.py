@@ -15,7 +15,7 @@ from chaos.sim.mutants.mutant import Patch, planted
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import Result, run
 from dledger_py.broker.clock.group_clock import GroupClock
-from dledger_py.broker.clock.monitor import ClockWatch
+from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.store import checkpoints
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.driver import Driver
@@ -125,7 +125,7 @@ def keep_the_own_clock(self: GroupClock, *bounds: Any) -> int:
     return self.read_wall().wall_min_ns
 
 
-async def ignore_the_clocks(self: ClockWatch) -> None:
+async def ignore_the_clocks(self: ClockMonitor) -> None:
     """A leader with a wrong clock stays the leader."""
 
 
@@ -196,7 +196,7 @@ MUTANTS = (
         name="messages expire by the leader's wall clock",
         patches=(
             (GroupClock, "age_limit_ms", trust_the_stamps),
-            (ClockWatch, "_hand_over_if_wrong", ignore_the_clocks),
+            (ClockMonitor, "_hand_over_if_wrong", ignore_the_clocks),
         ),
         faults=LEADER_AHEAD,
     ),

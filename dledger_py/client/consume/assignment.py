@@ -47,11 +47,11 @@ from dledger_py.client.produce.request_reply import Replier
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
 from dledger_py.client.telemetry.message_trace import Tracer
-from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.route_tables import TopicRoute
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.clients import (
     CheckClientConfig,
@@ -91,9 +91,9 @@ class Services:
     """The parts of a client that its consumers use."""
 
     pool: Pool
-    routes: Routes
-    asker: Asker
-    membership: Membership
+    routes: RouteCache
+    asker: QueueRequester
+    membership: Heartbeats
     replier: Replier
     timeout_s: float
     """The deadline of a call that has none of its own."""
@@ -102,7 +102,7 @@ class Services:
     """Starts tasks that may outlive a consumer; they end with the client."""
 
 
-class Assignment:
+class QueueAssignment:
     """The queues of one member of a group."""
 
     def __init__(

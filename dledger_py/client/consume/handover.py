@@ -25,7 +25,7 @@ from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.rebalance import averaged
 from dledger_py.client.errors import ClientClosed, ClientError
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ def lock_group(group: str) -> str:
 class Handover:
     """The queues that one member reads, locked against the other members."""
 
-    def __init__(self, asker: Asker, client_id: str, group: str) -> None:
+    def __init__(self, asker: QueueRequester, client_id: str, group: str) -> None:
         self._asker = asker
         self._client_id = client_id
         self._group = group

@@ -11,7 +11,7 @@ from attrs import define, field
 
 
 @define
-class Progress:
+class OffsetTracker:
     """The messages of one queue that are not complete, oldest first."""
 
     next_offset: int

@@ -11,14 +11,14 @@ from dledger_py.client.pull import PULL_CODES, PullReply, as_timestamp_ms, pull_
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
 from dledger_py.client.transport.connection import Reply
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 
 BEYOND_THE_END: Final = 2**53
 """A pull from here reads no message."""
 
 
 async def find_by_pulls(
-    asker: Asker, queue: Queue, group: str, where: From, timeout_s: float
+    asker: QueueRequester, queue: Queue, group: str, where: From, timeout_s: float
 ) -> int:
     """The offset of *where*; *timeout_s* is for each pull. **Raises** ClientError."""
 

@@ -20,7 +20,7 @@ from attrs import define, field
 
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import (
     BATCH_BYTES_MAX,
@@ -68,7 +68,7 @@ class _Broker:
 class Acknowledger:
     """Acknowledges popped messages of one group to the brokers."""
 
-    asker: Asker
+    asker: QueueRequester
     group: str
     _brokers: dict[str, _Broker] = field(factory=dict, init=False)
 

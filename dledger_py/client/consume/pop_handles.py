@@ -11,7 +11,7 @@ from dledger_py.client.messages import Message
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Reply
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.pop import (
     ChangeInvisibleTime,
     Handle,
@@ -29,7 +29,7 @@ StoredQueue = tuple[Queue, Origin]
 
 
 @define(eq=False, kw_only=True)
-class Popped:
+class PoppedMessage:
     """A popped message. Times in seconds are those of the event loop's monotonic clock."""
 
     message: Message
@@ -51,7 +51,7 @@ class Popped:
         return self.message.queue, self.handle.origin
 
     async def change_time(
-        self, asker: Asker, group: str, invisible_s: float, *, suspend: bool = False
+        self, asker: QueueRequester, group: str, invisible_s: float, *, suspend: bool = False
     ) -> None:
         """Make the message invisible for *invisible_s* from now on, and keep its new handle. With
         *suspend*, its next delivery does not count as a further attempt.

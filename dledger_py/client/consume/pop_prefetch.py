@@ -19,10 +19,10 @@ from collections.abc import Callable, Sequence
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.pop_handles import Popped, StoredQueue
+from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.errors import ClientError
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 
 logger = logging.getLogger(__name__)
@@ -42,22 +42,22 @@ CHECK_PART = 0.1
 class Prefetch:
     """The messages of one consumer that are popped and not handed out yet."""
 
-    asker: Asker
+    asker: QueueRequester
     tasks: Starter
     group: str
     invisible_s: float
     waiting_max: int
-    order: PopOrder[Popped] | None
+    order: PopOrder[PoppedMessage] | None
     on_renewed: Callable[[], None]
     renewing: int = field(default=0, init=False)
     """How many renewals are in flight."""
     _window: int = field(init=False)
     """How many messages may be popped ahead of the application."""
-    _ready: deque[Popped] = field(factory=deque, init=False)
-    _waiting: dict[Popped, None] = field(factory=dict, init=False)
+    _ready: deque[PoppedMessage] = field(factory=deque, init=False)
+    _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
     """The ready messages and, in order, those that wait for an earlier one of their queue."""
-    _handed_in_order: dict[StoredQueue, Popped] = field(factory=dict, init=False)
-    _awaited: Popped | None = field(default=None, init=False)
+    _handed_in_order: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
+    _awaited: PoppedMessage | None = field(default=None, init=False)
     """The message that was last renewed because the application asked for it."""
     _progress_at: float = field(default=0.0, init=False)
     """When a message was last taken, or arrived while none was waiting."""
@@ -83,7 +83,7 @@ class Prefetch:
         """How many more messages are useful while so many *receivers* wait for one."""
         return max(0, receivers - len(self._ready)) + max(0, self._window - len(self._waiting))
 
-    def add(self, queue: StoredQueue, popped: Sequence[Popped]) -> None:
+    def add(self, queue: StoredQueue, popped: Sequence[PoppedMessage]) -> None:
         """Add the messages that one pop returned of one queue."""
         if not self._waiting:
             self._progress_at = anyio.current_time()
@@ -97,7 +97,7 @@ class Prefetch:
             self._ready.append(popped[0])
         self._waiting.update(dict.fromkeys(popped))
 
-    def take(self, advanced_to_ms: int) -> Popped | None:
+    def take(self, advanced_to_ms: int) -> PoppedMessage | None:
         """The next message to hand out; None if there is none, or if it is being renewed.
 
         *advanced_to_ms* is the time to which an embedded cluster's clock was last moved, or 0.
@@ -118,7 +118,7 @@ class Prefetch:
             return popped
         return None
 
-    def _taken(self, popped: Popped, now: float) -> None:
+    def _taken(self, popped: PoppedMessage, now: float) -> None:
         if popped.renewals:
             self._window //= 2
         elif now - self._taken_at < self.invisible_s * FRESH_PART:
@@ -127,7 +127,7 @@ class Prefetch:
         if self.order is not None:
             self._handed_in_order[popped.stored_queue] = popped
 
-    def done(self, popped: Popped) -> None:
+    def done(self, popped: PoppedMessage) -> None:
         """*popped* is complete: in order, the next message of its queue is ready."""
         if self.order is not None:
             self._forget_handed(popped)
@@ -135,7 +135,7 @@ class Prefetch:
             if following is not None:
                 self._ready.append(following)
 
-    def release(self, popped: Popped) -> list[Popped]:
+    def release(self, popped: PoppedMessage) -> list[PoppedMessage]:
         """*popped* was not handled: remove and return the messages that must not overtake it."""
         if self.order is None:
             return []
@@ -145,11 +145,11 @@ class Prefetch:
             del self._waiting[waiting]
         return later
 
-    def _forget_handed(self, popped: Popped) -> None:
+    def _forget_handed(self, popped: PoppedMessage) -> None:
         if self._handed_in_order.get(popped.stored_queue) is popped:
             del self._handed_in_order[popped.stored_queue]
 
-    def remove_all(self) -> tuple[list[Popped], list[Popped]]:
+    def remove_all(self) -> tuple[list[PoppedMessage], list[PoppedMessage]]:
         """Remove and return the ready messages, and those that wait for an earlier one."""
         ready = list(self._ready)
         self._ready.clear()
@@ -158,7 +158,7 @@ class Prefetch:
         self._waiting.clear()
         return ready, later
 
-    def overdue(self) -> list[Popped]:
+    def overdue(self) -> list[PoppedMessage]:
         """Remove and return the messages that the application is not going to take soon."""
         now = anyio.current_time()
         if self._waiting and now - self._progress_at > self.invisible_s:
@@ -172,7 +172,9 @@ class Prefetch:
         """Renew the messages that have waited for a while. To be called every `CHECK_PART`."""
         self._renew(RENEW_PART, 0)
 
-    def _renew(self, part: float, advanced_to_ms: int, awaited: Popped | None = None) -> bool:
+    def _renew(
+        self, part: float, advanced_to_ms: int, awaited: PoppedMessage | None = None
+    ) -> bool:
         """Renew all messages that have used this *part* of their time, so that they share a log
         entry; returns whether *awaited* is one of them."""
         now = anyio.current_time()
@@ -191,7 +193,7 @@ class Prefetch:
         self._awaited = awaited
         return awaited.is_renewing
 
-    async def _renew_one(self, popped: Popped, advanced_to_ms: int) -> None:
+    async def _renew_one(self, popped: PoppedMessage, advanced_to_ms: int) -> None:
         try:
             await popped.change_time(self.asker, self.group, self.invisible_s)
             popped.since_ms = max(popped.since_ms, advanced_to_ms)
@@ -211,6 +213,6 @@ class Prefetch:
             self.on_renewed()
 
 
-def _age_s(popped: Popped, now: float, advanced_to_ms: int) -> float:
+def _age_s(popped: PoppedMessage, now: float, advanced_to_ms: int) -> float:
     """How much of its invisible time a message has used."""
     return max(now - popped.since, (advanced_to_ms - popped.since_ms) / 1000)

@@ -18,7 +18,7 @@ import anyio
 
 from dledger_py.client.errors import ClientClosed, ClientError, MalformedAnswer
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.locks import (
     LockQueues,
@@ -45,7 +45,7 @@ UNLOCK_TIMEOUT_S = 2.0
 class QueueLocks:
     """The queues that one member of a group owns."""
 
-    def __init__(self, asker: Asker, client_id: str, group: str) -> None:
+    def __init__(self, asker: QueueRequester, client_id: str, group: str) -> None:
         self._asker = asker
         self._client_id = client_id
         self._group = group

@@ -30,7 +30,7 @@ import anyio
 
 from dledger_py.client.consume.advice import Matches
 from dledger_py.client.consume.handover import Handover
-from dledger_py.client.consume.offset_tracker import Progress
+from dledger_py.client.consume.offset_tracker import OffsetTracker
 from dledger_py.client.consume.offsets_by_pull import find_by_pulls
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.errors import (
@@ -55,7 +55,7 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
-from dledger_py.client.transport.queue_requests import Asker
+from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.offsets import (
     GetMaxOffset,
     GetMinOffset,
@@ -130,7 +130,7 @@ class QueueReader:
         group: str,
         subscription: Subscription,
         options: ConsumeOptions,
-        asker: Asker,
+        asker: QueueRequester,
         consumer: Deliver,
         on_unregistered: Callable[[], None],
         matches: Matches,
@@ -152,7 +152,7 @@ class QueueReader:
         self._consumer = consumer
         self._on_unregistered = on_unregistered
         self._matches = matches
-        self._progress: Progress | None = None
+        self._progress: OffsetTracker | None = None
         self._held: dict[int, Message] = {}
         self._held_bytes = 0
         self._committed: int | None = None
@@ -238,10 +238,10 @@ class QueueReader:
                     if self._progress is None and self._seek_to is None:
                         start = await self._start_offset()
                         logger.info("%s reads %s from %d", self._group, self.queue, start)
-                        self._progress = Progress(start)
+                        self._progress = OffsetTracker(start)
                     if self._seek_to is not None:
                         await self._start_over()
-                        self._progress, self._seek_to = Progress(self._seek_to), None
+                        self._progress, self._seek_to = OffsetTracker(self._seek_to), None
                     with anyio.CancelScope() as self._pulling:
                         await self._read()
                     failures = 0
@@ -286,7 +286,7 @@ class QueueReader:
         await self._wait_capacity(progress)
         await self._pull(progress)
 
-    async def _wait_capacity(self, progress: Progress) -> None:
+    async def _wait_capacity(self, progress: OffsetTracker) -> None:
         while (
             progress.in_hand >= IN_HAND_MAX
             or progress.span >= SPAN_MAX
@@ -295,7 +295,7 @@ class QueueReader:
             self._capacity_freed = anyio.Event()
             await self._capacity_freed.wait()
 
-    async def _pull(self, progress: Progress) -> None:
+    async def _pull(self, progress: OffsetTracker) -> None:
         request = pull_request(
             self.queue,
             progress.next_offset,
@@ -322,7 +322,7 @@ class QueueReader:
                 if anyio.current_time() - asked_at < UNHELD_PAUSE_S:
                     await anyio.sleep(UNHELD_PAUSE_S)
 
-    def _take(self, progress: Progress, reply: Reply[PullReply]) -> None:
+    def _take(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
         found = [
             as_message(record, self.queue, self._consumer)
             for record in records(self.queue, reply.body)
@@ -339,13 +339,13 @@ class QueueReader:
             self._matches.found()
             self._consumer.deliver(self, wanted)
 
-    def _go_on(self, progress: Progress, next_offset: int) -> None:
+    def _go_on(self, progress: OffsetTracker, next_offset: int) -> None:
         # A member that lags behind its leader may name an offset that was read already.
         if next_offset > progress.next_offset:
             self._matches.passed_over(next_offset - progress.next_offset)
             progress.took([], next_offset)
 
-    async def _move(self, progress: Progress, reply: PullReply) -> None:
+    async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
         """The broker names another offset: messages have expired, or an operator moved the
         group."""
         if reply.max_offset < progress.next_offset:
@@ -359,7 +359,7 @@ class QueueReader:
         offset = reply.next_begin_offset
         logger.warning("%s: %s was moved to offset %d", self._group, self.queue, offset)
         await self._start_over()
-        self._progress = Progress(offset)
+        self._progress = OffsetTracker(offset)
 
     # --- offsets ---------------------------------------------------------------------------------
 

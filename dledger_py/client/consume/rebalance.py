@@ -33,7 +33,7 @@ def averaged(
 
 
 @frozen
-class Change:
+class AssignmentChange:
     """The queues that an assignment takes from a member, and those that it adds."""
 
     lost: tuple[Queue, ...]
@@ -43,7 +43,7 @@ class Change:
         return bool(self.lost or self.gained)
 
 
-def change(held: Collection[Queue], wanted: Collection[Queue]) -> Change:
+def change(held: Collection[Queue], wanted: Collection[Queue]) -> AssignmentChange:
     """The difference between the queues *held* and those *wanted*, in queue order."""
     held, wanted = set(held), set(wanted)
-    return Change(lost=tuple(sorted(held - wanted)), gained=tuple(sorted(wanted - held)))
+    return AssignmentChange(lost=tuple(sorted(held - wanted)), gained=tuple(sorted(wanted - held)))

@@ -46,11 +46,11 @@ from dledger_py.client.produce.signed_sends import SendSigner
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import pending_call, retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES, TopicRoute
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
 
@@ -151,8 +151,8 @@ class Producer:
     def __init__(
         self,
         pool: Pool,
-        routes: Routes,
-        members: Members,
+        routes: RouteCache,
+        members: MemberChooser,
         group: str,
         now_s: Callable[[], float],
     ) -> None:
@@ -250,7 +250,7 @@ class Producer:
                 attempts.note(str(error), uncertain=isinstance(error, Indefinite))
             return None
         verdict = retry.judge_send(frame.code)
-        if verdict is not Verdict.DONE:
+        if verdict is not RetryDecision.DONE:
             if is_denial(frame.code, frame.remark):
                 attempts.avoid = queue.broker
                 attempts.not_admitted(encoded, connection.refusal(frame), len(route.groups))
@@ -265,7 +265,7 @@ class Producer:
         self,
         encoded: EncodedSend,
         frame: Frame,
-        verdict: Verdict,
+        verdict: RetryDecision,
         attempts: _Attempts,
         route: TopicRoute,
         queue: Queue,
@@ -273,11 +273,11 @@ class Producer:
     ) -> None:
         attempts.note(
             f"{address} answered {worded(frame.code, frame.remark)}",
-            uncertain=verdict is Verdict.UNCERTAIN,
+            uncertain=verdict is RetryDecision.UNCERTAIN,
             unknown_topic=frame.code == ResponseCode.TOPIC_NOT_EXIST,
         )
         bound = encoded.key is not None or len({each.broker for each in route.write_queues}) == 1
-        if verdict is Verdict.GIVE_UP or (verdict is Verdict.TRY_ELSEWHERE and bound):
+        if verdict is RetryDecision.GIVE_UP or (verdict is RetryDecision.TRY_ELSEWHERE and bound):
             raise attempts.ended(encoded, retryable=False)
         attempts.avoid = queue.broker
         if retry.member_failed(frame.code):

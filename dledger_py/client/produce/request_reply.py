@@ -32,11 +32,11 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.trace_context import with_context
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.heartbeats import Membership
-from dledger_py.client.transport.queue_requests import Asker
-from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.heartbeats import Heartbeats
+from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire import schema
@@ -69,7 +69,7 @@ class Expected:
 class Requests:
     """The requests of one client that wait for their replies."""
 
-    def __init__(self, routes: Routes, membership: Membership) -> None:
+    def __init__(self, routes: RouteCache, membership: Heartbeats) -> None:
         self._routes = routes
         self._membership = membership
         self._expected: dict[str, Expected] = {}
@@ -120,8 +120,8 @@ class Requests:
 class Replier:
     """Sends replies to brokers."""
 
-    routes: Routes
-    asker: Asker
+    routes: RouteCache
+    asker: QueueRequester
     producer_group: str
     new_id: Callable[[], str]
     now_s: Callable[[], float]
@@ -186,9 +186,9 @@ class Replier:
         return sorted(found.values(), key=lambda queue: (queue.broker != first, queue))
 
 
-def _judge(code: int) -> Verdict:
+def _judge(code: int) -> RetryDecision:
     """A broker that does not know the requester, or was refused by it, is not asked again."""
-    return Verdict.GIVE_UP if code == ResponseCode.SYSTEM_ERROR else retry.judge_read(code)
+    return RetryDecision.GIVE_UP if code == ResponseCode.SYSTEM_ERROR else retry.judge_read(code)
 
 
 def _message(

@@ -163,7 +163,7 @@ class Connection:
         self._credentials = credentials
         self._opaque = 0
         self._make_call, self._now = pending_call.of_this_loop()
-        self._pending: dict[int, pending_call.Call] = {}
+        self._pending: dict[int, pending_call.PendingCall] = {}
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._to_write = anyio.Event()

@@ -31,7 +31,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -62,10 +62,10 @@ class _Joined:
     """By the address of the broker."""
 
 
-class Membership:
+class Heartbeats:
     """The groups of one client, as its brokers know them."""
 
-    def __init__(self, pool: Pool, routes: Routes, client_id: str, producer_group: str) -> None:
+    def __init__(self, pool: Pool, routes: RouteCache, client_id: str, producer_group: str) -> None:
         self.client_id = client_id
         self._pool = pool
         self._routes = routes

@@ -31,7 +31,7 @@ class _Avoided:
     until: dict[str, float] = field(factory=dict)
 
 
-class Members:
+class MemberChooser:
     """The preferred address of each broker group."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from typing import Protocol
 from dledger_py.remoting.wire.frame import Frame
 
 
-class Call(Protocol):
+class PendingCall(Protocol):
     """Made and awaited by one task; answered or failed later by another."""
 
     asked_at: float
@@ -30,14 +30,14 @@ class Call(Protocol):
         """As `answer`, with an exception."""
 
 
-def of_this_loop() -> tuple[type[Call], Callable[[], float]]:
-    """The `Call` class for the running event loop, and its clock, which is that of
+def of_this_loop() -> tuple[type[PendingCall], Callable[[], float]]:
+    """The `PendingCall` class for the running event loop, and its clock, which is that of
     `anyio.current_time`."""
     trio = sys.modules.get("trio")
     if trio is not None and trio.lowlevel.in_trio_run():
         from dledger_py.client.transport import pending_call_trio
 
-        return pending_call_trio.Call, pending_call_trio.clock()
+        return pending_call_trio.TrioCall, pending_call_trio.clock()
     from dledger_py.client.transport import pending_call_asyncio
 
-    return pending_call_asyncio.Call, pending_call_asyncio.clock()
+    return pending_call_asyncio.AsyncioCall, pending_call_asyncio.clock()

@@ -11,8 +11,8 @@ def clock() -> Callable[[], float]:
     return asyncio.get_running_loop().time
 
 
-class Call:
-    """See `calls.Call`."""
+class AsyncioCall:
+    """See `calls.AsyncioCall`."""
 
     __slots__ = ("_future", "asked_at", "due")
 

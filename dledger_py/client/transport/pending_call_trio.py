@@ -15,8 +15,8 @@ def clock() -> Callable[[], float]:
     return trio.lowlevel.current_clock().current_time
 
 
-class Call:
-    """See `calls.Call`."""
+class TrioCall:
+    """See `calls.TrioCall`."""
 
     __slots__ = ("_task", "asked_at", "due")
 

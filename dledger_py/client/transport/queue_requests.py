@@ -20,18 +20,18 @@ from dledger_py.client.errors import (
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import HeaderT, Reply
-from dledger_py.client.transport.member_choice import Members
+from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.retry import Verdict
+from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.route_tables import BrokerGroup
-from dledger_py.client.transport.routes import Routes
+from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.schema import Request
 
 
-class Asker:
+class QueueRequester:
     """Makes requests about queues; it follows routes and avoids members that failed."""
 
-    def __init__(self, pool: Pool, routes: Routes, members: Members) -> None:
+    def __init__(self, pool: Pool, routes: RouteCache, members: MemberChooser) -> None:
         self.watch = pool.watch
         self._pool = pool
         self._routes = routes
@@ -81,7 +81,7 @@ class Asker:
         request: Request[HeaderT],
         timeout_s: float,
         accept: tuple[int, ...] = (0,),
-        judge: Callable[[int], Verdict] = retry.judge_read,
+        judge: Callable[[int], RetryDecision] = retry.judge_read,
         body: bytes = b"",
     ) -> Reply[HeaderT]:
         """Attempt until there is an answer or *timeout_s* has passed; *judge* says what a result
@@ -98,7 +98,7 @@ class Asker:
                     budget_s = min(left_s, retry.ATTEMPT_TIMEOUT_S)
                     return await self.once(queue, request, budget_s, accept, body)
                 except ResponseError as error:
-                    if judge(error.code) is Verdict.GIVE_UP:
+                    if judge(error.code) is RetryDecision.GIVE_UP:
                         raise
                     failure = error
                 except (CallTimedOut, Unreachable, ClientError) as error:

@@ -37,7 +37,7 @@ UNKNOWN_TOPIC_PATIENCE_S = 3.0
 until the brokers register; a misspelt topic should not take the whole deadline."""
 
 
-class Verdict(Enum):
+class RetryDecision(Enum):
     """What an answer means for its call."""
 
     DONE = "it happened"
@@ -48,25 +48,25 @@ class Verdict(Enum):
 
 
 _SEND_VERDICTS = {
-    0: Verdict.DONE,
-    10: Verdict.DONE,  # stored, but the disk did not confirm in time
-    11: Verdict.DONE,  # stored, but no replica was there
-    12: Verdict.DONE,  # stored, but the replicas did not confirm in time
-    1: Verdict.UNCERTAIN,  # a handler failed, possibly after storing the message
-    2: Verdict.TRY_AGAIN,  # busy
-    14: Verdict.TRY_AGAIN,  # no leader now
-    16: Verdict.TRY_ELSEWHERE,
-    17: Verdict.TRY_AGAIN,  # the route was stale, or the topic is just being created
-    204: Verdict.TRY_AGAIN,
-    205: Verdict.TRY_AGAIN,
-    215: Verdict.TRY_AGAIN,  # flow control
-    1500: Verdict.TRY_AGAIN,  # the server is shutting down
+    0: RetryDecision.DONE,
+    10: RetryDecision.DONE,  # stored, but the disk did not confirm in time
+    11: RetryDecision.DONE,  # stored, but no replica was there
+    12: RetryDecision.DONE,  # stored, but the replicas did not confirm in time
+    1: RetryDecision.UNCERTAIN,  # a handler failed, possibly after storing the message
+    2: RetryDecision.TRY_AGAIN,  # busy
+    14: RetryDecision.TRY_AGAIN,  # no leader now
+    16: RetryDecision.TRY_ELSEWHERE,
+    17: RetryDecision.TRY_AGAIN,  # the route was stale, or the topic is just being created
+    204: RetryDecision.TRY_AGAIN,
+    205: RetryDecision.TRY_AGAIN,
+    215: RetryDecision.TRY_AGAIN,  # flow control
+    1500: RetryDecision.TRY_AGAIN,  # the server is shutting down
 }
 
 
-def judge_send(code: int) -> Verdict:
+def judge_send(code: int) -> RetryDecision:
     """What result *code* means for a send."""
-    return _SEND_VERDICTS.get(code, Verdict.GIVE_UP)
+    return _SEND_VERDICTS.get(code, RetryDecision.GIVE_UP)
 
 
 _MEMBER_FAILED = frozenset({1, 14})
@@ -81,11 +81,11 @@ def member_failed(code: int) -> bool:
 _READ_TRY_AGAIN = frozenset({1, 2, 14, 17, 24, 25, 215, 1500})
 
 
-def judge_read(code: int) -> Verdict:
+def judge_read(code: int) -> RetryDecision:
     """What result *code* means for a request that may be repeated safely."""
     if code == 0:
-        return Verdict.DONE
-    return Verdict.TRY_AGAIN if code in _READ_TRY_AGAIN else Verdict.GIVE_UP
+        return RetryDecision.DONE
+    return RetryDecision.TRY_AGAIN if code in _READ_TRY_AGAIN else RetryDecision.GIVE_UP
 
 
 @frozen

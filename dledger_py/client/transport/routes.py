@@ -74,7 +74,7 @@ class _Question:
         self.failure: ClientError | None = None
 
 
-class Routes:
+class RouteCache:
     """The routes of the topics a client uses."""
 
     def __init__(self, pool: Pool, name_servers: Sequence[str]) -> None:

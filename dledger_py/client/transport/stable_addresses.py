@@ -20,9 +20,9 @@ import anyio
 from dledger_py.client.errors import ClientClosed, ClientError
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import SILENT_S, Connection
-from dledger_py.client.transport.heartbeats import Membership
+from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.routes import REFRESH_S, Routes
+from dledger_py.client.transport.routes import REFRESH_S, RouteCache
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 
@@ -36,7 +36,9 @@ then noticed within `PROBE_S + SILENT_S`, and an idle client costs one request i
 class StableConnections:
     """The connections of one client to stable addresses."""
 
-    def __init__(self, tasks: Starter, pool: Pool, routes: Routes, membership: Membership) -> None:
+    def __init__(
+        self, tasks: Starter, pool: Pool, routes: RouteCache, membership: Heartbeats
+    ) -> None:
         self._tasks = tasks
         self._pool = pool
         self._routes = routes

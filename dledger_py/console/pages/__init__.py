@@ -1,1 +1,1 @@
-"""The pages: each is a function from a `Visit` to a response, listed in `console.app`."""
+"""The pages: each is a function from a `PageRequest` to a response, listed in `console.app`."""

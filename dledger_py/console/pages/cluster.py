@@ -10,15 +10,15 @@ from dledger_py.admin import Event
 from dledger_py.admin.health import LAG_ENTRIES_MAX
 from dledger_py.client.errors import ClientError
 from dledger_py.console import charts
-from dledger_py.console.cluster_status import BrokerGroup, Survey
-from dledger_py.console.page_request import Visit
+from dledger_py.console.cluster_status import BrokerGroupStatus, ClusterStatus
+from dledger_py.console.page_request import PageRequest
 
 EVENTS_REUSED_S: Final = 5.0
 SHOWN_FOR_A_DAY: Final = ("tls.certificate_expiring", "retention.deleted_unread")
 SPANS_S: Final = {"all": None, "day": 86400, "hour": 3600, "5 minutes": 300}
 
 
-async def overview(visit: Visit) -> Response:
+async def overview(visit: PageRequest) -> Response:
     if visit.survey is None:
         return visit.show("by_name")
     events = await _events(visit, visit.survey)
@@ -30,7 +30,7 @@ async def overview(visit: Visit) -> Response:
     )
 
 
-async def consensus(visit: Visit) -> Response:
+async def consensus(visit: PageRequest) -> Response:
     survey = await visit.viewer.survey()
     span = visit.choice("span", list(SPANS_S))
     only = visit.text("broker", "")
@@ -48,7 +48,7 @@ async def consensus(visit: Visit) -> Response:
     )
 
 
-def standing_warnings(events: Sequence[Event], survey: Survey) -> list[Event]:
+def standing_warnings(events: Sequence[Event], survey: ClusterStatus) -> list[Event]:
     """What the members have reported and `Health` does not know."""
     leaders = {each.name: (each.health.leader, each.health.term) for each in survey.groups}
     yesterday_ms = (time.time() - 86400) * 1000
@@ -63,7 +63,9 @@ def standing_warnings(events: Sequence[Event], survey: Survey) -> list[Event]:
     return [each for each in last.values() if each.key != "consumer.resumed"]
 
 
-def _section(group: BrokerGroup, events: Sequence[Event], span_s: int | None) -> dict[str, object]:
+def _section(
+    group: BrokerGroupStatus, events: Sequence[Event], span_s: int | None
+) -> dict[str, object]:
     own = [
         each
         for each in events
@@ -92,7 +94,7 @@ def _section(group: BrokerGroup, events: Sequence[Event], span_s: int | None) ->
     }
 
 
-async def _events(visit: Visit, survey: Survey) -> Sequence[Event]:
+async def _events(visit: PageRequest, survey: ClusterStatus) -> Sequence[Event]:
     """Asked for again as soon as a leader or a member has changed."""
     viewer = visit.viewer
     version = tuple((each.leader, each.term, each.voters_ready) for each in survey.health.groups)

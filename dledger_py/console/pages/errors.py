@@ -16,7 +16,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import link, reason
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 from dledger_py.remoting.wire.codes import ResponseCode
 
 _TITLES: Final = {
@@ -29,11 +29,11 @@ _TITLES: Final = {
 }
 
 
-async def unknown(visit: Visit) -> Response:
+async def unknown(visit: PageRequest) -> Response:
     raise Rejected("The console has no page at this address.", 404)
 
 
-def explain(visit: Visit, error: Exception) -> Response:
+def explain(visit: PageRequest, error: Exception) -> Response:
     if isinstance(error, AccessDenied) and visit.viewer.user is None:
         wanted = visit.here() if visit.request.method == "GET" else None
         return visit.go_to(link("/sign-in", next=wanted))
@@ -42,7 +42,7 @@ def explain(visit: Visit, error: Exception) -> Response:
     return visit.show("error", status, title=title, text=text, may_pass=status == 503)
 
 
-def describe(visit: Visit, error: Exception) -> tuple[int, str]:
+def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
     """The HTTP status, and what to tell the person."""
     notes = getattr(error, "__notes__", ())
     if isinstance(error, Refused) and isinstance(error.__cause__, AccessDenied):  # of a send

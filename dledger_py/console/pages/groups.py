@@ -6,16 +6,16 @@ from starlette.responses import Response
 from dledger_py.admin import UnknownName, groups
 from dledger_py.console import summaries
 from dledger_py.console.history import largest_first
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.names import show_list
 from dledger_py.remoting.commands.statistics import ConsumerConnections
 
 
-async def listing(visit: Visit) -> Response:
+async def listing(visit: PageRequest) -> Response:
     return await show_list(visit, "groups", summaries.group_names, summaries.group_rows)
 
 
-async def group(visit: Visit) -> Response:
+async def group(visit: PageRequest) -> Response:
     reader, name = visit.viewer.reader, visit.text("name")
     summary = await summaries.of_group(reader, name)
     try:

@@ -11,14 +11,14 @@ from dledger_py.admin import RaftState, Severity
 from dledger_py.admin.health import LAG_ENTRIES_MAX
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import parse_address
-from dledger_py.console.cluster_status import BrokerGroup
+from dledger_py.console.cluster_status import BrokerGroupStatus
 from dledger_py.console.formats import counted, link, reason
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 
 REGISTRATION_S: Final = 3.0
 
 
-async def preview_transfer(visit: Visit) -> Response:
+async def preview_transfer(visit: PageRequest) -> Response:
     group = await _group(visit)
     member, leader = group.state_of(visit.text("node")), group.health.leader
     obstacle = _without_leader(group)
@@ -48,14 +48,14 @@ async def preview_transfer(visit: Visit) -> Response:
     )
 
 
-async def transfer(visit: Visit) -> Response:
+async def transfer(visit: PageRequest) -> Response:
     broker, node = visit.text("broker"), visit.text("node")
     with visit.changing("transfer_leader", broker_name=broker, node=node):
         await visit.viewer.admin.transfer_leader(node, broker_name=broker)
     return await _done(visit, f"Leadership of {broker} was handed to {node}.")
 
 
-async def preview_addition(visit: Visit) -> Response:
+async def preview_addition(visit: PageRequest) -> Response:
     group = await _group(visit)
     node, address = visit.text("node", ""), visit.text("address", "")
     if not node:
@@ -81,7 +81,7 @@ async def preview_addition(visit: Visit) -> Response:
     )
 
 
-async def add(visit: Visit) -> Response:
+async def add(visit: PageRequest) -> Response:
     broker, node, address = visit.text("broker"), visit.text("node"), visit.text("address")
     stays = bool(visit.text("learner", ""))
     with visit.changing("add_member", broker_name=broker, node=node, address=address):
@@ -89,7 +89,7 @@ async def add(visit: Visit) -> Response:
     return await _done(visit, f"{node} was added to {broker} as a learner.")
 
 
-async def preview_removal(visit: Visit) -> Response:
+async def preview_removal(visit: PageRequest) -> Response:
     group = await _group(visit)
     member = group.state_of(visit.text("node"))
     staying = [each for each in group.states if _votes(each) and each.node != member.node]
@@ -120,18 +120,18 @@ async def preview_removal(visit: Visit) -> Response:
     )
 
 
-async def remove(visit: Visit) -> Response:
+async def remove(visit: PageRequest) -> Response:
     broker, node = visit.text("broker"), visit.text("node")
     with visit.changing("remove_member", broker_name=broker, node=node):
         await visit.viewer.admin.remove_member(node, broker_name=broker)
     return await _done(visit, f"{node} was removed from {broker}.")
 
 
-async def _group(visit: Visit) -> BrokerGroup:
+async def _group(visit: PageRequest) -> BrokerGroupStatus:
     return (await visit.viewer.survey()).group(visit.text("broker"))
 
 
-async def _done(visit: Visit, notice: str) -> Response:
+async def _done(visit: PageRequest, notice: str) -> Response:
     """Waits a moment for a new leader to register, or the next page would report an outage."""
     with trio.move_on_after(REGISTRATION_S), suppress(ClientError):
         while True:
@@ -142,7 +142,7 @@ async def _done(visit: Visit, notice: str) -> Response:
     return visit.go_to(link("/consensus", broker=visit.text("broker")), notice)
 
 
-def _unusable(group: BrokerGroup, node: str, address: str) -> str:
+def _unusable(group: BrokerGroupStatus, node: str, address: str) -> str:
     if not re.fullmatch(r"[a-z][0-9]{1,6}", node):
         return "The name is a letter and a number, such as n3."
     if any(each.node == node and each.membership for each in group.members):
@@ -154,7 +154,7 @@ def _unusable(group: BrokerGroup, node: str, address: str) -> str:
     return ""
 
 
-def _without_leader(group: BrokerGroup) -> str:
+def _without_leader(group: BrokerGroupStatus) -> str:
     if group.health.is_seen_from_outside:
         return f"The console cannot reach the members of {group.name}, only its stable address."
     return "" if group.leader else f"{group.name} has no leader, and only a leader can do this."

@@ -10,12 +10,12 @@ from dledger_py.client import Message
 from dledger_py.client.errors import NoRoute, UnsupportedCompression
 from dledger_py.console import bodies, lifecycle
 from dledger_py.console.formats import queue_link, reason
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 
 FOUND_MAX: Final = 32
 
 
-async def search(visit: Visit) -> Response:
+async def search(visit: PageRequest) -> Response:
     reader, topic, wanted = visit.viewer.reader, visit.text("topic", ""), visit.text("q", "")
     found, problem = None, ""
     if one := await queue_browser.by_offset_id(reader, wanted):
@@ -34,7 +34,7 @@ async def search(visit: Visit) -> Response:
     return visit.show("messages", found=found, listed=listed, problem=problem)
 
 
-async def message(visit: Visit) -> Response:
+async def message(visit: PageRequest) -> Response:
     view = visit.choice("view", bodies.VIEWS)
     found = await _wanted(visit)
     return visit.show(
@@ -45,7 +45,7 @@ async def message(visit: Visit) -> Response:
     )
 
 
-async def download(visit: Visit) -> Response:
+async def download(visit: PageRequest) -> Response:
     found = await _wanted(visit)
     return Response(
         await trio.to_thread.run_sync(_whole_body, found),
@@ -61,7 +61,7 @@ async def _by_key_or_id(admin: Admin, topic: str, wanted: str) -> messages.Keyed
     return await messages.search(admin, topic, wanted, unique=True, most=FOUND_MAX)
 
 
-async def _wanted(visit: Visit) -> Message:
+async def _wanted(visit: PageRequest) -> Message:
     return await queue_browser.message_at(
         visit.viewer.reader, visit.queue(), visit.number("offset")
     )

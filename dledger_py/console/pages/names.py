@@ -7,13 +7,13 @@ from starlette.responses import Response
 
 from dledger_py.admin import Admin
 from dledger_py.client.errors import AccessDenied
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 
 NAMES_REUSED_S = 15.0
 
 
 async def show_list(
-    visit: Visit,
+    visit: PageRequest,
     template: str,
     names_of: Callable[[Admin], Awaitable[dict[str, list[str]]]],
     rows_of: Callable[[Admin, Sequence[str]], Awaitable[Sequence[object]]],

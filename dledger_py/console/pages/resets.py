@@ -5,17 +5,17 @@ from datetime import UTC, datetime, timedelta
 from starlette.responses import Response
 
 from dledger_py.admin import groups
-from dledger_py.admin.reset_preview import Move, preview_reset
+from dledger_py.admin.reset_preview import OffsetMove, preview_reset
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 
 
-async def preview(visit: Visit) -> Response:
+async def preview(visit: PageRequest) -> Response:
     reader, group, topic = visit.viewer.reader, visit.text("group"), visit.text("topic")
     await groups.settings(reader, group)  # raises if there is no such group
-    moves: tuple[Move, ...] = ()
+    moves: tuple[OffsetMove, ...] = ()
     problem = ""
     if "to" in visit.fields:
         try:
@@ -34,7 +34,7 @@ async def preview(visit: Visit) -> Response:
     )
 
 
-async def reset(visit: Visit) -> Response:
+async def reset(visit: PageRequest) -> Response:
     group, topic, at_ms = visit.text("group"), visit.text("topic"), _target_ms(visit)
     with visit.changing("reset_offsets", group=group, topic=topic, at_ms=at_ms):
         try:
@@ -47,7 +47,7 @@ async def reset(visit: Visit) -> Response:
     return visit.go_to(link("/group", name=group), notice)
 
 
-def _target_ms(visit: Visit) -> int:
+def _target_ms(visit: PageRequest) -> int:
     target = visit.choice("to", ("time", "oldest", "end"))
     if target != "time":
         return 0 if target == "oldest" else groups.THE_END_MS

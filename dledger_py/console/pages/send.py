@@ -11,18 +11,18 @@ from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError, Refused
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link, queue_link
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.errors import describe
 
 BODY_BYTES_MAX: Final = 64 * 1024
 RESENT_MAX: Final = 500  # one after the other, within the time of one request
 
 
-async def form(visit: Visit) -> Response:
+async def form(visit: PageRequest) -> Response:
     return visit.show("send", problem="")
 
 
-async def send(visit: Visit) -> Response:
+async def send(visit: PageRequest) -> Response:
     """After a failure, the form comes back with what was typed."""
     try:
         topic, tag, keys = visit.text("topic"), visit.text("tag", ""), visit.text("keys", "")
@@ -47,7 +47,7 @@ async def send(visit: Visit) -> Response:
     return visit.go_to(queue_link("/message", queue, offset=receipt.queue_offset), notice)
 
 
-async def preview_resending(visit: Visit) -> Response:
+async def preview_resending(visit: PageRequest) -> Response:
     queue, group, offsets = _letters(visit)
     names = ("topic", "broker", "queue", "offset", "first", "count")
     return visit.show(
@@ -66,7 +66,7 @@ async def preview_resending(visit: Visit) -> Response:
     )
 
 
-async def resend(visit: Visit) -> Response:
+async def resend(visit: PageRequest) -> Response:
     queue, group, offsets = _letters(visit)
     sent: list[int] = []
     with visit.changing("resend_dead_letters", group=group, broker_name=queue.broker, sent=sent):
@@ -84,14 +84,14 @@ async def resend(visit: Visit) -> Response:
     return visit.go_to(link("/group", name=group), notice)
 
 
-def _body(visit: Visit) -> bytes:
+def _body(visit: PageRequest) -> bytes:
     body = visit.fields.get("body", "").replace("\r\n", "\n").encode()  # browsers send CR LF
     if not 0 < len(body) <= BODY_BYTES_MAX:
         raise Rejected(f"The body has {len(body):,} bytes: 1 to {BODY_BYTES_MAX:,} are allowed.")
     return body
 
 
-def _properties(visit: Visit) -> dict[str, str]:
+def _properties(visit: PageRequest) -> dict[str, str]:
     properties = {}
     for line in filter(str.strip, visit.fields.get("properties", "").splitlines()):
         name, separator, value = line.partition("=")
@@ -101,7 +101,7 @@ def _properties(visit: Visit) -> dict[str, str]:
     return properties
 
 
-def _letters(visit: Visit) -> tuple[Queue, str, Sequence[int]]:
+def _letters(visit: PageRequest) -> tuple[Queue, str, Sequence[int]]:
     """The queue, its consumer group, and the offsets that were chosen."""
     queue, first = visit.queue(), visit.number("first", 0)
     if not queue.topic.startswith(DEAD_LETTER_PREFIX):

@@ -8,7 +8,7 @@ import structlog
 from starlette.responses import Response
 
 from dledger_py.client.credentials import Credentials
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 from dledger_py.console.sessions import new_cookie
 
 log = structlog.get_logger()
@@ -16,11 +16,11 @@ log = structlog.get_logger()
 _OWN_PAGE: Final = re.compile(r"(/[a-z]+)+(\?[!-~]*)?")
 
 
-async def form(visit: Visit) -> Response:
+async def form(visit: PageRequest) -> Response:
     return visit.show("sign_in", problem="")
 
 
-async def sign_in(visit: Visit) -> Response:
+async def sign_in(visit: PageRequest) -> Response:
     user = visit.text("user")
     if await visit.sessions.anonymous.is_admitted():  # any name would pass, and stand in the log
         return visit.go_to("/", "This cluster does not enforce access control: no need to sign in.")
@@ -38,7 +38,7 @@ async def sign_in(visit: Visit) -> Response:
     return visit.go_to(wanted if _OWN_PAGE.fullmatch(wanted) else "/")
 
 
-async def sign_out(visit: Visit) -> Response:
+async def sign_out(visit: PageRequest) -> Response:
     log.info("console.signed_out", user=visit.viewer.user, source=visit.source)
     visit.sessions.end(visit.cookie)
     visit.cookie = new_cookie()

@@ -6,7 +6,7 @@ from starlette.responses import Response
 
 from dledger_py.admin import UnknownName, queue_browser
 from dledger_py.console import summaries
-from dledger_py.console.page_request import Visit
+from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.pages.send import RESENT_MAX
 
@@ -14,11 +14,11 @@ NEWEST_MESSAGES: Final = 8
 QUEUE_MESSAGES: Final = 20
 
 
-async def listing(visit: Visit) -> Response:
+async def listing(visit: PageRequest) -> Response:
     return await show_list(visit, "topics", summaries.topic_names, summaries.topic_rows)
 
 
-async def topic(visit: Visit) -> Response:
+async def topic(visit: PageRequest) -> Response:
     reader, name = visit.viewer.reader, visit.text("name")
     summary = await summaries.of_topic(reader, name)
     groups = visit.slice(await summaries.groups_of_topic(reader, name), "groups")
@@ -33,7 +33,7 @@ async def topic(visit: Visit) -> Response:
     )
 
 
-async def queue(visit: Visit) -> Response:
+async def queue(visit: PageRequest) -> Response:
     reader, wanted = visit.viewer.reader, visit.queue()
     states = {(q.broker_name, q.queue_id): q for q in await reader.topic_status(wanted.topic)}
     state = states.get((wanted.broker, wanted.queue_id))

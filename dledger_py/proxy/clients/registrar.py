@@ -46,7 +46,7 @@ _Memberships = dict[_Membership, tuple[Caller, ConsumerData | None]]
 
 
 @define(eq=False)
-class Registrar:
+class SessionRegistrar:
     """Has a task for each broker, so that a slow one delays no other."""
 
     _sessions: Sessions

@@ -18,7 +18,7 @@ from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import message_of
 from dledger_py.proxy.name_servers import NameServers
-from dledger_py.proxy.produce.transactions import Half, Transactions
+from dledger_py.proxy.produce.transactions import HalfLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.sessions import Session
@@ -50,12 +50,12 @@ _RESULTS: Final = {
 
 
 @define(eq=False)
-class Relays:
+class ClientRelays:
     """Codes 39, 307 and 309."""
 
     proxy: ProxyContext
     name_servers: NameServers
-    transactions: Transactions
+    transactions: TransactionHandler
     _in_hand_bytes: int = field(default=0, init=False)
 
     def on_request(self, connection: Connection, frame: Frame) -> None:
@@ -109,7 +109,7 @@ class Relays:
         message = message_of(record)
         transaction_id = message.system_properties.message_id
         offset, position = request.tran_state_table_offset, request.commit_log_offset
-        half = Half(broker=broker, offset=offset, position=position)
+        half = HalfLocation(broker=broker, offset=offset, position=position)
         self.transactions.remember(topic, transaction_id, half)
         check = rpc.RecoverOrphanedTransactionCommand(
             message=message, transaction_id=transaction_id

@@ -6,7 +6,7 @@ import trio
 from attrs import define, evolve
 
 from dledger_py.access.permissions import PUB, SUB
-from dledger_py.grpc.calls import Call, GrpcError, GrpcStatus
+from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy import client_settings
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
@@ -35,7 +35,7 @@ class Telemetry:
     proxy: ProxyContext
     response = rpc.TelemetryCommand
 
-    async def serve(self, caller: Caller, call: Call) -> None:
+    async def serve(self, caller: Caller, call: GrpcCall) -> None:
         """Answer settings, and take the client's answers to commands."""
         session = Session(caller, call)
         try:

@@ -14,7 +14,7 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.receipts import Receipt, checked_invisible_ms, decode_receipt
+from dledger_py.proxy.consume.receipts import ReceiptHandle, checked_invisible_ms, decode_receipt
 from dledger_py.proxy.consume.renewals import AT_ONCE_MAX, Renewals
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -24,7 +24,7 @@ ENTRIES_MAX: Final = 1_024  # of one acknowledgement; clients send one
 
 
 @define(eq=False)
-class Acknowledging:
+class AckMessageHandler:
     """The calls that name messages by receipt handles. All **raise** ProxyError."""
 
     brokers: Brokers
@@ -91,7 +91,7 @@ class Acknowledging:
         status = pb.Status(code=pb.OK, message="0")  # Apache's text: the broker's result code
         return rpc.ForwardMessageToDeadLetterQueueResponse(status=status)
 
-    async def _take(self, caller: Caller, group: str, topic: str, text: str) -> Receipt:
+    async def _take(self, caller: Caller, group: str, topic: str, text: str) -> ReceiptHandle:
         """The receipt of a handle; its message is not renewed any more."""
         receipt = decode_receipt(text, group=group, topic=topic)
         broker = receipt.handle.broker_name

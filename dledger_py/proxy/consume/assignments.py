@@ -19,7 +19,7 @@ from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
 
 @define(eq=False)
-class Assigning:
+class QueryAssignmentHandler:
     """Tells push consumers what to receive from."""
 
     proxy: ProxyContext

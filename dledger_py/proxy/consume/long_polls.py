@@ -21,8 +21,8 @@ from dledger_py.proxy.brokers import RESERVE_S
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import LONG_POLLING_S
 from dledger_py.proxy.consume.assignments import readable_queues
-from dledger_py.proxy.consume.polls import Batch, Poll, Receive
-from dledger_py.proxy.consume.pops import Pops
+from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
+from dledger_py.proxy.consume.pops import PopSender
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -55,7 +55,7 @@ class _Line:
     receives: dict[Receive, None] = field(factory=dict)
     """In the order of their arrival."""
     watched: set[str] = field(factory=set)
-    """The broker groups that have a task in `LongPolls._watch`."""
+    """The broker groups that have a task in `ReceivePolls._watch`."""
 
     def next_for(self, broker: str) -> Receive | None:
         """The first receive that can pop in this broker group immediately, or else the first."""
@@ -69,16 +69,16 @@ class _Line:
 
 
 @define(eq=False)
-class LongPolls:
+class ReceivePolls:
     """A `sessions.Watcher`."""
 
     proxy: ProxyContext
-    pops: Pops
+    pops: PopSender
     _lines: dict[_LineKey, _Line] = field(factory=dict, init=False)
     _waits: dict[tuple[str, str], set[trio.CancelScope]] = field(factory=dict, init=False)
     """By client."""
 
-    async def take(self, poll: Poll) -> Batch | None:
+    async def take(self, poll: Poll) -> ReceivedBatch | None:
         """Messages of one broker group, or None when the time is over. **Raises** ProxyError."""
         receive, scope = Receive(poll), trio.CancelScope()
         waits = self._waits.setdefault(poll.caller.key, set())

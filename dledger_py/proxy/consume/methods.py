@@ -3,12 +3,12 @@
 from typing import NoReturn
 
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.acknowledgements import Acknowledging
-from dledger_py.proxy.consume.assignments import Assigning
-from dledger_py.proxy.consume.long_polls import LongPolls
-from dledger_py.proxy.consume.pops import Pops
-from dledger_py.proxy.consume.pull_handler import Pulling
-from dledger_py.proxy.consume.receive_handler import Receiving
+from dledger_py.proxy.consume.acknowledgements import AckMessageHandler
+from dledger_py.proxy.consume.assignments import QueryAssignmentHandler
+from dledger_py.proxy.consume.long_polls import ReceivePolls
+from dledger_py.proxy.consume.pops import PopSender
+from dledger_py.proxy.consume.pull_handler import PullMessageHandler
+from dledger_py.proxy.consume.receive_handler import ReceiveMessageHandler
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.methods import Method, Streaming, Unary
@@ -19,14 +19,16 @@ from dledger_py.proxy.statuses import LiteUnsupported
 def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
     """The methods by name. Starts the task that renews messages."""
     renewals = Renewals(proxy)
-    polls = LongPolls(proxy, Pops(proxy, renewals))
+    polls = ReceivePolls(proxy, PopSender(proxy, renewals))
     proxy.sessions.watchers += [renewals, polls]
     proxy.nursery.start_soon(renewals.run)
-    receiving = Receiving(proxy, polls, renewals)
-    acknowledging, pulling = Acknowledging(proxy.brokers, renewals), Pulling(proxy)
+    receiving = ReceiveMessageHandler(proxy, polls, renewals)
+    acknowledging, pulling = AckMessageHandler(proxy.brokers, renewals), PullMessageHandler(proxy)
     return {
         "QueryAssignment": Unary(
-            rpc.QueryAssignmentRequest, rpc.QueryAssignmentResponse, Assigning(proxy).query
+            rpc.QueryAssignmentRequest,
+            rpc.QueryAssignmentResponse,
+            QueryAssignmentHandler(proxy).query,
         ),
         "ReceiveMessage": Streaming(
             rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receiving.receive

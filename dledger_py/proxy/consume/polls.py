@@ -74,7 +74,7 @@ class Poll:
 
 
 @frozen
-class Batch:
+class ReceivedBatch:
     """The messages of one pop, and the consumer group's settings in their broker group."""
 
     deliveries: list[Delivery]
@@ -86,7 +86,7 @@ class Receive:
     """A poll in progress. Its collections hold the names of broker groups."""
 
     poll: Poll
-    batch: Batch | None = None
+    batch: ReceivedBatch | None = None
     is_closed: bool = False
     """Whether it has a batch, has ended or was cancelled. It accepts no messages then."""
     is_busy: bool = False
@@ -115,7 +115,7 @@ class Receive:
         self.in_flight.discard(broker)
         self._changed.unpark()
 
-    def accept(self, broker: str, batch: Batch) -> bool:
+    def accept(self, broker: str, batch: ReceivedBatch) -> bool:
         """Record a broker group's response, which may be empty. Returns False if it is too late."""
         if self.is_closed:
             return False

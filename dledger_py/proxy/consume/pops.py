@@ -14,7 +14,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.proxy.consume.polls import Batch, Poll, Receive
+from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
 from dledger_py.proxy.consume.receipts import Delivery, deliveries_of
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
@@ -44,7 +44,7 @@ class _Health:
 
 
 @define(eq=False)
-class Pops:
+class PopSender:
     """The pops of all receives of one proxy."""
 
     proxy: ProxyContext
@@ -88,7 +88,7 @@ class Pops:
             await receive.wait_changed(overdue_at)
         receive.is_busy = False
 
-    def give_back(self, poll: Poll, batch: Batch) -> None:
+    def give_back(self, poll: Poll, batch: ReceivedBatch) -> None:
         """Return messages that the client will not get."""
         receipts = [delivery.receipt for delivery in batch.deliveries]
         self.renewals.give_back(poll.caller, receipts, suspend=True)
@@ -116,7 +116,9 @@ class Pops:
             if receive.is_closed:
                 return True
             with trio.CancelScope(shield=True):
-                batch = Batch(await self._attempt(poll, broker, poll.request_for(config)), config)
+                batch = ReceivedBatch(
+                    await self._attempt(poll, broker, poll.request_for(config)), config
+                )
         except ProxyError as error:
             receive.record_failure(broker, error)
             health.is_suspect = error.code == pb.PROXY_TIMEOUT

@@ -8,7 +8,7 @@ from attrs import define, evolve
 from dledger_py.access.permissions import SUB, on_topic
 from dledger_py.client.pull import PULL_CODES
 from dledger_py.client.transport.connection import Reply
-from dledger_py.grpc.calls import Call
+from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
 from dledger_py.proxy.consume.assignments import readable_queues
@@ -47,12 +47,12 @@ _MOVED: Final = pb.Status(code=pb.ILLEGAL_OFFSET, message="the offset is not in 
 
 
 @define(eq=False)
-class Pulling:
+class PullMessageHandler:
     """The calls about one queue. All **raise** ProxyError."""
 
     proxy: ProxyContext
 
-    async def pull(self, caller: Caller, request: rpc.PullMessageRequest, call: Call) -> None:
+    async def pull(self, caller: Caller, request: rpc.PullMessageRequest, call: GrpcCall) -> None:
         """Answer with a status, the messages, and the offset of the next pull."""
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         group = caller.group(request.group)

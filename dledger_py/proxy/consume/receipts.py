@@ -49,7 +49,7 @@ class Expired(ProxyError):
 
 
 @frozen(kw_only=True)
-class Receipt:
+class ReceiptHandle:
     """One delivery of a message. The async methods **raise** ProxyError."""
 
     group: str
@@ -61,7 +61,7 @@ class Receipt:
         """The receipt handle."""
         return f"{self.handle.encode()} {-1 if self.position is None else self.position}"
 
-    def renewable(self) -> "Receipt":
+    def renewable(self) -> "ReceiptHandle":
         """The form that stays valid when the invisible time is changed."""
         return evolve(self, handle=evolve(self.handle, revive_qid=RENEWABLE))
 
@@ -93,7 +93,7 @@ class Receipt:
 
     async def change(
         self, brokers: Brokers, caller: Caller, invisible_ms: int, *, suspend: bool = False
-    ) -> "Receipt":
+    ) -> "ReceiptHandle":
         """Hide the message for this time from now on; returns its next receipt. With `suspend`,
         this delivery does not count as an attempt."""
         handle = self.handle
@@ -145,7 +145,7 @@ class Delivery:
     """A popped message."""
 
     record: Record
-    receipt: Receipt
+    receipt: ReceiptHandle
     earlier_pops: int
     """Counted for pops in order only; other retries are records of their own."""
 
@@ -169,7 +169,7 @@ def deliveries_of(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Itera
             queue_id=queue.queue_id,
             offset=offset,
         )
-        receipt = Receipt(
+        receipt = ReceiptHandle(
             group=pop.consumer_group,
             topic=pop.topic,
             handle=handle,
@@ -178,8 +178,8 @@ def deliveries_of(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Itera
         yield Delivery(record, receipt, count)
 
 
-def decode_receipt(text: str, *, group: str, topic: str) -> Receipt:
-    """The inverse of `Receipt.encode`. **Raises** ProxyError."""
+def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
+    """The inverse of `ReceiptHandle.encode`. **Raises** ProxyError."""
     try:
         handle = decode_handle(text) if len(text) <= HANDLE_CHARS_MAX else None
     except MalformedHandle:
@@ -188,7 +188,7 @@ def decode_receipt(text: str, *, group: str, topic: str) -> Receipt:
         raise ProxyError(pb.INVALID_RECEIPT_HANDLE, f"{text[:100]!r} is no receipt handle")
     rest = " ".join(text.split(" ")[8:])
     position = int(rest) if rest.isdecimal() and len(rest) <= 18 else None
-    return Receipt(group=group, topic=topic, handle=handle, position=position)
+    return ReceiptHandle(group=group, topic=topic, handle=handle, position=position)
 
 
 def checked_invisible_ms(duration: Duration, *, least_ms: int) -> int:

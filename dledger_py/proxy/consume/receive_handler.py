@@ -14,11 +14,11 @@ import trio
 from attrs import define
 
 from dledger_py.access.permissions import SUB
-from dledger_py.grpc.calls import Call
+from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
 from dledger_py.proxy.consume.assignments import readable_queues
-from dledger_py.proxy.consume.long_polls import LongPolls, polling_end
+from dledger_py.proxy.consume.long_polls import ReceivePolls, polling_end
 from dledger_py.proxy.consume.polls import Poll
 from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
 from dledger_py.proxy.consume.renewals import INVISIBLE_MS, Renewals
@@ -36,14 +36,16 @@ _FOUND: Final = rpc.ReceiveMessageResponse(status=OK).SerializeToString()
 
 
 @define(eq=False)
-class Receiving:
+class ReceiveMessageHandler:
     """Serves simple and push consumers, by their group's settings at the broker."""
 
     proxy: ProxyContext
-    polls: LongPolls
+    polls: ReceivePolls
     renewals: Renewals
 
-    async def receive(self, caller: Caller, request: rpc.ReceiveMessageRequest, call: Call) -> None:
+    async def receive(
+        self, caller: Caller, request: rpc.ReceiveMessageRequest, call: GrpcCall
+    ) -> None:
         """**Blocks** until there are messages, or for the polling time."""
         taken: list[Delivery] = []
         try:

@@ -16,7 +16,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.receipts import Receipt
+from dledger_py.proxy.consume.receipts import ReceiptHandle
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
@@ -33,7 +33,7 @@ AT_ONCE_MAX: Final = 32  # requests for one client that are in flight together
 
 @define(eq=False)
 class _Lease:
-    receipt: Receipt
+    receipt: ReceiptHandle
     renew_at: float
     ends_at: float
 
@@ -42,7 +42,7 @@ class _Lease:
 class _Consumer:
     caller: Caller
     heard_at: float = 0.0
-    leases: dict[Receipt, _Lease] = field(factory=dict)
+    leases: dict[ReceiptHandle, _Lease] = field(factory=dict)
     """By the receipt that the client has."""
 
 
@@ -60,7 +60,7 @@ class Renewals:
     def is_full(self) -> bool:
         return self.count >= LEASES_MAX
 
-    def begin(self, caller: Caller, receipts: Iterable[Receipt]) -> None:
+    def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
         """Renew these messages, which were popped for `INVISIBLE_MS`."""
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
         self.heard(caller)
@@ -69,7 +69,7 @@ class Renewals:
             leases[receipt.renewable()] = _Lease(receipt, now + RENEW_AFTER_S, now + LEASE_S_MAX)
         self.count += len(leases) - before
 
-    def end(self, caller: Caller, receipt: Receipt) -> Receipt:
+    def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
         """Stop renewing a message. Returns its latest receipt, which spares the broker a search."""
         consumer = self._consumers.get(caller.key)
         lease = consumer.leases.pop(receipt, None) if consumer else None
@@ -81,7 +81,7 @@ class Renewals:
     def give_back(
         self,
         caller: Caller,
-        receipts: Sequence[Receipt],
+        receipts: Sequence[ReceiptHandle],
         after_ms: int = 0,
         *,
         suspend: bool = False,
@@ -126,7 +126,7 @@ class Renewals:
         for consumer in list(self._consumers.values()):
             if not consumer.leases or now - consumer.heard_at > SILENT_S:
                 self.disconnected(consumer.caller)
-            due: dict[str, list[Receipt]] = {}
+            due: dict[str, list[ReceiptHandle]] = {}
             for receipt, lease in list(consumer.leases.items()):
                 if lease.ends_at <= now:
                     self.end(consumer.caller, receipt)
@@ -137,14 +137,14 @@ class Renewals:
                     self._busy.add((consumer, broker))
                     nursery.start_soon(self._renew_all, consumer, broker, receipts)
 
-    async def _renew_all(self, consumer: _Consumer, broker: str, due: list[Receipt]) -> None:
+    async def _renew_all(self, consumer: _Consumer, broker: str, due: list[ReceiptHandle]) -> None:
         left = iter(due)
         async with trio.open_nursery() as nursery:
             for _ in due[:AT_ONCE_MAX]:
                 nursery.start_soon(self._renew, consumer, left)
         self._busy.remove((consumer, broker))
 
-    async def _renew(self, consumer: _Consumer, left: Iterator[Receipt]) -> None:
+    async def _renew(self, consumer: _Consumer, left: Iterator[ReceiptHandle]) -> None:
         for receipt in left:
             lease = consumer.leases.get(receipt)
             if lease is None:

@@ -23,7 +23,7 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import type_of
 from dledger_py.proxy.metadata import MIXED, Topic
 from dledger_py.proxy.produce.properties import milliseconds, properties_of
-from dledger_py.proxy.produce.transactions import Half, Transactions
+from dledger_py.proxy.produce.transactions import HalfLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, common_status, error_of
@@ -55,11 +55,11 @@ class _Send:
 
 
 @define(eq=False)
-class Sending:
+class SendMessageHandler:
     """Its handlers **raise** ProxyError."""
 
     proxy: ProxyContext
-    transactions: Transactions
+    transactions: TransactionHandler
 
     async def send(
         self, caller: Caller, request: rpc.SendMessageRequest
@@ -143,7 +143,7 @@ class Sending:
             entry.recall_handle = handle
         if is_half:
             _host, _port, position = records.parse_offset_message_id(answer.fields["msgId"])
-            half = Half(broker=broker, offset=entry.offset, position=position)
+            half = HalfLocation(broker=broker, offset=entry.offset, position=position)
             self.transactions.remember(topic.name, entry.transaction_id, half)
 
     def _checked(

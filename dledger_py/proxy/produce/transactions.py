@@ -29,7 +29,7 @@ _VERDICTS: Final = {pb.COMMIT: COMMIT, pb.ROLLBACK: ROLLBACK}
 
 
 @frozen(kw_only=True)
-class Half:
+class HalfLocation:
     """Where a half message is."""
 
     broker: str
@@ -38,13 +38,13 @@ class Half:
 
 
 @define(eq=False)
-class Transactions:
+class TransactionHandler:
     """Ends transactions."""
 
     proxy: ProxyContext
-    _halves: dict[tuple[str, str], Half] = field(factory=dict, init=False)
+    _halves: dict[tuple[str, str], HalfLocation] = field(factory=dict, init=False)
 
-    def remember(self, topic: str, transaction_id: str, half: Half) -> None:
+    def remember(self, topic: str, transaction_id: str, half: HalfLocation) -> None:
         if len(transaction_id) <= ID_CHARS_MAX:
             self._halves[topic, transaction_id] = half
         if len(self._halves) > REMEMBERED_MAX:
@@ -63,7 +63,7 @@ class Transactions:
             self._halves.pop((topic, transaction_id), None)
         return rpc.EndTransactionResponse(status=OK)
 
-    async def _end(self, caller: Caller, topic: str, half: Half, verdict: int) -> None:
+    async def _end(self, caller: Caller, topic: str, half: HalfLocation, verdict: int) -> None:
         request = EndTransaction(
             topic=topic,
             producer_group=topic,
@@ -79,7 +79,7 @@ class Transactions:
             if str(error) != f"{NOT_PENDING} {half.position}":
                 raise
 
-    async def _find(self, topic: str, transaction_id: str) -> Half:
+    async def _find(self, topic: str, transaction_id: str) -> HalfLocation:
         brokers, accept = self.proxy.brokers, (0, ResponseCode.QUERY_NOT_FOUND)
         query = QueryMessage(
             topic=HALF_TOPIC,
@@ -95,5 +95,7 @@ class Transactions:
                 found = record.property(props.REAL_TOPIC), record.property(props.UNIQ_KEY)
                 if found == (topic, transaction_id):
                     position = record.physical_offset
-                    return Half(broker=broker, offset=record.queue_offset, position=position)
+                    return HalfLocation(
+                        broker=broker, offset=record.queue_offset, position=position
+                    )
         raise ProxyError(pb.INTERNAL_SERVER_ERROR, "cannot found transaction data")
