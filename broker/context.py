@@ -29,7 +29,7 @@ from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
 from dledger_py.broker.produce.put_batch import PutBatch
-from dledger_py.broker.proposing.proposer import Proposals
+from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
@@ -144,12 +144,13 @@ class BrokerContext:
         self.disk = DiskMonitor(settings, environment.files, ledger)
 
         # Ways into the log: what is gathered in one event-loop iteration is proposed together.
-        self.put_batch = PutBatch(ledger, now_ms, deduplication_cache, self.put_durations)
-        self.pop_batch = PopBatch(ledger, now_ms)
-        self.offset_commits = OffsetCommits(ledger, now_ms, monotonic_ms)
-        self.proposals = Proposals(ledger, self.put_batch, self.registrar)
+        self.proposer = proposer = Proposer(ledger, self.registrar)
+        self.put_batch = PutBatch(proposer, now_ms, deduplication_cache, self.put_durations)
+        proposer.messages = self.put_batch
+        self.pop_batch = PopBatch(proposer, now_ms)
+        self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms)
         self.half_messages = HalfMessages(
-            pending=state.transactions, ledger=ledger, rates=self.rates, now_ms=now_ms
+            pending=state.transactions, proposer=proposer, rates=self.rates, now_ms=now_ms
         )
 
     def _make_guard(self) -> Guard:

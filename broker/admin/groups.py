@@ -49,7 +49,7 @@ class GroupHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         put = self._put(decode_body(GroupConfig, context.frame.body), context)
-        return broker.proposals.answer(put, context)
+        return broker.proposer.propose_and_respond([put], context)
 
     @handles(CreateGroups)
     def create_all(
@@ -71,7 +71,7 @@ class GroupHandler:
         if body.check_only:
             rehearse_groups(broker.state, puts, body.created_before or 0)
             return Answer()
-        return broker.proposals.answer_all(puts, context)
+        return broker.proposer.propose_and_respond(puts, context)
 
     def _put(self, wanted: GroupConfig, context: RequestContext) -> commands.PutGroup:
         """Raises: InvalidParameter, Refused."""
@@ -101,18 +101,18 @@ class GroupHandler:
         now_ms, name, clean = broker.now_ms(), request.group_name, request.clean_offset
         deletion = commands.DeleteGroup(stamped_ms=now_ms, name=name, clean_offsets=clean)
         if not clean:
-            return broker.proposals.answer(deletion, context)
+            return broker.proposer.propose_and_respond([deletion], context)
         connected = broker.client_table.consumer_group(name)
         resets = [*fresh_starts(broker.state, connected, now_ms)] if connected else []
         retries = (
             commands.DeleteTopic(stamped_ms=now_ms, name=topic)
             for topic in retry_topics.of_group(broker.state, name)
         )
-        answer = broker.proposals.answer_all([deletion, *retries], context)
+        answer = broker.proposer.propose_and_respond([deletion, *retries], context)
         if resets:
             recreate_group(broker, name)
         for reset in resets:  # declined if groups are not created on use
-            broker.proposals.forget(reset)
+            broker.proposer.propose(reset)
         return answer
 
     @handles(GetGroup)

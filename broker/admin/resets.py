@@ -120,7 +120,7 @@ class ResetHandler:
                 )
                 for at in range(0, len(copies) or 1, COPIED_MAX)
             ]
-            broker.proposals.complete_all(entries, deferred)
+            broker.proposer.propose_and_complete(entries, deferred)
 
         broker.offset_commits.propose(seen)  # offsets taken in before this request are copied too
         return deferred
@@ -193,7 +193,7 @@ class ResetHandler:
             else:
                 deferred.refuse(refusal)
 
-        self.broker.proposals.propose(command, done)
+        self.broker.proposer.propose(command, lambda _reply: done(None), done)
 
     def _answer(self, search: _Search) -> Answer[Any]:
         return Answer(body=encode_body(OffsetsByQueue(offset_table=self._table(search))))

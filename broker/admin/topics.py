@@ -67,7 +67,7 @@ class TopicHandler:
             order=request.order,
             attribute_changes=self._changes(request.attributes),
         )
-        return broker.proposals.answer(command, context)
+        return broker.proposer.propose_and_respond([command], context)
 
     @handles(CreateTopics)
     def create_all(
@@ -89,7 +89,7 @@ class TopicHandler:
         if body.check_only:
             rehearse_topics(broker.state, puts, body.created_before or 0)
             return Answer()
-        return broker.proposals.answer_all(puts, context)
+        return broker.proposer.propose_and_respond(puts, context)
 
     def _put(self, config: TopicConfig) -> commands.PutTopic:
         self._refuse_system_topic(config.topic_name)
@@ -121,7 +121,7 @@ class TopicHandler:
             return Answer()
         topics = (*retry_topics.of_topic(broker.state, request.topic), request.topic)
         deletions = [commands.DeleteTopic(stamped_ms=broker.now_ms(), name=name) for name in topics]
-        return broker.proposals.answer_all(deletions, context)
+        return broker.proposer.propose_and_respond(deletions, context)
 
     @handles(GetTopic)
     def get(self, request: GetTopic, context: RequestContext) -> Answer[None]:

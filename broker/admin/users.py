@@ -232,7 +232,7 @@ class UserHandler:
                 log.info("access.changed", change=type(command).__name__, user=name, by=caller.name)
             broker.registrar.once_known(lambda: deferred.answer(Answer()))
 
-        broker.proposals.ask(command, applied, deferred.refuse)
+        broker.proposer.propose(command, applied, deferred.refuse)
         return deferred
 
 

@@ -31,7 +31,7 @@ def ensure_group(broker: BrokerContext, name: str) -> None:
 def ensure_groups(broker: BrokerContext, group_names: Iterable[str]) -> None:
     """Create those of the groups that do not exist, as far as the settings allow it."""
     for command in missing_groups(broker, group_names):
-        broker.proposals.forget(command)
+        broker.proposer.propose(command)
 
 
 def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequence[EnsureGroups]:
@@ -53,7 +53,7 @@ def recreate_group(broker: BrokerContext, name: str) -> None:
     it by their next heartbeat."""
     if broker.leadership.leads and broker.config.auto_create_groups:
         for command in _creations(broker, [name]):
-            broker.proposals.forget(command)
+            broker.proposer.propose(command)
 
 
 def may_exist(broker: BrokerContext, name: str) -> bool:

@@ -86,7 +86,7 @@ class AssignmentHandler:
             mode=wanted.mode,
             pop_share_queues=wanted.pop_share_queue_num,
         )
-        return self.broker.proposals.answer(command, context)
+        return self.broker.proposer.propose_and_respond([command], context)
 
     @handles(GetRequestModes)
     def modes(self, request: GetRequestModes, context: RequestContext) -> Answer[None]:

@@ -69,7 +69,7 @@ class LockHandler:
             owner=asked.client_id,
             queues=self._ours(asked),
         )
-        broker.proposals.ask(command, replied, deferred.refuse)
+        broker.proposer.propose(command, replied, deferred.refuse)
         return deferred
 
     @handles(UnlockQueues)
@@ -85,7 +85,7 @@ class LockHandler:
             owner=asked.client_id,
             queues=self._ours(asked),
         )
-        return broker.proposals.answer(command, context)
+        return broker.proposer.propose_and_respond([command], context)
 
     def _asked(self, context: RequestContext) -> QueuesOfClient:
         asked = decode_body(QueuesOfClient, context.frame.body)

@@ -9,7 +9,8 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.proposing.pipeline import Pipeline, Proposer
+from dledger_py.broker.proposing.pipeline import Pipeline
+from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 
@@ -25,7 +26,7 @@ class OffsetCommits:
     """Offsets wait for `GATHER_MS` at most, or until a client waits for the answer. Of one queue
     the newest offset counts."""
 
-    _ledger: Proposer
+    _proposer: Proposer
     _now_ms: Callable[[], int]
     _monotonic_ms: Callable[[], int]
     _pipeline: Pipeline = field(init=False)
@@ -35,7 +36,7 @@ class OffsetCommits:
     _since_ms: int = field(default=0, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._pipeline = Pipeline(self._ledger)
+        self._pipeline = Pipeline(self._proposer)
 
     def add(
         self, group: str, topic: str, queue_id: int, offset: int, answered: Answered | None = None
@@ -64,7 +65,7 @@ class OffsetCommits:
         command = EndResets(
             stamped_ms=self._now_ms(), group=group, topic=topic, queues=((queue_id, offset),)
         )
-        self._ledger.propose(encode_command(command), lambda _outcome: None)
+        self._proposer.submit(encode_command(command))
 
     @property
     def pending(self) -> bool:

@@ -38,7 +38,6 @@ from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.timer_wheel import WAITING_TOPICS, is_exact, longest_wait_ms, until
-from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_records, tags_code
 
@@ -218,17 +217,17 @@ class Deliveries(Scheduler[Queue]):
         put, moved_on = len(copies.messages), copies.moved_on
 
         def complete(outcome: object) -> None:
-            if isinstance(outcome, LedgerError):
-                self._finish(part.queue, pause=True)
-                return
             if not isinstance(outcome, Declined):
                 self.delivered += put - moved_on
                 self.moved_on += moved_on
                 self.dropped += part.next_offset - part.first_offset - put
             self._finish(part.queue)
 
+        def failed(_error: Exception) -> None:
+            self._finish(part.queue, pause=True)
+
         self._unproposed[part.queue] = part.next_offset
-        broker.ledger.propose(encode_move(move, copies.messages), complete)
+        broker.proposer.submit(encode_move(move, copies.messages), complete, failed)
 
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
         self._unproposed.pop(queue, None)

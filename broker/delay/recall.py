@@ -50,7 +50,7 @@ class RecallHandler:
             unique_id=handle.unique_id,
             deliver_ms=handle.deliver_ms,
         )
-        broker.proposals.ask(command, replied, deferred.refuse)
+        broker.proposer.propose(command, replied, deferred.refuse)
         return deferred
 
     def _admit(self, handle: RecallHandle, topic: str) -> None:

@@ -136,9 +136,13 @@ class HeartbeatHandler:
             return deferred
         *before, last = missing
         for command in before:
-            broker.proposals.forget(command)
+            broker.proposer.propose(command)
         # Even if a proposal failed: the client is in the table, and sends further heartbeats.
-        broker.proposals.propose(last, lambda _refusal: deferred.answer(answer))
+
+        def respond(_outcome: object) -> None:
+            deferred.answer(answer)
+
+        broker.proposer.propose(last, respond, respond)
         return deferred
 
     @handles(UnregisterClient)

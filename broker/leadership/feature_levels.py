@@ -16,7 +16,6 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
 from dledger_py.client.errors import ClientError, ResponseError
@@ -72,7 +71,7 @@ class FeatureLevelUpgrader(SupervisedTask):
             return
         command = RaiseFeatureLevel(stamped_ms=self.broker.now_ms(), level=level)
         try:
-            await self.broker.ledger.commit(encode_command(command))
+            await self.broker.proposer.commit(command)
         except LedgerError as error:
             log.debug("feature_level.not_raised", to_level=level, reason=str(error))
         else:

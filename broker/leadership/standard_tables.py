@@ -30,7 +30,7 @@ def create_standard_tables(broker: BrokerContext) -> None:
     groups = tuple(group for group in standard_groups() if group.name not in state.groups)
     timers = state.topics.get(TIMER_TOPIC)
     if timers is not None and timers.queues < WHEEL_QUEUES:  # as earlier releases created it
-        broker.proposals.forget(
+        broker.proposer.propose(
             PutTopic(
                 stamped_ms=broker.now_ms(),
                 name=TIMER_TOPIC,
@@ -39,6 +39,6 @@ def create_standard_tables(broker: BrokerContext) -> None:
             )
         )
     if missing or groups:
-        broker.proposals.forget(
+        broker.proposer.propose(
             Initialise(stamped_ms=broker.now_ms(), topics=missing, groups=groups)
         )

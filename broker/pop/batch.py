@@ -10,7 +10,8 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.proposing.pipeline import Pipeline, Proposer
+from dledger_py.broker.proposing.pipeline import Pipeline
+from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import (
     Ack,
@@ -42,7 +43,7 @@ Failed = Callable[[Exception], None]
 class PopBatch:
     """Gathers pops, acknowledgements and changes of invisible times, and proposes them."""
 
-    _ledger: Proposer
+    _proposer: Proposer
     _now_ms: Callable[[], int]
     is_due: bool = field(default=False, init=False)
     """Whether something was added since `propose_if_due` proposed."""
@@ -56,7 +57,7 @@ class PopBatch:
     _suspensions: list[tuple[HandleChange, Changed, Failed]] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._pipeline = Pipeline(self._ledger)
+        self._pipeline = Pipeline(self._proposer)
 
     def pop(self, pop: Pop, taken: Taken, failed: Failed) -> None:
         """Take messages. `failed` is called if none were taken, or if that is unknown."""

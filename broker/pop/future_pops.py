@@ -11,7 +11,6 @@ from typing import Final
 from attrs import define
 
 from dledger_py.broker.leadership.scheduler import Scheduler
-from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import ExpirePops
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.pops import Handle, PopKey, PopQueue
@@ -51,10 +50,11 @@ class FuturePops(Scheduler[Pop]):
             self.finish(key)
             return
         command = ExpirePops(stamped_ms=now_ms, pops=((*key[0], *key[1]),))
-        self.broker.ledger.propose(
-            encode_command(command),
-            lambda _outcome: self.finish(key, not_before_ms=now_ms + PAUSE_MS),
-        )
+
+        def finish(_outcome: object) -> None:
+            self.finish(key, not_before_ms=now_ms + PAUSE_MS)
+
+        self.broker.proposer.propose(command, finish, finish)
 
 
 def _until_ms(queue: PopQueue, handle: Handle) -> int:

@@ -109,7 +109,7 @@ class PopOwners:
         rows = [(*key, *handle) for key, handle in taken if self._in_flight((key, handle))]
         for at in range(0, len(rows), EXPIRED_MAX):
             part = tuple(rows[at : at + EXPIRED_MAX])
-            broker.proposals.forget(ExpirePops(stamped_ms=broker.now_ms(), pops=part))
+            broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=part))
 
     def give_back_undelivered(self, taken: Iterable[Taken]) -> None:
         """As `give_back`, for the messages of one pop that no consumer has seen."""
@@ -123,7 +123,7 @@ class PopOwners:
             if (queue := broker.state.pops.get(key)) is not None
             for offset in queue.offsets_in_flight(handle)
         )
-        broker.proposals.forget(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
+        broker.proposer.propose(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
 
     def _in_flight(self, taken: Taken) -> bool:
         key, handle = taken

@@ -42,7 +42,6 @@ from dledger_py.broker.state.topics import (
     dead_letter_topic,
     pop_retry_topic,
 )
-from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
@@ -218,9 +217,7 @@ class Redelivery(Scheduler[PopKey]):
         )
 
         def complete(outcome: object) -> None:
-            if isinstance(outcome, LedgerError):
-                self._finish(part.key, pause_ms=PAUSE_MS)
-            elif isinstance(outcome, Declined):
+            if isinstance(outcome, Declined):
                 log.debug("redelivery.declined", queue=part.key, reason=outcome.detail)
                 self._finish(part.key, pause_ms=PAUSE_MS)
             else:
@@ -230,7 +227,10 @@ class Redelivery(Scheduler[PopKey]):
                 self.retried += len(messages) - given_up
                 self._finish(part.key)
 
-        broker.ledger.propose(encode_redelivery(due_messages, messages), complete)
+        def failed(_error: Exception) -> None:
+            self._finish(part.key, pause_ms=PAUSE_MS)
+
+        broker.proposer.submit(encode_redelivery(due_messages, messages), complete, failed)
 
     def _ensure(self, topics: set[str], group: str, now_ms: int) -> bool:
         """Create the topics that are missing, in an entry before the messages. False if that is
@@ -250,7 +250,7 @@ class Redelivery(Scheduler[PopKey]):
             if name not in broker.state.topics
         )
         if missing:
-            broker.proposals.forget(EnsureTopics(stamped_ms=now_ms, topics=missing))
+            broker.proposer.propose(EnsureTopics(stamped_ms=now_ms, topics=missing))
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:

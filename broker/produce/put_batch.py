@@ -15,7 +15,8 @@ from typing import Any, Final, Protocol
 from attrs import define, field
 
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
-from dledger_py.broker.proposing.pipeline import Pipeline, Proposer
+from dledger_py.broker.proposing.pipeline import Pipeline
+from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations
@@ -44,7 +45,7 @@ class FastResponder(Protocol):
 class PutBatch:
     """Gathers messages and proposes them."""
 
-    _ledger: Proposer
+    _proposer: Proposer
     _now_ms: Callable[[], int]
     _deduplication_cache: DeduplicationCache | None = None
     _durations: Durations | None = None
@@ -69,7 +70,7 @@ class PutBatch:
     """By identity: sends that wait for the reply to the pending messages."""
 
     def __attrs_post_init__(self) -> None:
-        self._pipeline = Pipeline(self._ledger)
+        self._pipeline = Pipeline(self._proposer)
 
     def answer_fast_sends_by(self, answers: FastResponder) -> None:
         """Set what answers the messages that `add_fast` adds."""

@@ -86,7 +86,7 @@ class TopicChecks:
             for topic in topics:
                 self._creating.pop(topic.name, None)
 
-        self.broker.ledger.propose(encode_command(creation), completed)
+        self.broker.proposer.submit(encode_command(creation), completed, completed)
 
     def _from_template_or_refuse(self, request: SendMessage) -> TopicConfig:
         """The topic to create from the template that the request names. **Raises** `TopicNotFound`

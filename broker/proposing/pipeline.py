@@ -10,42 +10,21 @@ consumer offsets (`consume.offset_commits`).
 """
 
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from attrs import define
 
-from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
-from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
+from dledger_py.broker.proposing.proposer import Proposer
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
 """One at the leader, one at the followers, one on its way back, one to spare."""
-
-
-class Proposer(Protocol):
-    """The part of the ledger that takes commands."""
-
-    def propose(self, payload: bytes, complete: Callable[[object], None]) -> None:
-        """Append a command; `complete` is called once, later, with its reply or a LedgerError."""
-
-
-def refusal_of(error: LedgerError) -> Exception:
-    """What a client is told when its proposal got no reply."""
-    match error:
-        case NotLeader():
-            return NoLeader()
-        case Busy():
-            return TooBusy()
-        case Indefinite():
-            return OutcomeUnknown()
-        case _:
-            return error
 
 
 @define(eq=False)
 class Pipeline:
     """Proposes entries and counts those in flight."""
 
-    _ledger: Proposer
+    _proposer: Proposer
     in_flight: int = 0
 
     @property
@@ -63,11 +42,12 @@ class Pipeline:
         """
         self.in_flight += 1
 
-        def complete(outcome: object) -> None:
+        def on_applied(reply: object) -> None:
             self.in_flight -= 1
-            if isinstance(outcome, LedgerError):
-                failed(refusal_of(outcome))
-            else:
-                applied(outcome)
+            applied(reply)
 
-        self._ledger.propose(payload, complete)
+        def on_failed(error: Exception) -> None:
+            self.in_flight -= 1
+            failed(error)
+
+        self._proposer.submit(payload, on_applied, on_failed)

@@ -1,119 +1,153 @@
-"""Proposes commands one by one: changes by operators, groups and topics that clients need."""
+"""The broker's only way to add entries to the replicated log.
+
+Frequent operations are batched first (see `pipeline`), and their batches call `Proposer.submit`.
+Rare operations, such as an operator's changes, pass a single command to `Proposer.propose`. The
+ledger writes all entries of one event-loop iteration with one system call and one sync.
+"""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from attrs import define
+from attrs import define, field
 
 from dledger_py.broker.errors import (
     GroupNotFound,
     IllegalOperation,
     InvalidParameter,
+    NoLeader,
+    OutcomeUnknown,
+    TooBusy,
     TopicNotFound,
 )
-from dledger_py.broker.produce.put_batch import PutBatch
-from dledger_py.broker.proposing.pipeline import Proposer, refusal_of
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics, PutTopic
 from dledger_py.broker.state.replies import Declined, Reason, Reply
-from dledger_py.ledger.errors import LedgerError
+from dledger_py.ledger import Ledger
+from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
 from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 
-Refusal = Exception
-
 CREATING: Final = (EnsureGroups, EnsureTopics, PutTopic)
-"""Commands that may create topics. Their clients ask a name server for the route next."""
+"""The commands that may create topics. Their responses wait until the name servers know the topics,
+because the client requests the route next."""
+
+
+class MessageBatch(Protocol):
+    """Messages that were accepted but not yet proposed."""
+
+    def propose(self) -> None:
+        """Propose the messages, if there are any."""
+
+
+def _ignore(_outcome: object) -> None:
+    pass
 
 
 @define(eq=False)
-class Proposals:
-    """Puts every command into the log that has no batch of its own."""
+class Proposer:
+    """Proposes log entries, and turns the ledger's errors into errors for clients."""
 
-    ledger: Proposer
-    batch: PutBatch
-    registrar: Registrar
+    _ledger: Ledger
+    _registrar: Registrar
+    messages: MessageBatch = field(init=False)
+    """The batch of sent messages. It needs the proposer, so it is set after construction."""
 
-    def propose(self, command: Command, done: Callable[[Refusal | None], None]) -> None:
-        """Propose the command behind the messages gathered so far, so that order is kept.
+    def submit(
+        self,
+        payload: bytes,
+        applied: Callable[[Any], None] = _ignore,
+        failed: Callable[[Exception], None] = _ignore,
+    ) -> None:
+        """Propose an encoded command without waiting for batched messages.
 
-        `done` is called once it is applied, with None, or with the refusal for the client.
+        Exactly one callback is called later. `applied` receives the state machine's reply, which
+        may be `Declined`, once the entry is durable on a quorum and applied. Otherwise `failed`
+        receives the error to send to the client.
         """
-        self.ask(command, lambda _reply: done(None), done)
 
-    def ask(
+        def complete(outcome: object) -> None:
+            if isinstance(outcome, LedgerError):
+                failed(_client_error(outcome))
+            else:
+                applied(outcome)
+
+        self._ledger.propose(payload, complete)
+
+    async def commit(self, command: Command) -> None:
+        """Propose a command for a background task, and wait until it is applied.
+
+        **Raises** `LedgerError` if the command was refused or its outcome is unknown.
+        """
+        await self._ledger.commit(encode_command(command))
+
+    def propose(
         self,
         command: Command,
-        replied: Callable[[Reply], None],
-        refused: Callable[[Refusal], None],
+        applied: Callable[[Reply], None] = _ignore,
+        failed: Callable[[Exception], None] = _ignore,
     ) -> None:
-        """As `propose`; `replied` is called with the result of applying it, or `refused`."""
-        self.batch.propose()
+        """Propose a command after the messages that were accepted before it.
 
-        def complete(outcome: Any) -> None:
-            if isinstance(outcome, LedgerError):
-                refused(refusal_of(outcome))
-            elif isinstance(outcome, Declined):
-                refused(_declined(outcome))
+        The callbacks are those of `submit`, except that a declined command counts as failed.
+        """
+        self.messages.propose()
+
+        def complete(reply: Reply) -> None:
+            if isinstance(reply, Declined):
+                failed(_declined(reply))
             elif isinstance(command, CREATING):
-                self.registrar.once_known(lambda: replied(outcome))
+                self._registrar.once_known(lambda: applied(reply))
             else:
-                replied(outcome)
+                applied(reply)
 
-        self.ledger.propose(encode_command(command), complete)
+        self.submit(encode_command(command), complete, failed)
 
-    def answer(self, command: Command, context: RequestContext) -> DeferredResponse[Any]:
-        """Propose the command and answer the client once it is applied."""
-        deferred = context.deferred()
-        self.complete(command, deferred)
-        return deferred
-
-    def complete(self, command: Command, deferred: DeferredResponse[Any]) -> None:
-        """As `answer`, for a deferred response that exists already."""
-
-        def done(refusal: Refusal | None) -> None:
-            if refusal is None:
-                deferred.answer(Answer())
-            else:
-                deferred.refuse(refusal)
-
-        self.propose(command, done)
-
-    def answer_all(
+    def propose_and_respond(
         self, commands: Sequence[Command], context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Propose several commands and answer once all are applied: with success, or with the first
-        refusal, which says nothing about the others."""
+        """Propose the commands of a request, and respond when all of them are finished.
+
+        If any command fails, the response is the first error. The others may have been applied.
+        """
         if not commands:
             return Answer()
         deferred = context.deferred()
-        self.complete_all(commands, deferred)
+        self.propose_and_complete(commands, deferred)
         return deferred
 
-    def complete_all(self, commands: Sequence[Command], deferred: DeferredResponse[Any]) -> None:
-        """As `answer_all`, for a deferred response that exists already; there is at least one
-        command."""
-        refusals: list[Refusal] = []
-        left = len(commands)
+    def propose_and_complete(
+        self, commands: Sequence[Command], deferred: DeferredResponse[Any]
+    ) -> None:
+        """Like `propose_and_respond`, for an existing response and at least one command."""
+        errors: list[Exception] = []
+        remaining = len(commands)
 
-        def done(refusal: Refusal | None) -> None:
-            nonlocal left
-            left -= 1
-            if refusal is not None:
-                refusals.append(refusal)
-            if left == 0 and refusals:
-                deferred.refuse(refusals[0])
-            elif left == 0:
+        def finished(outcome: Reply | Exception) -> None:
+            nonlocal remaining
+            remaining -= 1
+            if isinstance(outcome, Exception):
+                errors.append(outcome)
+            if remaining == 0 and errors:
+                deferred.refuse(errors[0])
+            elif remaining == 0:
                 deferred.answer(Answer())
 
         for command in commands:
-            self.propose(command, done)
+            self.propose(command, finished, finished)
 
-    def forget(self, command: Command) -> None:
-        """Propose the command without waiting for its result."""
-        self.propose(command, lambda _refusal: None)
+
+def _client_error(error: LedgerError) -> Exception:
+    match error:
+        case NotLeader():
+            return NoLeader()
+        case Busy():
+            return TooBusy()
+        case Indefinite():
+            return OutcomeUnknown()
+        case _:
+            return error
 
 
 def _declined(reply: Declined) -> Exception:

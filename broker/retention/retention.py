@@ -34,7 +34,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
-from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import QueueStart, TrimLog
 from dledger_py.broker.store.entry_times import EntrySource, stamp_behind
 from dledger_py.ledger.errors import LedgerError
@@ -239,4 +238,4 @@ class Retention(SupervisedTask):
             position=chosen.position,
             queues=tuple(starts),
         )
-        await self.broker.ledger.commit(encode_command(command))
+        await self.broker.proposer.commit(command)

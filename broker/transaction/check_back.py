@@ -246,8 +246,8 @@ class CheckBack(SupervisedTask):
         stamped_ms = broker.now_ms()
         positions = tuple(position for position, _record in asked)
         try:
-            await broker.ledger.commit(
-                encode_command(CheckedTransactions(stamped_ms=stamped_ms, halves=positions))
+            await broker.proposer.commit(
+                CheckedTransactions(stamped_ms=stamped_ms, halves=positions)
             )
         except LedgerError as error:
             log.info("transactions.check_put_off", reason=str(error))
@@ -330,7 +330,8 @@ class CheckBack(SupervisedTask):
             return
         if EXPIRED_TOPIC.name not in broker.state.topics:
             topics = EnsureTopics(stamped_ms=now_ms, topics=(EXPIRED_TOPIC,))
-            broker.half_messages.ledger.propose(encode_command(topics), _ignore)
+            # If this fails, ending the half message fails too, and both are retried.
+            broker.proposer.submit(encode_command(topics))
 
         def done(error: Exception | None) -> None:
             if error is not None:
@@ -348,7 +349,3 @@ class CheckBack(SupervisedTask):
 
         message = expired_message(record, half, now_ms, broker.store_host)
         broker.half_messages.end(position, Verdict.EXPIRED, message, done)
-
-
-def _ignore(_outcome: object) -> None:
-    """If the topic cannot be created, the half message behind it cannot end, and is tried again."""

@@ -18,14 +18,13 @@ from attrs import define, field
 
 from dledger_py.broker.errors import TooManyHalfMessages
 from dledger_py.broker.produce.put_batch import Completed, Failed
-from dledger_py.broker.proposing.pipeline import Proposer, refusal_of
+from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import Declined, MessageReply
 from dledger_py.broker.state.transactions import HALVES_MAX, Transactions
 from dledger_py.broker.statistics.rates import Rates
-from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import decode_record
 
@@ -41,7 +40,7 @@ class HalfMessages:
     """One instance serves the whole member."""
 
     pending: Transactions
-    ledger: Proposer
+    proposer: Proposer
     rates: Rates
     now_ms: Callable[[], int]
     halves_max: int = HALVES_MAX
@@ -104,16 +103,18 @@ class HalfMessages:
             put=b"" if message is None else encode_put_messages(now_ms, (message,)),
         )
 
-        def complete(outcome: object) -> None:
+        def complete(error: Exception | None) -> None:
             _verdict, waiting = self._ending.pop(position)
-            error = _error_of(outcome)
             if error is None:
                 self._count(verdict, message, topic)
                 self._remember(position, verdict)
             for each in waiting:
                 each(error)
 
-        self.ledger.propose(encode_command(command), complete)
+        def applied(reply: object) -> None:
+            complete(Refused(reply.detail) if isinstance(reply, Declined) else None)
+
+        self.proposer.submit(encode_command(command), applied, complete)
 
     def _remember(self, position: int, verdict: Verdict) -> None:
         self._ended[position] = verdict
@@ -134,11 +135,3 @@ class HalfMessages:
             tally.of(topic).total += 1
         if message is not None:
             rates.stored(message[0], 1, len(decode_record(message[3]).body))
-
-
-def _error_of(outcome: object) -> Exception | None:
-    if isinstance(outcome, LedgerError):
-        return refusal_of(outcome)
-    if isinstance(outcome, Declined):
-        return Refused(outcome.detail)
-    return None

@@ -12,7 +12,6 @@ from dledger_py.broker.admin.unsupported import with_refusals
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership import feature_levels as level_keeper
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
-from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST, FeatureLevel
 from dledger_py.remoting.router import routes
 from dledger_py.remoting.server import Server
@@ -35,14 +34,14 @@ class Group:
                 leadership=SimpleNamespace(leads=True),
                 other_members=lambda: self.addresses,
                 client_address_of=self.addresses.get,
-                ledger=SimpleNamespace(commit=self.commit),
+                proposer=SimpleNamespace(commit=self.commit),
                 now_ms=lambda: 1,
                 dialer=Dialer(),
             )
         )
 
-    async def commit(self, payload: bytes) -> None:
-        self.level.number = decode_command(payload).level
+    async def commit(self, command) -> None:
+        self.level.number = command.level
 
 
 def consensus() -> MemberHandler:

@@ -137,11 +137,21 @@ def _raises_again(handler: ast.ExceptHandler) -> bool:
     return isinstance(last, ast.Raise) and last.exc is None
 
 
+def the_broker_proposes_through_its_proposer(tree: ast.Module, name: str) -> Iterator[str]:
+    if not name.startswith("broker/") or name == "broker/proposing/proposer.py":
+        return
+    for node in nodes_of(tree):
+        is_proposal = isinstance(node, ast.Attribute) and node.attr in {"propose", "commit"}
+        if is_proposal and ast.unparse(node.value).endswith("ledger"):
+            yield f"{node.lineno}: use BrokerContext.proposer instead of the ledger"
+
+
 RULES: tuple[Callable[[ast.Module, str], Iterator[str]], ...] = (
     every_module_has_a_docstring,
     events_are_literal_names,
     functions_fit_on_a_screen,
     broad_excepts_stand_at_edges,
+    the_broker_proposes_through_its_proposer,
 )
 
 
@@ -231,6 +241,7 @@ def test_tests_wait_for_conditions_and_do_not_sleep() -> None:
         (functions_fit_on_a_screen, '"""."""\ndef f():\n' + "    x = 1\n" * 90),
         (broad_excepts_stand_at_edges, '"""."""\ntry:\n    x = 1\nexcept Exception:\n    pass\n'),
         (broad_excepts_stand_at_edges, '"""."""\ntry:\n    x = 1\nexcept:\n    pass\n'),
+        (the_broker_proposes_through_its_proposer, "self.broker.ledger.propose(payload, done)"),
     ],
 )
 def test_each_rule_catches_its_example(
