@@ -55,8 +55,8 @@ from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.sharing import ClientSharing
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.monitor import ClockMonitor
+from dledger_py.broker.components import Components
 from dledger_py.broker.context import BrokerContext, open_context
-from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.effects import EffectPerformer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.handlers import request_handlers
@@ -69,14 +69,11 @@ from dledger_py.broker.monitoring.monitor import BrokerMonitor
 from dledger_py.broker.pop.future_pops import FuturePops
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
-from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.ticker import Ticker
-from dledger_py.broker.transaction.check_back import CheckBack
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
@@ -99,6 +96,7 @@ class Broker:
         peer_acceptor: PeerAcceptor | None = None,
         peer_credentials: PeerCredentials | None = None,
         context: BrokerContext | None = None,
+        components: Components | None = None,
     ) -> None:
         """`on_ready` is called when the member answers clients; `context.server.addresses` are
         known then. Members of several groups in one process share a `peer_acceptor`, and its
@@ -110,21 +108,22 @@ class Broker:
             on_deduplication_loaded=self._may_be_ready,
             peer_acceptor=peer_acceptor,
         )
+        components = components or Components()
         self._ledger_ran = False
         self._led = False
         self._told: RoleView | None = None
-        self.deliveries = Deliveries(context)
-        self.redelivery = Redelivery(context)
+        self.deliveries = components.deliveries(context)
+        self.redelivery = components.redelivery(context)
         self.future_pops = FuturePops(context)
         self.monitor = BrokerMonitor(context, self.deliveries, self.redelivery, peer_credentials)
         losses = UnreadLosses(context, self.monitor.events)
-        self.retention = Retention(context, self.deliveries, self.redelivery, losses)
+        self.retention = components.retention(context, self.deliveries, self.redelivery, losses)
         self.clock_watch = ClockMonitor(context, self._may_be_ready, self._clock_stepped)
         self.key_index = KeyIndex(context, context.config.data_dir / "keyindex")
-        self.check_back = CheckBack(context)
+        self.check_back = components.check_back(context)
         self.feature_levels = FeatureLevelUpgrader(context)
         self.preferred_leader = PreferredLeader(context, self.clock_watch)
-        self.pop_queues = PopQueues(context)
+        self.pop_queues = PopQueues(context, components.pop_selection(context))
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
         self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.sharing)
@@ -133,6 +132,7 @@ class Broker:
             request_handlers(
                 context,
                 heartbeats=self.heartbeats,
+                encoder=components.message_encoder(context),
                 pop_owners=self.pop_owners,
                 pop_queues=self.pop_queues,
                 redelivery=self.redelivery,

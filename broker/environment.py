@@ -2,19 +2,12 @@
 
 from collections.abc import Mapping
 
-from attrs import define, field, frozen
+from attrs import field, frozen
 
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import FileSystem, RealFiles
-
-
-@define(eq=False)
-class ClockOffset:
-    """How far the host's wall clock was moved ahead of the clients'. Only tests move it."""
-
-    ms: int = 0
 
 
 @frozen(kw_only=True)
@@ -27,8 +20,6 @@ class Environment:
     """Memory for clients, of all groups of a process together."""
     client: ClientEnvironment = THIS_MACHINE
     """How it connects to name servers and to other members, as any client does."""
-    clock_offset: ClockOffset = field(factory=ClockOffset)
-    """Added to the times that clients read from their own clocks."""
     shared_listeners: Mapping[int, Socket] = field(factory=dict)
     """By port: listening sockets that all members on this machine have (`shared_listeners`)."""
 

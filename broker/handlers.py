@@ -35,6 +35,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_sends import FastSends
+from dledger_py.broker.produce.message_encoding import MessageEncoder
 from dledger_py.broker.produce.replies import ReplyHandler
 from dledger_py.broker.produce.send_handler import SendHandler
 from dledger_py.broker.produce.topic_checks import TopicChecks
@@ -50,6 +51,7 @@ def request_handlers(
     broker: BrokerContext,
     *,
     heartbeats: HeartbeatHandler,
+    encoder: MessageEncoder,
     pop_owners: PopOwners,
     pop_queues: PopQueues,
     redelivery: Redelivery,
@@ -67,7 +69,7 @@ def request_handlers(
         routes(
             (
                 FastSends(broker, duplicates),
-                SendHandler(broker, topic_checks, duplicates),
+                SendHandler(broker, topic_checks, duplicates, encoder),
                 SendBackHandler(broker, topic_checks),
                 EndTransactionHandler(broker),
                 ResumeHandler(broker),

@@ -32,6 +32,7 @@ from dledger_py.actors import (
     TreeNode,
 )
 from dledger_py.broker.app import Broker
+from dledger_py.broker.components import Components
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.settings.config import BrokerConfig
@@ -72,6 +73,7 @@ class Node:
         *,
         on_ready: Callable[[], None] | None = None,
         environment: Environment | None = None,
+        components: Components | None = None,
     ) -> None:
         """`on_ready` is called when all members answer clients. Raises: FailStop."""
         environment = environment or Environment()
@@ -89,6 +91,7 @@ class Node:
                 environment=environment,
                 peer_acceptor=self.peer_acceptor,
                 peer_credentials=credentials,
+                components=components,
             )
             for each in groups
         )

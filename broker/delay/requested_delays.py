@@ -37,7 +37,7 @@ DELAYS: Final = (
 )
 """(property, milliseconds of its unit, whether it is a time rather than a span)."""
 
-_NUMBER = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
+NUMBER = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _LEVEL = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)
 
 HANDLE_VERSION: Final = "v1"
@@ -74,7 +74,7 @@ def delay_of(
         text = properties.get(key)
         if text is None:
             continue
-        if not _NUMBER.fullmatch(text):
+        if not NUMBER.fullmatch(text):
             raise IllegalMessage(f"property {key} is {text[:40]!r}, a whole number is expected")
         deliver_ms = int(text) * unit_ms + (0 if is_time else now_ms)
         if deliver_ms - now_ms > FURTHEST_MS:
@@ -124,11 +124,6 @@ def adopt_start_time(properties: dict[str, str]) -> bool:
     return True
 
 
-def later_by(time_text: str, offset_ms: int) -> str:
-    """A delivery time of a client's clock on the broker's; unchanged if it is no number."""
-    return str(int(time_text) + offset_ms) if _NUMBER.fullmatch(time_text) else time_text
-
-
 def level_of(properties: Mapping[str, str]) -> int:
     """The delay level that a message asks for; 0 for none, or if the property is no number."""
     text = properties.get(props.DELAY, "")
@@ -165,7 +160,7 @@ def decode_handle(text: str) -> RecallHandle:
         words = base64.b64decode(text.encode(), altchars=b"-_", validate=True).decode().split(" ")
     except (binascii.Error, ValueError) as error:
         raise IllegalOperation(f"recall handle {text[:60]!r}: {error}") from error
-    if len(words) < 5 or words[0] != HANDLE_VERSION or not _NUMBER.fullmatch(words[3]):
+    if len(words) < 5 or words[0] != HANDLE_VERSION or not NUMBER.fullmatch(words[3]):
         raise IllegalOperation(f"recall handle {text[:60]!r} is none of ours")
     return RecallHandle(
         topic=words[1], broker_name=words[2], deliver_ms=int(words[3]), unique_id=words[4]

@@ -73,8 +73,6 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
 
     broker: BrokerContext
     due: DueList[KeyT] = field(factory=DueList, init=False)
-    finished: int = field(default=0, init=False)
-    """How often work was finished."""
     _in_flight: set[KeyT] = field(factory=set, init=False)
     _woken: trio.Event = field(factory=trio.Event, init=False)
 
@@ -117,7 +115,6 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
 
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
         """The key's work is over: schedule its next."""
-        self.finished += 1
         self._in_flight.discard(key)
         self.schedule(key, not_before_ms)
         self._woken.set()
@@ -128,15 +125,6 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         while self.may_start() and (key := self.due.pop_due(now_ms)) is not None:
             self._in_flight.add(key)
             self.begin(key, now_ms)
-
-    def clock_moved(self) -> None:
-        """Begin what has become due, and sleep anew for the rest."""
-        self.start_due()
-        self._woken.set()
-
-    def has_work(self, now_ms: int) -> bool:
-        """Whether work is in flight, or due by this time."""
-        return bool(self._in_flight) or (bool(self.due) and self.due.first()[0] <= now_ms)
 
     def may_start(self) -> bool:
         """Whether there is a first key, and only its time keeps it from starting."""

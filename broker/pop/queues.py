@@ -59,11 +59,8 @@ class PopQueues:
     """Knows which queues a group may pop."""
 
     broker: BrokerContext
-    selection: PopSelection = field(init=False)
+    selection: PopSelection
     _warned: set[tuple[str, str]] = field(factory=set, init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.selection = PopSelection(self.broker)
 
     def admit(self, request: PopMessage) -> MessageFilter:
         """Check the request in RocketMQ's order. Returns its filter. **Raises** the refusal."""

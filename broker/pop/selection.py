@@ -111,14 +111,7 @@ class PopSelection:
     """Searches queues for messages that a pop may take."""
 
     broker: BrokerContext
-    _suspended: set[str] = field(factory=set, init=False)
     _cursors: dict[PopKey, Cursor] = field(factory=dict, init=False)
-
-    def suspend(self, groups: set[str]) -> None:
-        """Give exactly these groups no messages, while a test moves the clock."""
-        resumed, self._suspended = self._suspended - groups, groups
-        if resumed:
-            self.broker.held_pops.polls.wake_all()
 
     def select(self, query: QueueQuery, limit: int, bytes_max: int) -> Selected | Blocked | None:
         """Up to `limit` messages of a queue, with `bytes_max` altogether; the first may be larger.
@@ -127,8 +120,6 @@ class PopSelection:
         **Raises** `Full`; `BlockingIOError` if records have to be read from the disk first.
         """
         broker = self.broker
-        if self._suspended and query.key[0] in self._suspended:
-            return None
         queue = broker.state.pops.get(query.key)
         if broker.state.pops.count >= pops.CHECKPOINTS_MAX or (
             queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX

@@ -19,7 +19,6 @@ from dledger_py.broker.delay.requested_delays import (
     adopt_start_time,
     delay_for,
     delay_of,
-    later_by,
     level_of,
 )
 from dledger_py.broker.delay.waiting_records import DESTINATION, Content, waiting_content
@@ -110,6 +109,10 @@ class MessageEncoder:
             unique_id=unique_id,
         ).encode()
 
+    def _normalise_delivery_time(self, properties: dict[str, str], *, is_resent: bool) -> bool:
+        """Convert a delivery time to the broker's form, and return whether anything changed."""
+        return not is_resent and adopt_start_time(properties)
+
     # --- single messages -----------------------------------------------------------------------
 
     def _single(
@@ -122,13 +125,10 @@ class MessageEncoder:
         is_resent = _is_resent(topic.name, parsed)
         if not (names.is_retry_topic(topic.name) or names.is_dead_letter_topic(topic.name)):
             check_supported(parsed)
-        if not is_resent and adopt_start_time(parsed):
+        if self._normalise_delivery_time(parsed, is_resent=is_resent):
             text = props.encode(parsed)
         if config.check_message_types:
             check_type(topic, parsed)
-        if props.TIMER_DELIVER_MS in parsed and (offset_ms := broker.environment.clock_offset.ms):
-            parsed[props.TIMER_DELIVER_MS] = later_by(parsed[props.TIMER_DELIVER_MS], offset_ms)
-            text = props.encode(parsed)
         half = self._is_half(request, parsed)
         delay = delay_for(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
         spare_bytes = 0

@@ -14,7 +14,7 @@ AbstractSendMessageProcessor.java.
 from collections.abc import Sequence
 from typing import Any, Final, cast
 
-from attrs import define, field
+from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
@@ -52,10 +52,7 @@ class SendHandler:
     topic_checks: TopicChecks
     duplicates: DuplicateLookup | None
     """None if the settings want no deduplication."""
-    encoder: MessageEncoder = field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.encoder = MessageEncoder(self.broker)
+    encoder: MessageEncoder
 
     @handles(SendMessage)
     def send(

@@ -126,17 +126,18 @@ class Retention(SupervisedTask):
         """Have `look` run at once instead of at the next regular check."""
         self._asked.set()
 
-    async def look(self, marks: Mapping[End, int] | None = None) -> End | None:
-        """Trim what may go, and return up to where. `marks` are further places at which queues may
-        begin, each with a time that all entries before it are older than."""
+    async def look(self) -> End | None:
+        """Apply the retention limits, and return the position up to which the log was trimmed."""
         of = self.broker.ledger.log
         boundaries = of.boundaries
         await self._read_stamps(of, boundaries)
-        stamps = self._stamps
-        if marks:
-            stamps = stamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
-            kept = (mark for mark in marks if mark.index > of.start.index)
-            boundaries = tuple(sorted((*boundaries, *kept), key=lambda each: each.index))
+        return await self._trim_at_best(boundaries, self._stamps)
+
+    async def _trim_at_best(
+        self, boundaries: tuple[End, ...], stamps: Mapping[int, int]
+    ) -> End | None:
+        """Trim the log at the latest boundary that the limits allow, if there is one."""
+        of = self.broker.ledger.log
         now_ms = self.broker.now_ms()
         chosen = choose(boundaries, of.end_position, stamps, self.limits, now_ms)
         if chosen is not None:

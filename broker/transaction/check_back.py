@@ -154,18 +154,6 @@ class CheckBack(SupervisedTask):
             elif not self.broker.disk.refusing:
                 await self.look()
 
-    def next_look_ms(self) -> int | None:
-        """When a look can next have an effect, unless a producer connects; None if never."""
-        halves, times = list(self.broker.state.transactions.newest_first()), self.times
-        if not halves or not self._due or self.broker.disk.refusing:
-            return None
-        first_ms = self._due.first()[0]
-        for position, half in halves:
-            known = self._known.get(position)
-            if known is None or self._producers(known) or times.is_over(half, first_ms):
-                return first_ms
-        return min(half.stamped_ms for _position, half in halves) + times.age_max_ms
-
     def _forget(self) -> None:
         self._due.clear()
         self._known.clear()

@@ -19,13 +19,13 @@ import anyio
 import trio
 
 from dledger_py.broker.app import Broker
-from dledger_py.broker.environment import ClockOffset
 from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import POLL_S, TIMEOUT_S, Group
 from dledger_py.embedded.journal import Journal
 from dledger_py.embedded.logs import LogSource, logged_as, logger
 from dledger_py.embedded.reactions import Reaction, Reactions
+from dledger_py.embedded.virtual_time import ClockOffset, controls_of
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
@@ -130,7 +130,7 @@ class Clock:
                     yield
                 finally:
                     for member in self._group.members.values():
-                        member.broker.pop_queues.selection.suspend(set())
+                        controls_of(member.broker).selection.pause(set())
                 await self._trim()
 
     async def _step(self, broker: Broker, step_ms: int) -> bool:
@@ -139,7 +139,7 @@ class Clock:
         end = End(context.ledger.applied_index, 0, context.ledger.committed_position, 0)
         self._marks.setdefault(end, context.now_ms())
         # What an idle consumer prefetched on the way would expire unseen, again and again.
-        broker.pop_queues.selection.suspend(self._reactions(broker).idle_groups())
+        controls_of(broker).selection.pause(self._reactions(broker).idle_groups())
         self._offset.ms += step_ms
         self.watch.advanced_to_ms = context.now_ms()
         ordered = [key for key, queue in context.state.pops.queues() if queue.order.held]
@@ -154,7 +154,7 @@ class Clock:
                 broker = await self._leader()
                 now_ms = broker.context.now_ms()
                 await broker.check_back.look_if_leading()
-                schedulers = broker.deliveries, broker.redelivery
+                schedulers = controls_of(broker).schedulers
                 for each in schedulers:
                     each.clock_moved()
                 if await self._group.wait_applied() is broker and not any(
@@ -184,7 +184,9 @@ class Clock:
     async def _trim(self) -> None:
         broker = await self._leader()
         self.journal.catch_up(broker.context)
-        if (trimmed := await broker.retention.look(self._marks)) is not None:
+        if (
+            trimmed := await controls_of(broker).retention.trim_with_marks(self._marks)
+        ) is not None:
             self._marks = {end: ms for end, ms in self._marks.items() if end.index > trimmed.index}
         await self._group.wait_applied()
 
@@ -206,14 +208,14 @@ def span_ms(span: object) -> int:
 
 
 def _finished_work(broker: Broker) -> int:
-    return broker.deliveries.finished + broker.redelivery.finished
+    return sum(scheduler.finished for scheduler in controls_of(broker).schedulers)
 
 
 def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
     """From 1 to the limit."""
     now_ms = broker.context.now_ms()
     times_ms = [each.due.first()[0] for each in (broker.deliveries, broker.redelivery) if each.due]
-    if (look_ms := broker.check_back.next_look_ms()) is not None:
+    if (look_ms := controls_of(broker).check_back.next_check_ms()) is not None:
         times_ms.append(look_ms)
     blocked = (queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues())
     times_ms += [each for each in blocked if each > now_ms]

@@ -10,7 +10,6 @@ from typing import Final
 import structlog
 import trio
 
-from dledger_py.broker.environment import ClockOffset
 from dledger_py.client.telemetry.probes import WATCHES
 from dledger_py.embedded.clock import Clock
 from dledger_py.embedded.errors import ClusterError
@@ -20,6 +19,7 @@ from dledger_py.embedded.logs import SOURCE, LogSource, diverted_logs, logged_as
 from dledger_py.embedded.member import Member
 from dledger_py.embedded.network import Network
 from dledger_py.embedded.options import LOOPBACK, Layout, Options, address
+from dledger_py.embedded.virtual_time import ClockOffset
 from dledger_py.namesrv.app import NameServer
 from dledger_py.proxy import app
 from dledger_py.runtime.port_checks import CannotListen

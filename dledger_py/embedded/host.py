@@ -21,9 +21,9 @@ import anyio
 import trio
 from anyio.abc import ByteStream, SocketAttribute
 
-from dledger_py.broker.environment import ClockOffset
 from dledger_py.client.environment import dial
 from dledger_py.embedded.network import Network
+from dledger_py.embedded.virtual_time import ClockOffset
 from dledger_py.runtime.host import RealHost, RealWorker, Socket, Work
 from dledger_py.runtime.pollers import Poller
 

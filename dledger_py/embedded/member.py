@@ -4,7 +4,7 @@ import trio
 
 from dledger_py.actors import FailStop, fail_stop_in
 from dledger_py.broker.app import Broker
-from dledger_py.broker.environment import ClockOffset, Environment
+from dledger_py.broker.environment import Environment
 from dledger_py.broker.node import Node, live
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_identity import check_founders, note_founders
@@ -14,6 +14,7 @@ from dledger_py.embedded.host import EmbeddedHost
 from dledger_py.embedded.logs import SOURCE, LogSource, logged_as
 from dledger_py.embedded.memory_files import MemoryFiles
 from dledger_py.embedded.network import Network
+from dledger_py.embedded.virtual_time import ClockOffset, components
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.storage import FileSystem, RealFiles
 
@@ -96,10 +97,14 @@ class Member:
             files=self._files,
             client=ClientEnvironment(dial=self._host.dial_as_client),
             memory=MemoryBudget(self.config.client_memory_bytes),
-            clock_offset=self._offset,
         )
         self.serves = False
-        self.node = Node(self.config, on_ready=self._ready, environment=environment)
+        self.node = Node(
+            self.config,
+            on_ready=self._ready,
+            environment=environment,
+            components=components(self._offset),
+        )
         return self.node
 
     def _ready(self) -> None:

@@ -1,0 +1,158 @@
+"""Subclasses of the broker's components that let a test move the clock.
+
+`components` gives them to each embedded broker, and `Clock` controls them.
+
+See also: docs/decisions/virtual-time-moves-the-wall-clock.md.
+"""
+
+from functools import partial
+from typing import cast
+
+from attrs import define, field, frozen
+
+from dledger_py.broker.app import Broker
+from dledger_py.broker.components import Components
+from dledger_py.broker.delay.deliveries import Deliveries
+from dledger_py.broker.delay.requested_delays import NUMBER
+from dledger_py.broker.leadership.scheduler import KeyT, Scheduler
+from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.pop.selection import Blocked, PopSelection, QueueQuery, Selected
+from dledger_py.broker.produce.message_encoding import MessageEncoder
+from dledger_py.broker.retention.retention import Retention
+from dledger_py.broker.transaction.check_back import CheckBack
+from dledger_py.remoting.wire import properties as props
+from dledger_py.storage.formats import End
+
+
+@define(eq=False)
+class ClockOffset:
+    """How far the brokers' wall clock is ahead of the machine's clock."""
+
+    ms: int = 0
+
+
+@define(eq=False)
+class ShiftingEncoder(MessageEncoder):
+    """Adds the clock offset to delivery times, which clients compute from the machine's clock."""
+
+    offset: ClockOffset = field(kw_only=True)
+
+    def _normalise_delivery_time(self, properties: dict[str, str], *, is_resent: bool) -> bool:
+        changed = super()._normalise_delivery_time(properties, is_resent=is_resent)
+        time_text = properties.get(props.TIMER_DELIVER_MS, "")
+        if not self.offset.ms or not NUMBER.fullmatch(time_text):
+            return changed
+        properties[props.TIMER_DELIVER_MS] = str(int(time_text) + self.offset.ms)
+        return True
+
+
+@define(eq=False)
+class PausableSelection(PopSelection):
+    """Withholds messages from idle consumer groups while the clock moves."""
+
+    _paused: set[str] = field(factory=set, init=False)
+
+    def pause(self, groups: set[str]) -> None:
+        """Pause exactly these consumer groups, and resume all others."""
+        resumed, self._paused = self._paused - groups, groups
+        if resumed:
+            self.broker.held_pops.polls.wake_all()
+
+    def select(self, query: QueueQuery, limit: int, bytes_max: int) -> Selected | Blocked | None:
+        group, _topic, _queue_id = query.key
+        return None if group in self._paused else super().select(query, limit, bytes_max)
+
+
+class SteppedScheduler(Scheduler[KeyT]):
+    """Lets the clock start the work that is due, and see when that work has finished."""
+
+    finished = 0
+    """The number of work items that have finished."""
+
+    def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
+        self.finished += 1
+        super().finish(key, not_before_ms=not_before_ms)
+
+    def clock_moved(self) -> None:
+        """Start the work that has become due, and recompute how long to sleep."""
+        self.start_due()
+        self._woken.set()
+
+    def has_work(self, now_ms: int) -> bool:
+        """Return whether any work is in progress or due by `now_ms`."""
+        return bool(self._in_flight) or (bool(self.due) and self.due.first()[0] <= now_ms)
+
+
+class SteppedDeliveries(SteppedScheduler[tuple[str, int]], Deliveries):
+    """Delivers delayed messages under virtual time."""
+
+
+class SteppedRedelivery(SteppedScheduler[tuple[str, str, int]], Redelivery):
+    """Redelivers popped messages under virtual time."""
+
+
+class SteppedCheckBack(CheckBack):
+    """Reports when the next transaction check is due, so that the clock can stop there."""
+
+    def next_check_ms(self) -> int | None:
+        """Return when a check can next have an effect, or None if none is pending.
+
+        The result assumes that no further producer connects.
+        """
+        pending, times = list(self.broker.state.transactions.newest_first()), self.times
+        if not pending or not self._due or self.broker.disk.refusing:
+            return None
+        first_ms = self._due.first()[0]
+        for position, half in pending:
+            known = self._known.get(position)
+            if known is None or self._producers(known) or times.is_over(half, first_ms):
+                return first_ms
+        return min(half.stamped_ms for _position, half in pending) + times.age_max_ms
+
+
+class MarkedRetention(Retention):
+    """Also trims in the middle of a segment, because a test never fills one."""
+
+    async def trim_with_marks(self, marks: dict[End, int]) -> End | None:
+        """Apply the retention limits, and return the position up to which the log was trimmed.
+
+        `marks` maps earlier ends of the log to the times at which they were recorded.
+        """
+        log = self.broker.ledger.log
+        segment_ends = log.boundaries
+        await self._read_stamps(log, segment_ends)
+        stamps = self._stamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
+        ends = (*segment_ends, *(mark for mark in marks if mark.index > log.start.index))
+        return await self._trim_at_best(tuple(sorted(ends, key=lambda end: end.index)), stamps)
+
+
+def components(offset: ClockOffset) -> Components:
+    """Return the components of a broker whose wall clock is ahead by `offset`."""
+    return Components(
+        message_encoder=partial(ShiftingEncoder, offset=offset),
+        pop_selection=PausableSelection,
+        deliveries=SteppedDeliveries,
+        redelivery=SteppedRedelivery,
+        check_back=SteppedCheckBack,
+        retention=MarkedRetention,
+    )
+
+
+@frozen
+class TimeControls:
+    """The components of an embedded broker, with the types that `components` gave them."""
+
+    selection: PausableSelection
+    schedulers: tuple[SteppedDeliveries, SteppedRedelivery]
+    check_back: SteppedCheckBack
+    retention: MarkedRetention
+
+
+def controls_of(broker: Broker) -> TimeControls:
+    """Return the components through which the clock controls an embedded broker."""
+    return TimeControls(
+        cast(PausableSelection, broker.pop_queues.selection),
+        (cast(SteppedDeliveries, broker.deliveries), cast(SteppedRedelivery, broker.redelivery)),
+        cast(SteppedCheckBack, broker.check_back),
+        cast(MarkedRetention, broker.retention),
+    )
