@@ -71,7 +71,9 @@ class AssignmentHandler:
         return Answer(body=encode_body(Assignments(message_queue_assignments=assignments)))
 
     @handles(SetRequestMode)
-    def set_mode(self, request: SetRequestMode, context: RequestContext) -> DeferredResponse[Any]:
+    def set_mode(
+        self, request: SetRequestMode, context: RequestContext
+    ) -> Answer[Any] | DeferredResponse[Any]:
         """Let a group pull a topic or pop it. Its consumers follow when they ask for their queues
         next."""
         if not self.broker.leadership.leads:

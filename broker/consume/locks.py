@@ -73,7 +73,9 @@ class LockHandler:
         return deferred
 
     @handles(UnlockQueues)
-    def unlock(self, request: UnlockQueues, context: RequestContext) -> DeferredResponse[Any]:
+    def unlock(
+        self, request: UnlockQueues, context: RequestContext
+    ) -> Answer[Any] | DeferredResponse[Any]:
         """Unlock queues; succeeds even if the client did not own them."""
         broker = self.broker
         if not broker.leadership.leads:

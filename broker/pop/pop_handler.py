@@ -54,7 +54,9 @@ SEARCH_MS_MAX: Final = 10
 thousands of queues, or hundreds with filters that match little, take so long."""
 
 EMPTY_MAX: Final = 10_000
-"""Entries of `PopHandler._empty_after`. Beyond that it is cleared, and held pops search once more."""
+"""Entries of `PopHandler._empty_after`. Beyond that it is cleared, and held pops search once
+more.
+"""
 
 
 @define(eq=False)

@@ -10,7 +10,8 @@ that costs time, never a message.
 Messages that the filter does not match are skipped. That advances the group like any pop, but is
 proposed only with the next match, after a long range, or when a held pop ends.
 
-See also: which messages may be taken (`state.pops`); waiting, reading and answering (`pop_handler`).
+See also: which messages may be taken (`state.pops`); waiting, reading and answering
+(`pop_handler`).
 """
 
 from collections.abc import Callable, Sequence

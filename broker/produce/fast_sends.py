@@ -2,12 +2,15 @@
 
 A busy broker spends two thirds of its time here. Nearly every send looks alike: one message, with
 the short field names (code 310), to a topic that exists, with a unique id and perhaps a tag. The
-fast path handles exactly these; `SendMessageHandler` handles all others, and its rules hold for both.
+fast path handles exactly these; `SendMessageHandler` handles all others, and its rules hold for
+both.
 
 Invariants:
 - The fast path stores and answers the same bytes as `SendMessageHandler.send` would.
-- A send that it leaves to `SendMessageHandler` has changed nothing: deciding comes first, storing last.
-- It leaves all possible duplicates to `SendMessageHandler`, as those have to be compared with the log.
+- A send that it leaves to `SendMessageHandler` has changed nothing: deciding comes first, storing
+  last.
+- It leaves all possible duplicates to `SendMessageHandler`, as those have to be compared with the
+  log.
 - `try_handle_bulk` is compiled. It takes most of what `try_handle` takes, the same sends with
   long field names (code 10, Go's client), and batches of such messages.
 - It runs before the guard. While that checks requests, it takes only sends with a valid signature
@@ -289,7 +292,9 @@ class FastSends:
 
 
 def _unique_id_and_tag_code(text: str) -> tuple[str, int] | None:
-    """Read from encoded properties as `properties.decode` would; None if `SendMessageHandler` has to."""
+    """Read from encoded properties as `properties.decode` would; None if `SendMessageHandler` has
+    to.
+    """
     for word in _NOT_FAST:
         if word in text:
             return None

@@ -107,8 +107,9 @@ class PutBatch:
         self.record_bytes += size
 
     def add_fast(self, message: Message, identity: int, *answer: object) -> None:
-        """Store a message of the fast path. `FastResponder` gets `answer` behind the message's place;
-        `identity` is as in `add`."""
+        """Store a message of the fast path. `FastResponder` gets `answer` behind the message's
+        place; `identity` is as in `add`.
+        """
         size = len(message[3])
         gathered = self.messages
         if gathered and (len(gathered) == MESSAGES_MAX or self.record_bytes + size > BYTES_MAX):

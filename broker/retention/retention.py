@@ -73,7 +73,7 @@ class RetentionLimits:
 def choose(
     boundaries: tuple[End, ...],
     end_position: int,
-    stamps: dict[int, int],
+    stamps: Mapping[int, int],
     limits: RetentionLimits,
     now_ms: int,
 ) -> End | None:

@@ -4,8 +4,9 @@
     section*   kind u8, body length u32, crc u32, body: one canonical CBOR array
     end        a section of kind END: [bytes before it]; nothing follows
 
-Sections come in the order of `SectionKind`; a table has as many as it needs, its rows sorted. The crc of a
-section continues that of the section before, so a missing, exchanged or foreign section is found.
+Sections come in the order of `SectionKind`; a table has as many as it needs, its rows sorted. The
+crc of a section continues that of the section before, so a missing, exchanged or foreign section is
+found.
 
 Invariants: equal states at equal places give equal bytes, so members can compare theirs. A snapshot
 is restored whole or refused with the reason. A version never changes its meaning, and earlier

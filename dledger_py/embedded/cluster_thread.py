@@ -1,7 +1,7 @@
 """A thread with a Trio loop that holds a context manager open, and calls into it from outside.
 
-`client.transport.loop_thread` does not serve here: its callers always block, and a failure inside the manager
-reaches them only at the end.
+`client.transport.loop_thread` does not serve here: its callers always block, and a failure inside
+the manager reaches them only at the end.
 """
 
 import asyncio

@@ -17,8 +17,8 @@ here, or it proves that the one here was not committed and never will be.
 The copy survives crashes, and goes on at the byte it has reached, at any member that still has what
 comes next. It is begun anew only when none has.
 
-See also: the files (`storage.incoming`, `storage.log_replacement`), the connection (`fetch_client`), how
-a member finds out that it fell behind (`dledger_py.raft`).
+See also: the files (`storage.incoming`, `storage.log_replacement`), the connection
+(`fetch_client`), how a member finds out that it fell behind (`dledger_py.raft`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Opens a data directory: recovers the log and, where needed, repairs it or replaces it by a copy.
 
-See also: what recovery accepts (`dledger_py.storage`), how damage is repaired (`log_repairer`), how a
-member that fell behind gets a copy (`log_installer`).
+See also: what recovery accepts (`dledger_py.storage`), how damage is repaired (`log_repairer`), how
+a member that fell behind gets a copy (`log_installer`).
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ A repair needs bytes that continue the good ones here and are continued by them.
 committed, and others have committed something else in their place, there are none. Then, and where
 all others have trimmed what is missing, the whole log is replaced by a copy of theirs.
 
-See also: what is good and when a file is complete (`storage.repair`), the copy (`log_installer`), the
-connection (`fetch_client`).
+See also: what is good and when a file is complete (`storage.repair`), the copy (`log_installer`),
+the connection (`fetch_client`).
 """
 
 from __future__ import annotations

@@ -23,10 +23,11 @@ class HotPath(Protocol):
         publisher_secret: Callable[[Any, str, str], bytes | None] | None,
         /,
     ) -> tuple[int, int, int]:
-        """`Framer.feed`, then `FastSends.try_handle` or, for a batch, `SendMessageHandler.send`, up to the
-        first frame that it declines. Returns the number of frames, their bytes, and the bytes of
-        their records. With `publisher_secret`, it declines what is not signed with the secret that
-        this gives. (sends.c, signatures.c)"""
+        """`Framer.feed`, then `FastSends.try_handle` or, for a batch, `SendMessageHandler.send`, up
+        to the first frame that it declines. Returns the number of frames, their bytes, and the
+        bytes of their records. With `publisher_secret`, it declines what is not signed with the
+        secret that this gives. (sends.c, signatures.c)
+        """
 
     def render_answers(
         self, sends: Sequence[Any], replies: Sequence[Any], template: tuple[bytes, ...], /

@@ -1,4 +1,5 @@
-"""The course of long work: the work reports to a `ProgressReporter`, and its caller decides what is shown.
+"""The course of long work: the work reports to a `ProgressReporter`, and its caller decides what is
+shown.
 
 See also: log lines (`dledger_py.ledger.logged_progress`), terminals (`dledger_py.cli.progress`).
 """

@@ -11,8 +11,8 @@ created, it starts anew: its configuration is written last.
 
 Blocking; one thread at a time.
 
-See also: which member sends the bytes, and that they are committed (`ledger.log_installer`); how the
-copy becomes the log (`log_replacement`).
+See also: which member sends the bytes, and that they are committed (`ledger.log_installer`); how
+the copy becomes the log (`log_replacement`).
 """
 
 from __future__ import annotations

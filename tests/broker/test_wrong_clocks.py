@@ -5,7 +5,8 @@ import time
 import pytest
 from attrs import evolve
 
-from dledger_py.broker.clock import group_clock, monitor
+from dledger_py.broker.clock import group_clock
+from dledger_py.broker.clock import monitor as clock_monitor
 from dledger_py.broker.clock.saved_time import FILE_NAME
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.monitoring import monitor
@@ -26,7 +27,7 @@ class SkewedHost(RealHost):
 
 @pytest.fixture(autouse=True)
 def quick_rounds(monkeypatch):
-    monkeypatch.setattr(monitor, "ROUND_S", 0.02)
+    monkeypatch.setattr(clock_monitor, "ROUND_S", 0.02)
     monkeypatch.setattr(monitor, "LOOK_S", 0.02)
     monkeypatch.setattr(group_clock, "GROUP_PATIENCE_MS", 100)
 
