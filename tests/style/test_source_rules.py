@@ -22,8 +22,9 @@ TODO_WITHOUT_OWNER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b(?!\([a-z]+\): )")
 VAGUE_NAME = re.compile(r"(^|_)(utils?|common|helpers?|managers?|misc|impl)(_|$)")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(home|root|Users|work)/\w")
 
-MODULE_LINES_MAX = 600  # a longer module has two subjects
-FUNCTION_LINES_MAX = 90  # with its docstring
+# Docstrings do not count, so that these limits never discourage an explanation.
+MODULE_LINES_MAX = 550
+FUNCTION_LINES_MAX = 90
 BROAD_EXCEPT_ALLOWED = {
     # Any exception may arrive here, and it ends one connection, child or process only.
     "broker/app.py",
@@ -109,11 +110,31 @@ def events_are_literal_names(tree: ast.Module, _name: str) -> Iterator[str]:
             yield f"{call.lineno}: a log event is a literal 'area.past_participle'"
 
 
+def documentation_lines(node: ast.AST) -> int:
+    """Count the lines of all docstrings in a module or function."""
+    return sum(
+        child.end_lineno - child.lineno + 1
+        for child in ast.walk(node)
+        if isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant)
+    )
+
+
+def code_lines(path: Path) -> int:
+    """Count the lines of a module without its docstrings and comments."""
+    lines = [line for line in path.read_text().splitlines() if not line.lstrip().startswith("#")]
+    if len(lines) <= MODULE_LINES_MAX:  # Most modules are short enough with their docstrings.
+        return len(lines)
+    return len(lines) - documentation_lines(tree_of(path))
+
+
 def functions_fit_on_a_screen(tree: ast.Module, _name: str) -> Iterator[str]:
     for node in nodes_of(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > FUNCTION_LINES_MAX:
+            if (
+                lines > FUNCTION_LINES_MAX
+                and lines - documentation_lines(node) > FUNCTION_LINES_MAX
+            ):
                 yield f"{node.lineno}: {node.name} has {lines} lines, {FUNCTION_LINES_MAX} allowed"
 
 
@@ -168,11 +189,7 @@ def test_source_rules(rule: Callable[[ast.Module, str], Iterator[str]]) -> None:
 
 def test_modules_are_short_and_named_for_their_subject() -> None:
     vague = [name_of(path) for path in sources(*PACKAGES) if VAGUE_NAME.search(path.stem)]
-    long = [
-        name_of(path)
-        for path in sources(*PACKAGES)
-        if len(path.read_text().splitlines()) > MODULE_LINES_MAX
-    ]
+    long = [name_of(path) for path in sources(*PACKAGES) if code_lines(path) > MODULE_LINES_MAX]
 
     assert ([], []) == (vague, long)
 
