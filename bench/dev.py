@@ -9,16 +9,13 @@ from pathlib import Path
 from statistics import median
 
 from dledger_py.client.sync import connect
-from dledger_py.dev import code_cache
 from dledger_py.runtime.interpreter import describe_interpreter
 
 RUNS = 7
 
 
-def start(nodes: int, *, cached: bool) -> tuple[float, float, float, float]:
+def start(nodes: int) -> tuple[float, float, float, float]:
     """Seconds until ready, processor seconds and MB by then, and seconds until a send is stored."""
-    if not cached:
-        code_cache.FILE.unlink(missing_ok=True)
     command = [sys.executable, *f"-m dledger_py.cli dev --json --port 0 --nodes {nodes}".split()]
     began = time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
@@ -39,12 +36,8 @@ def start(nodes: int, *, cached: bool) -> tuple[float, float, float, float]:
 def main() -> None:
     print(f"medians of {RUNS} starts; {describe_interpreter()}")
     row = "{:<12} ready {:.2f} s (processor {:.2f} s, {:.0f} MB); first message stored {:.2f} s"
-    for name, nodes, cached in (
-        ("first start", 1, False),
-        ("1 node", 1, True),
-        ("3 nodes", 3, True),
-    ):
-        runs = [start(nodes, cached=cached) for _ in range(RUNS)]
+    for name, nodes in (("1 node", 1), ("3 nodes", 3)):
+        runs = [start(nodes) for _ in range(RUNS)]
         print(row.format(name, *map(median, zip(*runs, strict=True))), flush=True)
 
 

@@ -7,25 +7,16 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
-from dledger_py.dev.code_cache import cached_compilation
-
 
 def main(**arguments: Any) -> int:
     """Run until a stop signal, with the fields of `Arguments`; returns the exit code."""
     gc.disable()  # the start frees next to nothing; it is enabled again when all is ready
-    load()
+    _import_crc32c()
+    import_module("dledger_py.runtime.import_tuning")
     from dledger_py.dev.app import run
     from dledger_py.dev.arguments import Arguments
 
     return run(Arguments(**arguments))
-
-
-def load() -> None:
-    """Import the servers. An installer calls this where users cannot write the `code_cache`."""
-    _import_crc32c()
-    with cached_compilation():
-        import_module("dledger_py.runtime.import_tuning")
-        import_module("dledger_py.dev.app")
 
 
 def _import_crc32c() -> None:
