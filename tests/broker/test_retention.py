@@ -16,7 +16,6 @@ from dledger_py.broker.retention.retention import (
 )
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import LedgerSettings
-from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.store.entry_times import first_message
@@ -115,9 +114,8 @@ class Around:
         )
         broker = SimpleNamespace(
             config=config,
-            ledger=SimpleNamespace(
-                log=self.log, furthest_behind=lambda: self.behind, commit=self._commit
-            ),
+            ledger=SimpleNamespace(log=self.log, furthest_behind=lambda: self.behind),
+            proposer=SimpleNamespace(commit=self._commit),
             leadership=SimpleNamespace(leads=True),
             state=SimpleNamespace(
                 queues=queues,
@@ -133,10 +131,10 @@ class Around:
         needs = SimpleNamespace(first_needed_position=lambda: self.held)
         return Retention(broker, needs, needs, UnreadLosses(broker, None))
 
-    async def _commit(self, payload):
+    async def _commit(self, command):
         if self.refuse:
             raise NotLeader("n1")
-        self.proposed.append(decode_command(payload))
+        self.proposed.append(command)
 
 
 async def test_the_command_names_the_queues_that_begin_later():
