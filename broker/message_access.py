@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from attrs import define, field
 
-from dledger_py.access.guard import AccessDenied, Requester
+from dledger_py.access.guard import AccessDenied, RequestIdentity
 from dledger_py.access.permissions import SUB, Actions, Need, on_topic
 from dledger_py.access.policies import EVERY_TOPIC
 from dledger_py.broker.consume_checks import MessageFilter
@@ -52,7 +52,7 @@ class MessageAccess:
 
     broker: BrokerContext
     context: RequestContext
-    requester: Requester
+    requester: RequestIdentity
     actions: Actions
     _own_topics: OriginalTopics = field(init=False)
     _decisions: dict[Need, bool] = field(factory=dict, init=False)

@@ -47,7 +47,7 @@ class AccessDenied(Refused):
 
 
 @frozen
-class Requester:
+class RequestIdentity:
     """The user that signed a request, with the policies of that moment, and its address."""
 
     account: Account
@@ -103,7 +103,7 @@ class Guard:
         if self.checks:
             self.admit(context.connection, context.frame, need)
 
-    def restricted_requester(self, context: RequestContext) -> Requester | None:
+    def restricted_requester(self, context: RequestContext) -> RequestIdentity | None:
         """Check the request again, and return who signed it; None if policies do not restrict that
         client. **Raises** as `admit`."""
         if not self.checks:
@@ -116,7 +116,7 @@ class Guard:
             if self.enforces:
                 raise
             return None
-        return None if account.user.is_super else Requester(account, source)
+        return None if account.user.is_super else RequestIdentity(account, source)
 
     def caller(self, context: RequestContext) -> User:
         """Check the request in every mode, and return who signed it. **Raises** Refused."""

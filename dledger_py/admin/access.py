@@ -13,7 +13,7 @@ from attrs import frozen
 
 from dledger_py.access.users import check_secret
 from dledger_py.admin.all_groups import GroupEndpoint, all_groups, change_all
-from dledger_py.admin.requester import AdminRequester, decoded, side_by_side
+from dledger_py.admin.requester import Requester, decoded, side_by_side
 from dledger_py.remoting.commands.access import (
     AclInfo,
     CreateAcl,
@@ -56,7 +56,7 @@ class PolicyEntry:
 
 
 @frozen
-class AccessAdmin(AdminRequester):
+class AccessAdmin(Requester):
     """Changes return the names of the broker groups; *cluster* is needed if there are several."""
 
     async def users(self, *, cluster: str | None = None) -> dict[User, tuple[str, ...]]:

@@ -15,7 +15,7 @@ from attrs import frozen
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.membership import merged
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import AdminRequester, decoded, side_by_side
+from dledger_py.admin.requester import Requester, decoded, side_by_side
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.routes import ClusterInfo
@@ -37,7 +37,7 @@ class PartlyChanged(Indefinite):
 class GroupEndpoint:
     """One broker group; any of its members takes a request."""
 
-    requester: AdminRequester
+    requester: Requester
     name: str
     addresses: tuple[str, ...]
     """The stable address, or else the members, beginning with the leader."""
@@ -78,7 +78,7 @@ def _may_pass(error: ClientError) -> bool:
     return error.retryable
 
 
-async def all_groups(requester: AdminRequester, cluster: str | None) -> list[GroupEndpoint]:
+async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEndpoint]:
     """The groups of *cluster*, or of the only one. **Raises** UnknownName."""
     info = await _registered(requester)
     known = {**(info.lost_groups or {}), **info.broker_addr_table}
@@ -98,7 +98,7 @@ async def all_groups(requester: AdminRequester, cluster: str | None) -> list[Gro
     return groups
 
 
-async def _registered(requester: AdminRequester) -> ClusterInfo:
+async def _registered(requester: Requester) -> ClusterInfo:
     """What any name server knows: one that has just started may know only some groups."""
     failures: list[ClientError] = []
 

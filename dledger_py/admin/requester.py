@@ -123,7 +123,7 @@ def decoded(kind: type[BodyT], body: bytes, address: str) -> BodyT:
 
 
 @frozen
-class AdminRequester:
+class Requester:
     """Sends requests to the name servers and brokers of a cluster.
 
     Credentials and *tls* are those of `dledger_py.client.connect`, with the same environment.
