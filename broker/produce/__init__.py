@@ -1,1 +1,1 @@
-"""Producing: sends, their fast path and batches, and deduplication."""
+"""The send path, including its fast path, batching and deduplication."""

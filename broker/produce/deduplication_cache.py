@@ -1,16 +1,18 @@
-"""The deduplication cache: where in the log the newest messages are, by their identity.
+"""The deduplication cache, which maps the identities of recent messages to their log positions.
 
-The leader keeps it, from the entries that it applies; a new leader first loads the end of the log
-(`load`). It is derived from the log alone, so it is neither replicated nor stored.
+The leader fills the cache from the entries that it applies. A new leader first loads the tail of
+the log (see `load`). The cache is derived entirely from the log, so it is neither replicated nor
+persisted.
 
 Invariants:
-- It holds the newest `count` messages, at most a third more, plus one entry or one step of loading.
-  Of two messages with one identity it holds the newer.
-- Work is done per entry, not per message: the messages of an entry share one place, and the oldest
-  of four tables is dropped as a whole. A message takes some 60 bytes.
 
-See also: how duplicates are decided (`duplicate_lookup`), when the cache is kept and loaded
-(`deduplication_loader`).
+- The cache contains the newest `count` messages. It can exceed that number by a third, plus one log
+  entry or one loading step. If two messages have the same identity, it contains the newer one.
+- Work is done per entry, not per message. The messages of an entry share one `Place`, and eviction
+  drops the oldest of four tables as a whole. Each message uses about 60 bytes.
+
+See also: `duplicate_lookup` decides whether a message is a duplicate. `deduplication_loader`
+decides when the cache is enabled and loaded.
 """
 
 from __future__ import annotations
@@ -34,33 +36,35 @@ from dledger_py.ledger.log_commands import Payload
 from dledger_py.ledger.machine import Applied, Committed
 from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
 
-_TABLES: Final = 4  # a fourth of the memory is for messages beyond `count`
+_TABLES: Final = 4  # A quarter of the memory is for messages in excess of `count`.
 
 _SLOTS: Final = 1 << 20
 _SLOT_MASK: Final = _SLOTS - 1
-_GENERATIONS: Final = 255  # of tables, as a byte tells them apart
+_GENERATIONS: Final = 255  # A table's generation must fit in one byte.
 
 _SIZE_BITS: Final = PAYLOAD_MAX_BYTES.bit_length()
 _SIZE_MASK: Final = (1 << _SIZE_BITS) - 1
 
-_STEP_ENTRIES: Final = 64  # log entries in the first step of loading
+_STEP_ENTRIES: Final = 64  # log entries in the first loading step
 _STEP_ENTRIES_MAX: Final = 4096
-_STEP_BYTES: Final = 4 * 1024 * 1024  # a step aims at this, as each one has a fixed cost
-_STEP_BYTES_MAX: Final = 2 * _STEP_BYTES  # a larger step is repeated with fewer entries
+_STEP_BYTES: Final = 4 * 1024 * 1024  # The target size of a step, as each has a fixed cost.
+_STEP_BYTES_MAX: Final = 2 * _STEP_BYTES  # A larger step is repeated with fewer entries.
 
-_GAP_MAX_MS: Final = 5_000  # between the stamps of two entries; more may be a clock that was set
+_GAP_MAX_MS: Final = 5_000  # A longer gap between two entries may be a clock adjustment.
 
 LOAD_ENTRIES_MAX: Final = 20_000
 LOAD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""A new leader answers no client while it loads: some tenths of a second at most, if this part of
-the log is in the page cache. A busy group writes so many entries in some ten seconds."""
+"""The limits on loading. A new leader serves no clients while it loads, which takes at most a few
+tenths of a second if this part of the log is in the page cache. A busy broker group writes this
+many entries in about ten seconds.
+"""
 
 Place = tuple[int, int]
-"""Log position and size of a command's payload; all messages of the command share it."""
+"""The log position and size of a command's payload, shared by all messages in the command."""
 
 
 class _UnreadEntry(Struct):
-    """An applied entry whose messages are not in the tables yet."""
+    """An applied entry whose messages have not been added to the tables yet."""
 
     committed: Committed
     outcome: Applied
@@ -69,34 +73,40 @@ class _UnreadEntry(Struct):
 
 @define(eq=False)
 class DeduplicationCache:
-    """Used on the event loop; a thread may `load` an instance of its own."""
+    """Maps message identities to the log entries that contain them.
+
+    The cache is used on the event loop. A worker thread may call `load` on a separate instance.
+    """
 
     count: int
-    """How many of the newest messages it holds at least."""
+    """The minimum number of recent messages to keep."""
     kept: bool = field(default=False, init=False)
-    """Whether applied entries are added."""
+    """Whether the cache is enabled, so that applied entries are added to it."""
     oldest_position: int = field(default=0, init=False)
-    """Messages before this log position are too old to be found."""
+    """The log position before which messages are too old to be returned."""
     _newest: dict[int, int] = field(factory=dict, init=False)
-    """Identity to place. A place is packed into one number: the garbage collector skips tables that
-    hold only numbers, and scanning tables of this size would cost more than all other work here."""
+    """The newest table, which maps identities to places. Each place is packed into an integer,
+    because the garbage collector skips dicts that contain only numbers. Scanning dicts of this size
+    would cost more than all the other work in this class.
+    """
     _second: dict[int, int] = field(factory=dict, init=False)
     _third: dict[int, int] = field(factory=dict, init=False)
     _oldest: dict[int, int] = field(factory=dict, init=False)
     _slots: bytearray = field(factory=partial(bytearray, _SLOTS), init=False)
-    """By the low bits of an identity: the generation of the newest table that has such a one. Most
-    messages are new, and one look here shows it instead of one into each table."""
+    """The generation of the newest table that has a matching identity, indexed by the identity's
+    low bits. Most messages are new, and one lookup here shows that without a lookup in every table.
+    """
     _generation: int = field(default=_TABLES, init=False)
-    """Of the newest table; the others have the generations before it."""
+    """The generation of the newest table. The other tables have the preceding generations."""
     _unread: _UnreadEntry | None = field(default=None, init=False)
     _reader: IdentityReader = field(factory=IdentityReader, init=False)
 
     def __len__(self) -> int:
-        """How many messages it holds."""
+        """Return the number of cached messages."""
         return len(self._newest) + len(self._second) + len(self._third) + len(self._oldest)
 
     def __contains__(self, identity: int) -> bool:
-        """Whether there may be a message of this identity."""
+        """Check whether a message with this identity may exist."""
         if self._unread is not None:
             self.read_entry()
         return self._slots[identity & _SLOT_MASK] > self._generation - _TABLES and (
@@ -107,37 +117,42 @@ class DeduplicationCache:
         )
 
     def filter(self) -> tuple[bytearray, int]:
-        """For compiled code: an identity is new if the byte at its low bits is at most the number.
-        Valid until the next entry is applied."""
+        """Return the slots and a generation threshold, for use by the compiled code.
+
+        An identity is new if the slot for its low bits is at most the threshold. The result is
+        valid until the next entry is applied.
+        """
         if self._unread is not None:
             self.read_entry()
         return self._slots, self._generation - _TABLES
 
     def find(self, identity: int) -> Place | None:
-        """The entry with the newest message that may have this identity."""
+        """Return the place of the newest entry that may contain a message with this identity."""
         self.read_entry()
         for table in (self._newest, self._second, self._third, self._oldest):
-            found = table.get(identity)
-            if found is not None:
-                position = found >> _SIZE_BITS
-                return None if position < self.oldest_position else (position, found & _SIZE_MASK)
+            packed = table.get(identity)
+            if packed is not None:
+                position = packed >> _SIZE_BITS
+                return None if position < self.oldest_position else (position, packed & _SIZE_MASK)
         return None
 
     def start(self) -> None:
-        """Clear the cache, and add what is applied from here on."""
+        """Clear the cache, and start adding applied entries to it."""
         self.stop()
         self.kept = True
 
     def stop(self) -> None:
-        """Clear the cache, and add nothing more."""
+        """Clear the cache, and stop adding entries to it."""
         self.kept, self.oldest_position = False, 0
         self._unread = None
         self._newest, self._second, self._third, self._oldest = {}, {}, {}, {}
         self._slots, self._generation = bytearray(_SLOTS), _TABLES
 
     def add_older(self, older: DeduplicationCache) -> None:
-        """Take over the messages of another cache, all of which came before those in this one. The
-        other cache must not be used afterwards."""
+        """Merge in another cache whose messages are all older than the messages in this one.
+
+        The other cache must not be used afterwards.
+        """
         self.read_entry()
         for table in (self._oldest, self._third, self._second, self._newest):
             older._add(table)
@@ -146,8 +161,11 @@ class DeduplicationCache:
         self._slots, self._generation = older._slots, older._generation
 
     def applied(self, committed: Committed, outcome: Applied) -> None:
-        """Remember an applied entry. Its messages are read when they are needed, unless its
-        proposer names their identities (`completed`) before."""
+        """Record an applied entry.
+
+        Its messages are read lazily, unless the proposer first supplies their identities by calling
+        `completed`.
+        """
         if self.kept and committed.payload[0] == put_messages.TAG:
             if self._unread is not None:
                 self.read_entry()
@@ -159,8 +177,10 @@ class DeduplicationCache:
         identities: Collection[int],
         others: Collection[int] = (),
     ) -> None:
-        """The entry that got these replies has messages of these identities. If that is one for
-        each message, the entry need not be read."""
+        """Supply the identities of the messages in the entry that produced these replies.
+
+        If every message has an identity, the entry does not need to be read.
+        """
         unread = self._unread
         if unread is None or unread.outcome.reply is not replies:
             return
@@ -168,7 +188,7 @@ class DeduplicationCache:
             unread.identities = [*identities, *others]
 
     def read_entry(self) -> None:
-        """Add the messages of the entry that was applied last, if that was not done."""
+        """Add the messages of the most recently applied entry, if they have not been added yet."""
         unread, self._unread = self._unread, None
         if unread is None:
             return
@@ -185,7 +205,7 @@ class DeduplicationCache:
                 self._put_entry(identities, place)
 
     def identities_of(self, topic: str, records: Sequence[bytes]) -> list[int]:
-        """Identities of records that are about to be stored in the topic they are meant for."""
+        """Return the identities of records about to be stored in their destination topic."""
         return self._reader.unstored(topic, records)
 
     # --- loading -------------------------------------------------------------------------------
@@ -197,14 +217,17 @@ class DeduplicationCache:
         payloads: Callable[[int, int], Iterable[Payload]],
         age_max_ms: int,
     ) -> None:
-        """Fill an empty cache from these entries of the log, the newest first, until the limits
-        above, `count` or `age_max_ms` is reached.
+        """Fill an empty cache from a range of log entries, newest first.
 
-        `payloads` returns the commands from one entry to another; its LookupError means that
-        retention has removed them, any other exception is passed on. **Blocks.**
+        Loading stops at `LOAD_ENTRIES_MAX`, `LOAD_BYTES_MAX`, `count` or `age_max_ms`, whichever is
+        reached first. This method blocks, so call it in a worker thread.
 
-        The age of an entry is the sum of the gaps between the stamps behind it, each limited:
-        leaders' clocks may differ, and a leap between two entries must not make messages old.
+        `payloads` returns the commands in a range of entries. If it raises `LookupError`, retention
+        has removed those entries and loading stops. Any other exception propagates.
+
+        The age of an entry is the sum of the gaps between the timestamps that follow it, with each
+        gap capped. Leaders' clocks may differ, and a jump between two entries must not make
+        messages appear old.
         """
         assert not len(self), "only an empty cache can be loaded"
         newer: list[dict[int, int]] = []
@@ -218,29 +241,31 @@ class DeduplicationCache:
             and size < LOAD_BYTES_MAX
             and age_ms <= age_max_ms
         ):
-            begin = max(first_index, last_index - step + 1)
+            step_start = max(first_index, last_index - step + 1)
             try:
-                found, stamps_ms, step_size = self._read_step(payloads(begin, last_index))
+                found, stamps_ms, step_size = self._read_step(payloads(step_start, last_index))
             except LookupError:
                 break
-            if step_size > _STEP_BYTES_MAX and begin < last_index:
-                step = max(1, (last_index - begin + 1) // 8)
+            if step_size > _STEP_BYTES_MAX and step_start < last_index:
+                step = max(1, (last_index - step_start + 1) // 8)
                 continue
             newer.append(found)
             count += len(found)
             size += step_size
             if stamps_ms:
-                age_ms += _passed_ms([*stamps_ms, next_ms or stamps_ms[-1]])
+                age_ms += _elapsed_ms([*stamps_ms, next_ms or stamps_ms[-1]])
                 next_ms = stamps_ms[0]
-            last_index = begin - 1
+            last_index = step_start - 1
             step = max(1, min(step * _STEP_BYTES // max(1, step_size), 2 * step, _STEP_ENTRIES_MAX))
         for found in reversed(newer):
             self._rotate_if_full()
             self._add(found)
 
     def _read_step(self, payloads: Iterable[Payload]) -> tuple[dict[int, int], list[int], int]:
-        """The places by identity, the stamps of the puts, and the bytes read. Reading stops beyond
-        `_STEP_BYTES_MAX`."""
+        """Return the places by identity, the timestamps of the puts, and the number of bytes read.
+
+        Reading stops once it exceeds `_STEP_BYTES_MAX`.
+        """
         found: dict[int, int] = {}
         hashes: dict[bytes, int | None] = {}
         stamps_ms: list[int] = []
@@ -276,7 +301,7 @@ class DeduplicationCache:
             self._add(dict.fromkeys(identities, place))
 
     def _rotate_if_full(self) -> None:
-        """Replace a full newest table by an empty one, and drop the oldest."""
+        """If the newest table is full, start a new table and drop the oldest."""
         if len(self._newest) * (_TABLES - 1) >= self.count:
             self._oldest, self._third, self._second = self._third, self._second, self._newest
             self._newest = {}
@@ -296,21 +321,25 @@ class DeduplicationCache:
 
 
 def pack_place(position: int, size: int) -> int:
-    """A place as the tables hold it."""
+    """Pack a place into the integer form that the tables store."""
     return position << _SIZE_BITS | size
 
 
 def _by_topic(payload: bytes, position: int) -> dict[str, list[tuple[int, int]]]:
-    """Log position and size of each record of a `PutMessages`, by the topic it is stored in."""
+    """Return the log position and size of each record in a `PutMessages`, grouped by topic."""
     put = decode_put_messages(payload)
-    at = position + put.records_at
+    record_position = position + put.records_at
     if len(put.queues) == 1:
         sizes = [size for _number, size, _tags_code in MESSAGE.iter_unpack(put.table)]
-        return {put.queues[0][0]: list(zip(accumulate(sizes, initial=at), sizes, strict=False))}
+        return {
+            put.queues[0][0]: list(
+                zip(accumulate(sizes, initial=record_position), sizes, strict=False)
+            )
+        }
     found: dict[str, list[tuple[int, int]]] = {}
     for number, size, _tags_code in MESSAGE.iter_unpack(put.table):
-        found.setdefault(put.queues[number][0], []).append((at, size))
-        at += size
+        found.setdefault(put.queues[number][0], []).append((record_position, size))
+        record_position += size
     return found
 
 
@@ -319,7 +348,7 @@ def _mark(slots: bytearray, generation: int, identities: Iterable[int]) -> None:
         slots[identity & _SLOT_MASK] = generation
 
 
-def _passed_ms(stamps_ms: Sequence[int]) -> int:
-    """The time from the first stamp to the last, each gap limited."""
+def _elapsed_ms(stamps_ms: Sequence[int]) -> int:
+    """Return the time from the first timestamp to the last, with each gap capped."""
     gaps = (later - earlier for earlier, later in pairwise(stamps_ms))
     return sum(gap if 0 <= gap < _GAP_MAX_MS else _GAP_MAX_MS for gap in gaps)

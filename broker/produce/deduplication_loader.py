@@ -1,20 +1,23 @@
-"""Keeps the deduplication cache on the leader, and loads it from the log when a term begins.
+"""Enables the deduplication cache on the leader, and loads it from the log when a term starts.
 
-Only the leader looks up duplicates, so only the leader keeps the cache. A new leader reads the end
-of its log before it answers clients: some tenths of a second per change of leader, where a cache on
-every member would cost each of them some microseconds per message. Before a planned handover the
-successor does that while the old leader still serves (`prepare`).
+Only the leader checks for duplicates, so only the leader maintains the cache. A new leader reads
+the tail of its log before it serves clients. That costs a few tenths of a second per leader change,
+whereas maintaining the cache everywhere would cost every member a few microseconds per message.
+Before a planned handover, the successor loads its cache while the old leader is still serving (see
+`prepare`).
 
 Invariants:
-- The loader reads what was applied when the cache started; the cache adds what is applied since.
-  Both begin in one step of the event loop, so no entry is missed.
-- The member is not ready before both are in one cache, and requests wait for it.
-- What was read for a cache that has stopped since is discarded.
-- A message's age is measured on this member, from when it was stored or from the start of the term,
-  whichever is later: leaders' clocks may differ, and be set. The loader notes the end of the log
-  `NOTES` times in the maximum age; messages before the oldest note are too old.
 
-See also: what the cache holds (`deduplication_cache`), who asks it (`duplicate_lookup`).
+- The loader reads the entries that were applied before the cache started, and the cache adds those
+  applied afterwards. Both start in the same event-loop step, so no entry is missed.
+- The member is not ready until the two parts have been merged, and requests wait until then.
+- If the cache is stopped during loading, the loaded data is discarded.
+- A message's age is measured on this member's clock, because leaders' clocks may differ or be
+  adjusted. It is measured from when the message was stored or from the start of the term, whichever
+  is later. The loader samples the end position of the log `NOTES` times per maximum age, and
+  messages before the oldest sample are too old.
+
+See also: `deduplication_cache` describes the cache's contents, and `duplicate_lookup` queries it.
 """
 
 from collections import deque
@@ -39,46 +42,51 @@ from dledger_py.storage import Corrupt
 log = structlog.get_logger()
 
 NOTES = 8
-"""How often the end of the log is noted within the maximum age of a message."""
+"""The number of times that the end position of the log is sampled per maximum message age."""
 
 PREPARED_S = 10.0
-"""How long a member keeps the cache for a handover that does not happen."""
+"""How long a member keeps its prepared cache if the expected handover does not happen."""
 
 POLL_S = 0.005
-"""How often to check that the files have what was applied; nearly always they have."""
+"""How often to check whether the applied entries have reached the log files. They nearly always
+have.
+"""
 
 
 @define(eq=False, kw_only=True)
 class DeduplicationLoader:
-    """Actor: starts and stops the cache with this member's leadership, and loads it."""
+    """An actor that starts, loads and stops the cache as this member gains and loses leadership."""
 
     cache: DeduplicationCache
     age_max_ms: int
-    """For how long after it was stored a message is found. Under one leader it may be an eighth
-    longer."""
+    """How long a stored message can be detected as a duplicate. If the leader does not change, this
+    period can be up to an eighth longer.
+    """
     ledger: Ledger
     host: Host
     on_loaded: Callable[[], None]
-    """Called when the cache has become complete, which makes this member a ready leader."""
+    """A callback that runs when the cache is fully loaded, which makes this member a ready leader.
+    """
     _loaded: trio.Event = field(factory=trio.Event, init=False)
-    """Set when the cache is complete, and replaced whenever the cache starts or stops."""
+    """An event that is set once the cache is loaded. It is replaced when the cache starts or stops.
+    """
     _term: int | None = field(default=None, init=False)
-    """The term in which this member leads; None if it does not."""
+    """The term in which this member is the leader, or None if it is not the leader."""
     _prepared_until: float = field(default=inf, init=False)
     _last_index: int = field(default=0, init=False)
-    """The last entry to load; `_end_position` is the log position behind it."""
+    """The index of the last entry to load. `_end_position` is the log position after that entry."""
     _end_position: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _ends: deque[int] = field(factory=lambda: deque(maxlen=NOTES + 1), init=False)
-    """The ends of the log noted in this term."""
+    """The end positions of the log that were sampled in this term."""
 
     @property
     def loaded(self) -> bool:
-        """Whether the cache is complete; false unless this member leads or is about to."""
+        """Whether the cache is loaded, which happens only on a current or incoming leader."""
         return self._loaded.is_set()
 
     def role_changed(self, view: RoleView) -> None:
-        """Must be called before other parts learn of the new role."""
+        """Start or stop the cache. This must be called before other components see the new role."""
         term = view.term if view.role == "leader" else None
         if term == self._term:
             return
@@ -91,7 +99,7 @@ class DeduplicationLoader:
             self._start()
 
     async def prepare(self) -> None:
-        """Load the cache for a term that this member is about to lead, and wait for that."""
+        """Load the cache before this member becomes the leader, and wait for loading to finish."""
         if self._term is None:
             self._prepared_until = trio.current_time() + PREPARED_S
             if not self.cache.kept:
@@ -111,7 +119,10 @@ class DeduplicationLoader:
         self.cache.stop()
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """**Raises** FailStop if the log is damaged or cannot be read."""
+        """Run the actor until its inbox is closed.
+
+        **Raises** `FailStop` if the log is corrupt or cannot be read.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._load_when_started)
             nursery.start_soon(self._drop_old)
@@ -138,18 +149,18 @@ class DeduplicationLoader:
 
     async def _load(self) -> None:
         loaded = self._loaded
-        of, last_index, end_position = self.ledger.log, self._last_index, self._end_position
-        while of.readable_position < end_position:  # noqa: ASYNC110 - as `durable_index` elsewhere
+        raft_log, last_index, end_position = self.ledger.log, self._last_index, self._end_position
+        while raft_log.readable_position < end_position:  # noqa: ASYNC110 - as `durable_index` elsewhere
             await trio.sleep(POLL_S)
         older = DeduplicationCache(self.cache.count)
         load = partial(
             older.load,
-            of.first_index,
+            raft_log.first_index,
             last_index,
-            partial(payloads_between, of),
+            partial(payloads_between, raft_log),
             self.age_max_ms,
         )
-        began_s = trio.current_time()
+        started_s = trio.current_time()
         try:
             await self.host.run_in_thread(load, abandon_on_cancel=True)
         except (Corrupt, OSError) as error:
@@ -161,7 +172,7 @@ class DeduplicationLoader:
             term=self._term,
             index=last_index,
             messages=len(older),
-            took_s=round(trio.current_time() - began_s, 3),
+            took_s=round(trio.current_time() - started_s, 3),
         )
         self.cache.add_older(older)
         loaded.set()

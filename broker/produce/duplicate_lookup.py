@@ -1,23 +1,26 @@
-"""Detects a message that a producer sends again, and answers it as the first time.
+"""Detects messages that a producer resends, and gives them the same response as the original.
 
-A client that gets no answer sends the same message again, though the first one may have been stored
-or be in flight. A leader that is ready has applied everything that earlier leaders can have put
-into the log, and knows its own proposals. So the deduplication cache and the pending messages of
-the put batch are all that has to be asked, and neither is replicated state.
+A client that gets no response resends its message, although the original may already be stored or
+in flight. A ready leader has applied everything that earlier leaders could have written to the log,
+and it knows its own proposals. It therefore only needs to check the deduplication cache and the
+pending messages in the put batch, neither of which is replicated.
 
 Invariants:
-- Two messages are the same if topic, unique id, body, flag and all properties set by the producer
-  are equal. The queue may differ, as clients try another one. A message that only looks the same is
-  stored.
-- A message is never a duplicate if it has been in a broker before (an operator or a consumer sends
-  it on), goes to a retry or dead-letter topic, or has no unique id of its own.
-- A batch is a duplicate if all its messages are in the log, side by side and in this order. A half
-  message is one only while the first one is pending: its producer would otherwise go on with a
-  transaction that has ended. A recalled message has no duplicates.
-- What retention or the deletion of a topic has removed is not found, even if a topic of that name
-  exists again.
 
-See also: where messages are found (`deduplication_cache`), what is pending (`put_batch`).
+- Two messages are the same if they have the same topic, unique id, body, flag and producer-set
+  properties. The queue may differ, because clients retry on another queue. A message that matches
+  only in its identity hash is stored.
+- A message is never a duplicate if it has already passed through a broker (an operator or a
+  consumer is forwarding it), if it is sent to a retry or dead-letter topic, or if its producer gave
+  it no unique id.
+- A batch is a duplicate if all its messages appear consecutively in the log, in the same order.
+- A half message is a duplicate only while the original is pending. Otherwise, its producer would
+  continue a transaction that has already ended.
+- A recalled message has no duplicates.
+- Messages that were removed by retention or by deleting their topic are not found, even if the
+  topic has been re-created.
+
+See also: `deduplication_cache` locates stored messages, and `put_batch` tracks pending messages.
 """
 
 from collections.abc import Sequence
@@ -63,51 +66,53 @@ _CAME_FROM_A_BROKER: Final = f"{props.MSG_REGION}\x01"
 
 @frozen(kw_only=True)
 class Original:
-    """What the answer to a duplicate takes from the message that was stored; of a batch, from its
-    first message."""
+    """The fields of the original message that are needed to respond to a duplicate.
+
+    For a batch, they come from the first message.
+    """
 
     store_host: bytes
     queue_id: int
-    """The queue it is meant for, even while it waits in another one."""
+    """The destination queue, even if the message is still waiting in another queue."""
     deliver_ms: int | None
-    """Its delivery time, if it has one of its own."""
+    """The explicit delivery time, if the message has one."""
 
 
 Candidate = tuple[int, list[bytearray]]
-"""A log position, and the records from there on."""
+"""A log position and the records that start there."""
 
 
 class IncomingSend(Protocol):
-    """The send of some messages, which learns from the lookup how to go on."""
+    """A send that is waiting for the result of a duplicate lookup."""
 
     @property
     def messages(self) -> Sequence[Message]:
-        """What is to be stored."""
+        """The messages to store."""
 
     def store(self, identity: int) -> None:
-        """They are new: store them under this identity; 0 for none."""
+        """Store the messages, which are new, under this identity (0 means no identity)."""
 
     def answer_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
-        """They are duplicates: answer with what became of the first ones."""
+        """Respond with the outcome of the original messages, because these are duplicates."""
 
     def failed(self, error: Exception) -> None:
-        """Whether they are duplicates cannot be found out."""
+        """Fail the send, because the lookup could not be completed."""
 
 
 @define(eq=False)
 class DuplicateLookup:
-    """One instance serves all sends of a member."""
+    """Checks sends for duplicates. Each member has a single instance."""
 
     broker: BrokerContext
     cache: DeduplicationCache
     _ignored_topics: frozenset[str] = field(init=False)
-    """Topics in which every message counts as new."""
+    """The topics for which deduplication is disabled."""
 
     def __attrs_post_init__(self) -> None:
         self._ignored_topics = frozenset(self.broker.config.deduplication_not_in)
 
     def is_checked(self, topic: str) -> bool:
-        """Whether duplicates are looked for among the messages that producers send to a topic."""
+        """Check whether messages that producers send to this topic are deduplicated."""
         return not (
             topic in self._ignored_topics
             or names.is_retry_topic(topic)
@@ -115,7 +120,7 @@ class DuplicateLookup:
         )
 
     def covers(self, topic: str, sent_properties: str) -> bool:
-        """Whether duplicates are looked for when a producer sends such a message."""
+        """Check whether a message with this topic and these properties is deduplicated."""
         return (
             _CAME_FROM_A_BROKER not in sent_properties
             and bool(props.find(sent_properties, props.UNIQ_KEY))
@@ -123,8 +128,11 @@ class DuplicateLookup:
         )
 
     def identity_of(self, message: Message, sent_properties: str) -> int:
-        """The identity of a message, or of the first one of a batch; 0 if its duplicates are not
-        looked for. `sent_properties` are those that it came with."""
+        """Return the identity of a message, or 0 if the message is not deduplicated.
+
+        For a batch, pass the first message. `sent_properties` are the properties that the producer
+        sent.
+        """
         if _CAME_FROM_A_BROKER in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
         topic, _queue_id, _code, record = message
@@ -134,13 +142,15 @@ class DuplicateLookup:
         return identity_of(record, 0, len(record), intended)
 
     def identities_behind(self, messages: Sequence[Message]) -> Sequence[int]:
-        """The identities of a batch's messages behind the first, which has one."""
+        """Return the identities of all but the first message of a deduplicated batch."""
         topic = messages[0][0]
         return self.cache.identities_of(topic, [message[3] for message in messages[1:]])
 
     def look_up(self, identity: int, send: IncomingSend, *, not_in: Place | None = None) -> None:
-        """Let the send go on: calls one of its methods, now or later. The entry `not_in` is known
-        to hold no duplicate."""
+        """Check whether the send is a duplicate, and call one of its methods now or later.
+
+        `not_in` is an entry that is already known not to contain the original.
+        """
         broker = self.broker
         pending = broker.put_batch.pending.get(identity)
         if pending is not None:
@@ -153,13 +163,14 @@ class DuplicateLookup:
 
         def found(candidates: Sequence[Candidate]) -> None:
             originals = next(
-                filter(None, (self._confirm(each, send.messages) for each in candidates)), None
+                filter(None, (self._confirm(candidate, send.messages) for candidate in candidates)),
+                None,
             )
             if originals is not None:
                 broker.rates.put_duplicates.total += len(send.messages)
-                places = [(each.queue_offset, each.physical_offset) for each in originals]
+                places = [(record.queue_offset, record.physical_offset) for record in originals]
                 send.answer_duplicate(places, _original(originals[0]))
-            elif not broker.leadership.leads:  # reading has waited for a disk
+            elif not broker.leadership.leads:  # The leader changed during the disk read.
                 send.failed(NoLeader())
             else:
                 self.look_up(identity, send, not_in=place)
@@ -174,7 +185,7 @@ class DuplicateLookup:
             found(candidates)
 
     def _join_pending(self, identity: int, pending: Sequence[Message], send: IncomingSend) -> None:
-        """Let the send wait for the reply to pending messages, if it is their duplicate."""
+        """Make the send wait for the pending messages if it duplicates them, or else store it."""
         originals = [decode_record(message[3]) for message in pending]
         if not _are_same(originals, send.messages):
             send.store(0)
@@ -190,42 +201,45 @@ class DuplicateLookup:
     def _read(
         self, place: Place, identity: int, messages: Sequence[Message], *, nowait: bool = False
     ) -> list[Candidate]:
-        """The records of this identity in an entry, the newest first, each with as many records
-        behind it as there are messages. **Blocks** unless `nowait`."""
+        """Return the records in an entry that have this identity, newest first.
+
+        Each candidate includes the records that follow it, up to the number of messages in the
+        send. This method blocks unless `nowait` is set.
+        """
         position, size = place
         try:
             payload = bytes(self.broker.log_reader.read_bytes(position, size, nowait=nowait))
-        except LookupError:  # retention has removed it
+        except LookupError:  # Retention has removed the entry.
             return []
         first = messages[0][3]
         unique_id = unique_id_in(first, 0, len(first))
-        found = []
-        for other, at in identified_records(payload, unique_id):
-            if other == identity:
+        candidates = []
+        for record_identity, at in identified_records(payload, unique_id):
+            if record_identity == identity:
                 records = []
-                begin = at
+                start = at
                 for _ in messages:
                     if at >= size:
                         break
                     end = at + record_size(payload, at)
                     records.append(bytearray(payload[at:end]))
                     at = end
-                found.append((position + begin, records))
-        return found[::-1]
+                candidates.append((position + start, records))
+        return candidates[::-1]
 
     def _confirm(self, candidate: Candidate, messages: Sequence[Message]) -> list[Record] | None:
-        """The original messages, if the candidate holds them and they still count."""
+        """Return the original messages if the candidate contains them and they are still valid."""
         state = self.broker.state
         position, records = candidate
         originals: list[Record] = []
-        for number, each in enumerate(records):
-            stored = confirmed(self.broker.queues, position, each)
+        for index, data in enumerate(records):
+            stored = confirmed(self.broker.queues, position, data)
             if stored is None:
                 return None
             record = decode_record(stored)
-            if number and (record.queue_id, record.queue_offset) != (
+            if index and (record.queue_id, record.queue_offset) != (
                 originals[0].queue_id,
-                originals[0].queue_offset + number,
+                originals[0].queue_offset + index,
             ):
                 return None
             originals.append(record)
@@ -274,8 +288,8 @@ def _topic(record: Record) -> str | None:
 
 
 def _properties_of_producer(record: Record) -> dict[str, str]:
-    found = props.decode(record.properties)
-    return {key: value for key, value in found.items() if key not in _SET_BY_BROKERS}
+    properties = props.decode(record.properties)
+    return {key: value for key, value in properties.items() if key not in _SET_BY_BROKERS}
 
 
 def _original(record: Record) -> Original:

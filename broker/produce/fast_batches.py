@@ -1,8 +1,8 @@
-"""The fast path of batches: encodes the messages of a batch without an object for each.
+"""The fast path for batch sends, which encodes a batch without creating an object per message.
 
-It handles batches in which every message has ASCII properties that ask for nothing but a tag. Any
-other batch, malformed ones too, goes through `MessageEncoder` as a whole, where it is encoded or
-refused with a reason; the fast path has changed nothing then.
+It handles batches in which every message has ASCII properties and uses no feature other than a tag.
+For any other batch, including a malformed one, the fast path has no side effects. The whole batch
+then goes through `MessageEncoder`, which encodes it or rejects it with a reason.
 """
 
 import re
@@ -22,7 +22,7 @@ from dledger_py.remoting.wire.message import (
     tags_code,
 )
 
-# Any of these in the properties, as a key or within another word, rules the fast path out.
+# The fast path is skipped if any of these strings appears anywhere in the properties.
 _NOT_FAST: Final = tuple(
     word.encode()
     for word in (
@@ -39,7 +39,7 @@ _END: Final = 2
 
 
 class SharedFields(NamedTuple):
-    """What the records of one batch have in common; see `encode_plain_record`."""
+    """The fields that all records in a batch share. See `encode_plain_record`."""
 
     topic: str
     queue_id: int
@@ -54,11 +54,14 @@ class SharedFields(NamedTuple):
 def fast_batch(
     batch: bytes, shared: SharedFields, messages_max: int, records_bytes_max: int
 ) -> list[Message] | None:
-    """The messages of a batch to a topic of single tags; None if the fast path does not fit all of
-    them, or if there are none or too many."""
+    """Encode a batch for a topic whose filter type is `SINGLE_TAG`.
+
+    Return None if the batch is empty or too large, or if the fast path cannot handle all its
+    messages.
+    """
     if compiled := native.compiled:
         return compiled.encode_batch(batch, shared, _NOT_FAST, messages_max, records_bytes_max)
-    topic, queue_id, middle = shared.topic, shared.queue_id, shared[2:]
+    topic, queue_id, common_fields = shared.topic, shared.queue_id, shared[2:]
     name = bytes((len(topic.encode()),)) + topic.encode()
     messages: list[Message] = []
     size = 0
@@ -79,7 +82,9 @@ def fast_batch(
                     return None
                 code = tags_code(tag.decode())
             crc = crc32(body) & BODY_CRC_MASK
-            record = encode_plain_record(queue_id, flag, *middle, body, crc, name, properties)
+            record = encode_plain_record(
+                queue_id, flag, *common_fields, body, crc, name, properties
+            )
             size += len(record)
             if size > records_bytes_max:
                 return None

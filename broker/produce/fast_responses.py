@@ -1,4 +1,4 @@
-"""Answers the sends of the fast path (`fast_sends`), entry by entry instead of one by one."""
+"""Responds to fast-path sends (see `fast_sends`), handling a whole log entry at a time."""
 
 from collections.abc import Sequence
 from itertools import groupby
@@ -17,12 +17,14 @@ from dledger_py.remoting.router import ResponseWriter, refusal, render_head
 from dledger_py.remoting.wire.frame import JSON, head_parts, head_renderer
 
 Rendered = tuple[list[tuple[ResponseWriter, int, int, bytes]], list[tuple[TopicConfig, int, int]]]
-"""For each run of sends of one connection: their number, their bytes, the answers. For each run of
-stored messages of one topic: their number, the bytes of their bodies."""
+"""Two lists. The first has a row for each run of sends from one connection: the connection, the
+number of requests, their total size, and the encoded responses. The second has a row for each run
+of messages stored in one topic: the topic, the number of messages, and their total body size.
+"""
 
 
 class FastResponses:
-    """Answers to one connection are written together."""
+    """Renders the responses to fast-path sends, and writes those for one connection together."""
 
     def __init__(self, rates: Rates, store_host: bytes) -> None:
         self._rates = rates
@@ -32,12 +34,12 @@ class FastResponses:
         self._template = head_parts(fields)
 
     def stored(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> None:
-        """Answer where the messages are."""
+        """Respond to the sends with the offsets and ids of their messages."""
         compiled = native.compiled
         rendered = compiled.render_answers(sends, replies, self._template) if compiled else None
         by_connection, by_topic = rendered or self._render(sends, replies)
-        for connection, requests, request_bytes, answers in by_connection:
-            connection.respond_all(requests, request_bytes, answers)
+        for connection, requests, request_bytes, responses in by_connection:
+            connection.respond_all(requests, request_bytes, responses)
         rates = self._rates
         for topic, messages, body_bytes in by_topic:
             rates.put.total += messages
@@ -45,7 +47,7 @@ class FastResponses:
             rates.stored(topic.name, messages, body_bytes)
 
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
-        """Refuse all these sends."""
+        """Respond to all the sends with an error."""
         answer = refusal(error)
         for _at, count, connection, opaque, size, *_rest in sends:
             self._rates.put_refused.total += count
@@ -58,9 +60,19 @@ class FastResponses:
         for connection, run in groupby(sends, itemgetter(2)):
             heads = []
             request_bytes = 0
-            for at, count, _connection, opaque, size, topic, queue_id, unique_id, body_bytes in run:
+            for (
+                index,
+                count,
+                _connection,
+                opaque,
+                size,
+                topic,
+                queue_id,
+                unique_id,
+                body_bytes,
+            ) in run:
                 request_bytes += size
-                reply = replies[at]
+                reply = replies[index]
                 if isinstance(reply, Reason):
                     error = error_of_refused_put(reply, topic, queue_id)
                     heads.append(render_head(refusal(error), opaque, JSON))
@@ -68,9 +80,11 @@ class FastResponses:
                     continue
                 offset, position = reply
                 ids = f"{position:016X}"
-                if count > 1:  # one queue stores all messages of a batch, or none
-                    places = cast("Sequence[tuple[int, int]]", replies[at : at + count])
-                    ids = self._between_ids.join([f"{each:016X}" for _offset, each in places])
+                if count > 1:  # A batch is stored in one queue, either completely or not at all.
+                    places = cast("Sequence[tuple[int, int]]", replies[index : index + count])
+                    ids = self._between_ids.join(
+                        [f"{stored_at:016X}" for _offset, stored_at in places]
+                    )
                 heads.append(render(ids, queue_id, offset, unique_id, opaque))
                 if by_topic and (last := by_topic[-1])[0] is topic:
                     by_topic[-1] = (topic, last[1] + count, last[2] + body_bytes)

@@ -1,20 +1,21 @@
-"""The fast path of sends, without an object for each message.
+"""The fast path for sends, which avoids creating an object per message.
 
-A busy broker spends two thirds of its time here. Nearly every send looks alike: one message, with
-the short field names (code 310), to a topic that exists, with a unique id and perhaps a tag. The
-fast path handles exactly these; `SendMessageHandler` handles all others, and its rules hold for
-both.
+A busy broker spends two thirds of its time here. Nearly all sends have the same form: a single
+message with short field names (code 310), sent to an existing topic, with a unique id and possibly
+a tag. The fast path handles exactly these sends, and `SendHandler` handles all others. The rules of
+`SendHandler` apply to both paths.
+
+`try_handle_bulk` runs compiled code. It accepts most of the sends that `try_handle` accepts, the
+same sends with long field names (code 10, which the Go client uses), and batches of such messages.
 
 Invariants:
-- The fast path stores and answers the same bytes as `SendMessageHandler.send` would.
-- A send that it leaves to `SendMessageHandler` has changed nothing: deciding comes first, storing
-  last.
-- It leaves all possible duplicates to `SendMessageHandler`, as those have to be compared with the
-  log.
-- `try_handle_bulk` is compiled. It takes most of what `try_handle` takes, the same sends with
-  long field names (code 10, Go's client), and batches of such messages.
-- It runs before the guard. While that checks requests, it takes only sends with a valid signature
-  of a user who may publish, and keeps no decision of the guard from one call to the next.
+
+- The fast path stores the same bytes and sends the same response as `SendHandler.send` would.
+- It has no side effects on a send that it leaves to `SendHandler`, because it makes all its checks
+  before it stores anything.
+- It leaves all possible duplicates to `SendHandler`, because they must be compared with the log.
+- It runs before the guard. When access control is enabled, it accepts only sends with a valid
+  signature from a user who may publish, and it does not cache the guard's decisions between calls.
 """
 
 from collections.abc import Callable, Container
@@ -59,31 +60,32 @@ _NOT_FAST: Final = (
     props.START_DELIVER_TIME,
     *(key for key in UNSUPPORTED if not key.startswith("TIMER_")),
 )
-"""Words that leave a message to `SendMessageHandler` if they are anywhere in its properties."""
+"""A message is left to `SendHandler` if any of these strings appears in its properties."""
 
 _SMALL: Final = {str(number): number for number in range(256)}
 _NOTHING_CACHED: Final = (bytearray(1), 0)
-_TOPICS_MAX: Final = 10_000  # cached; the cache is cleared when it is full
-_NUMBER_TEXT_MAX: Final = 18  # so many digits always fit 64 bits
+_TOPICS_MAX: Final = 10_000  # The topic cache is cleared when it reaches this size.
+_NUMBER_TEXT_MAX: Final = 18  # A number with this many digits always fits in 64 bits.
 
 _UNIQUE_ID: Final = f"{props.UNIQ_KEY}\x01"
 _TAG: Final = f"{props.TAGS}\x01"
 
 
 class _FastTopic(NamedTuple):
-    """What the fast path needs of a topic, valid while `config` is the topic's current record."""
+    """The topic data that the fast path needs. It is valid until `config` is replaced."""
 
     config: TopicConfig
     name: str
     queues: int
     stored_name: bytes
     hash: int | None
-    """Part of its messages' identities (`message_identity`); None if duplicates are not looked
-    for."""
+    """The topic's contribution to message identities (see `message_identity`), or None if the topic
+    is not deduplicated.
+    """
 
 
 class _Rules(NamedTuple):
-    """What the compiled code needs to decide on a send and to lay out its record."""
+    """The settings that the compiled code needs to check a send and encode its record."""
 
     store_host: bytes
     added_properties: bytes
@@ -96,7 +98,7 @@ class _Rules(NamedTuple):
 
 @define(eq=False)
 class FastSends:
-    """Tries code 310 before `SendMessageHandler` does."""
+    """Handles common sends (code 310) before they reach `SendHandler`."""
 
     bulk_codes: ClassVar = frozenset(
         {RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE}
@@ -109,7 +111,7 @@ class FastSends:
     _pending: Container[int] = field(default=frozenset(), init=False)
     _is_cached: Callable[[int], bool] = field(default=frozenset[int]().__contains__, init=False)
 
-    # Parts of the context, bound here to save attribute look-ups for each message.
+    # These parts of the broker context are cached to avoid attribute lookups for each message.
     _settings: LiveSettings = field(init=False)
     _config: BrokerConfig = field(init=False)
     _topic_configs: Topics = field(init=False)
@@ -149,7 +151,7 @@ class FastSends:
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:
-        """As `router.BulkHandler`."""
+        """Handle as many of the received sends as possible. See `router.BulkHandler`."""
         compiled, born_host, batch = native.compiled, connection.packed_remote, self._batch
         if not compiled or len(born_host) != 8 or self._disk.refusing or not self._leadership.leads:
             return 0, 0
@@ -173,8 +175,10 @@ class FastSends:
 
     @fast_path(RequestCode.SEND_MESSAGE_V2)
     def try_handle(self, connection: ResponseWriter, frame: Frame) -> bool:
-        """Store the message if the fast path fits it. If not, returns False, and nothing was
-        done."""
+        """Store the message if the fast path can handle it.
+
+        Otherwise, return False without any side effects.
+        """
         config = self._settings.config
         if config is not self._config:
             self._use_settings()
@@ -241,7 +245,7 @@ class FastSends:
         )
         identity = 0
         if topic.hash is not None:
-            identity = hash(unique_id) ^ body_crc ^ topic.hash  # as `message_identity.identity_of`
+            identity = hash(unique_id) ^ body_crc ^ topic.hash  # See `message_identity`.
             if identity in self._pending or self._is_cached(identity):
                 return False
         self._batch.add_fast(
@@ -258,7 +262,7 @@ class FastSends:
         return True
 
     def _find_topic(self, name: str) -> _FastTopic | None:
-        """None if all sends to this topic are left to `SendMessageHandler`."""
+        """Return the topic's data, or None if all its sends must be left to `SendHandler`."""
         topic, config = self._topics.get(name), self._topic_configs.by_name.get(name)
         return topic if topic is not None and topic.config is config else self._add_topic(config)
 
@@ -292,8 +296,10 @@ class FastSends:
 
 
 def _unique_id_and_tag_code(text: str) -> tuple[str, int] | None:
-    """Read from encoded properties as `properties.decode` would; None if `SendMessageHandler` has
-    to.
+    """Extract the unique id and the tag hash from encoded properties.
+
+    The result agrees with `properties.decode`. Return None if the message must be left to
+    `SendHandler`.
     """
     for word in _NOT_FAST:
         if word in text:

@@ -1,11 +1,11 @@
-"""Encodes half messages and the records that come of them: pure functions.
+"""Functions that encode half messages and the records derived from them.
 
-The half message of a producer is stored in the half topic, without the transaction bits of its
-sysFlag; its properties name the topic it is meant for. A commit stores another record for
-consumers, with the same properties and the number of checks, as in RocketMQ.
+A producer's half message is stored in the half topic, with the transaction bits of its sysFlag
+cleared and its destination topic in its properties. As in RocketMQ, a commit stores a second record
+for consumers, which has the same properties plus the number of checks.
 
-See also: how half messages begin and end (`half_messages`), when producers are asked
-(`check_back`).
+See also: `half_messages` tracks how half messages start and end, and `check_back` decides when to
+check with producers.
 
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageBridge.java,
 EndTransactionProcessor.java.
@@ -30,34 +30,38 @@ from dledger_py.remoting.wire.message import MalformedRecord, Record
 HALF_TOPIC: Final = TopicConfig(name=names.HALF_TOPIC, read_queues=1, write_queues=1)
 EXPIRED_TOPIC: Final = TopicConfig(name=names.CHECKS_EXHAUSTED_TOPIC, read_queues=1, write_queues=1)
 
-# Properties that the broker sets on a half message; those that the producer set are removed.
+# The broker sets these properties on a half message, replacing any values from the producer.
 OWN: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TRANSACTION_ID})
 
-_IMMUNITY_DIGITS_MAX: Final = 9  # seconds: some thirty years, and a number that is read fast
+_IMMUNITY_DIGITS_MAX: Final = 9  # This allows about thirty years, and keeps parsing fast.
 
 
 def claims_half(properties: Mapping[str, str]) -> bool:
-    """Whether the properties claim that it is a half message."""
+    """Check whether the properties mark the message as a half message."""
     return properties.get(props.TRANSACTION_PREPARED, "").lower() == "true"
 
 
 def is_half(properties: Mapping[str, str], *, is_retry: bool) -> bool:
-    """Whether to store a message as a half message.
+    """Check whether a message should be stored as a half message.
 
-    A retry that a consumer sends back still claims it, but was committed before. **Raises**
-    IllegalMessage if the producer group is missing, without which it could never be ended.
+    A retry that a consumer sends back is still marked as a half message, but it has already been
+    committed.
+
+    **Raises** `IllegalMessage` if the producer group is missing, because the transaction could then
+    never be ended.
     """
     if not claims_half(properties) or is_retry:
         return False
     if props.PRODUCER_GROUP not in properties:
         raise IllegalMessage(
-            f"a transactional message needs its producer group, property {props.PRODUCER_GROUP}"
+            "a transactional message must have its producer group in property "
+            f"{props.PRODUCER_GROUP}"
         )
     return True
 
 
 def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
-    """What the broker adds to the properties of a half message."""
+    """Return the encoded properties that the broker adds to a half message."""
     return (
         f"{props.REAL_TOPIC}\x01{topic}\x02{props.REAL_QUEUE_ID}\x01{queue_id}\x02"
         f"{props.TRANSACTION_ID}\x01{unique_id}\x02"
@@ -65,7 +69,7 @@ def added_properties(topic: str, queue_id: int, unique_id: str) -> str:
 
 
 def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
-    """For how long after it was stored a half message is not checked."""
+    """Return how long after it is stored a half message is exempt from checks."""
     text = properties.get(props.CHECK_IMMUNITY_TIME_S, "")
     if not (text.isascii() and text.isdecimal() and len(text) <= _IMMUNITY_DIGITS_MAX):
         return timeout_ms
@@ -73,8 +77,13 @@ def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
 
 
 def read_half(log: ReadableLog, position: int, half: Half, *, nowait: bool = False) -> Record:
-    """The record of a pending half message. **Blocks** unless `nowait`, which raises
-    `BlockingIOError` instead. **Raises** `Reopen` if the record is corrupt."""
+    """Read the record of a pending half message.
+
+    This function blocks unless `nowait` is set.
+
+    **Raises** `BlockingIOError` if `nowait` is set and the read would block, or `Reopen` if the
+    record is corrupt.
+    """
     data = log.read_bytes(position, half.size, nowait=nowait)
     if not records.is_intact(memoryview(data), 0, half.size):
         raise corrupt_record(position)
@@ -85,32 +94,32 @@ def read_half(log: ReadableLog, position: int, half: Half, *, nowait: bool = Fal
 
 
 def real_queue(properties: Mapping[str, str]) -> tuple[str, int]:
-    """The topic and queue that a half message is meant for."""
+    """Return the destination topic and queue id of a half message."""
     return properties[props.REAL_TOPIC], int(properties[props.REAL_QUEUE_ID])
 
 
 def expired_message(record: Record, half: Half, now_ms: int, store_host: bytes) -> Message:
-    """The copy that is stored of an expired half message."""
+    """Return the copy to store for an expired half message."""
     tag = record.property(props.TAGS)
     properties = with_checks(record.properties, half)
-    kept = copy_record(
+    copy = copy_record(
         record, EXPIRED_TOPIC.name, 0, properties.encode(), now_ms=now_ms, store_host=store_host
     )
-    return EXPIRED_TOPIC.name, 0, records.tags_code(tag) if tag else 0, kept
+    return EXPIRED_TOPIC.name, 0, records.tags_code(tag) if tag else 0, copy
 
 
 def with_checks(text: str, half: Half) -> str:
-    """The properties of a half message with the number of its checks, if there were any."""
+    """Return a half message's properties with the check count added, if it has been checked."""
     if not half.checks:
         return text
-    longer = props.append(text, props.TRANSACTION_CHECK_TIMES, str(half.checks))
-    return longer if len(longer.encode()) <= props.PROPERTIES_SIZE_MAX else text
+    extended = props.append(text, props.TRANSACTION_CHECK_TIMES, str(half.checks))
+    return extended if len(extended.encode()) <= props.PROPERTIES_SIZE_MAX else text
 
 
 def check_body(record: Record, position: int, half: Half) -> bytes:
-    """The half message as a check shows it to its producer: with its own topic and queue."""
+    """Encode the body of a check request: the half message with its destination topic and queue."""
     topic, queue_id = real_queue(props.decode(record.properties))
-    shown = evolve(
+    rewritten = evolve(
         record,
         topic=topic,
         queue_id=queue_id,
@@ -119,4 +128,4 @@ def check_body(record: Record, position: int, half: Half) -> bytes:
         queue_offset=half.queue_offset,
         physical_offset=position,
     )
-    return encode_for_client(shown)
+    return encode_for_client(rewritten)

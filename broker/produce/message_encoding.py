@@ -1,7 +1,7 @@
-"""Encodes sent messages as the records that are stored, and refuses those that are malformed.
+"""Encodes sent messages as stored records, and rejects malformed messages.
 
-Offsets stay blank, as only applying the entry assigns them. A delayed message is encoded for the
-topic it waits in, a half message for the topic of half messages.
+Offsets are left blank, because they are not assigned until the entry is applied. A delayed message
+is encoded for its waiting topic, and a half message for the half topic.
 
 Source: docs/development/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
@@ -37,30 +37,33 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 
-REGION: Final = "DefaultRegion"  # drives client-side tracing; Java: absent TRACE_ON means on
+REGION: Final = "DefaultRegion"  # Used for client tracing. In Java, TRACE_ON defaults to on.
 
-# A batch of tiny messages grows many times over when each becomes a record of its own. RocketMQ
-# limits the grown size by maxMessageSize; here it must fit one log entry, and not stall the loop.
+# A batch of tiny messages becomes many times larger when each message is encoded as a record.
+# RocketMQ limits the encoded size to maxMessageSize. Here, the batch must fit in one log entry and
+# must not stall the event loop.
 BATCH_MESSAGES_MAX: Final = 16_384
 BATCH_RECORDS_BYTES_MAX: Final = 7 * 1024 * 1024
 
-NO_HALVES: Final = "a batch cannot hold transactional messages"
+HALF_MESSAGE_IN_BATCH: Final = "a batch cannot contain transactional messages"
 
 FROM_BROKER: Final = frozenset({props.POP_CK, props.MSG_REGION, props.TRACE_ON, props.CLUSTER})
-"""Properties that a broker added and a consumer sends back: the first is the receipt of an earlier
-delivery, the others are added again."""
+"""The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is
+the handle of an earlier delivery, and the others are added again.
+"""
 
 DELAY_BYTES_MAX: Final = 64
-"""What the commit of a delayed half message adds to its properties."""
+"""The space to reserve for the properties that are added when a delayed half message is committed.
+"""
 
 
 def properties_of_broker(cluster_name: str) -> str:
-    """What the broker adds to the properties of every message."""
+    """Return the encoded properties that the broker adds to every message."""
     return props.encode(
         {
             props.MSG_REGION: REGION,
             props.TRACE_ON: "true",
-            props.CLUSTER: cluster_name,  # request-reply depends on it
+            props.CLUSTER: cluster_name,  # Request-reply messaging needs this.
         }
     )
 
@@ -72,12 +75,13 @@ class EncodedMessages:
     unique_id: str
     messages: Sequence[Message]
     recall_handle: str | None = None
-    """Of a message with a delivery time of its own: what its producer may recall it by."""
+    """The handle with which the producer can recall a message that has an explicit delivery time.
+    """
 
 
 @define(eq=False)
 class MessageEncoder:
-    """Makes records of the messages of a send."""
+    """Encodes the messages of a send as records."""
 
     broker: BrokerContext
     new_unique_id: Callable[[], str] = field(init=False)
@@ -92,16 +96,17 @@ class MessageEncoder:
     def encode(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
-        """Encode the single message or the batch that a request brings.
+        """Encode the single message or the batch in a request.
 
-        **Raises** `IllegalMessage`, `TooManyHalfMessages`.
+        **Raises** `IllegalMessage` if a message is invalid, or `TooManyHalfMessages` if there is no
+        room for another half message.
         """
         if request.batch:
             return self._batch(request, target, body, born_host)
         return self._single(request, target, body, born_host)
 
     def recall_handle(self, topic: str, deliver_ms: int, unique_id: str) -> str:
-        """What the producer of a message with a delivery time of its own may recall it by."""
+        """Return the handle with which a producer can recall a timed message."""
         return RecallHandle(
             topic=topic,
             broker_name=self.broker.config.broker_name,
@@ -133,7 +138,7 @@ class MessageEncoder:
         delay = delay_for(topic.name, parsed, broker.now_ms(), config.delay_levels_ms)
         spare_bytes = 0
         if half:
-            if delay is not None:  # the delay is valid, and begins with the commit
+            if delay is not None:  # The delay is valid, but it does not start until the commit.
                 delay, spare_bytes = None, DELAY_BYTES_MAX
             text = _without(text, half_records.OWN)
         if delay is not None:
@@ -159,40 +164,45 @@ class MessageEncoder:
             fitted = self._fit(text, body, topic, delay) if is_resent and not half else None
             if fitted is None:
                 raise IllegalMessage(
-                    f"the properties are {len(stored)} bytes with those that the broker adds,"
-                    f" at most {props.PROPERTIES_SIZE_MAX - spare_bytes} are allowed"
+                    f"the properties are {len(stored)} bytes, including those that the broker "
+                    f"adds, but the limit is {props.PROPERTIES_SIZE_MAX - spare_bytes}"
                 )
             (stored, body), delay = fitted
         if delay is not None:
             waiting = delay.waiting
-            at = (waiting.topic, waiting.queue_id)
-            record = self._record(request, topic, at, request.flag, born_host, body, stored)
+            queue = (waiting.topic, waiting.queue_id)
+            record = self._record(request, topic, queue, request.flag, born_host, body, stored)
             handle = None
             if delay.deliver_ms is not None:
                 handle = self.recall_handle(topic.name, delay.deliver_ms, unique_id)
-            return EncodedMessages(unique_id, ((*at, waiting.due_ms, record),), handle)
-        at = (topic.name, queue_id)
-        record = self._record(request, topic, at, request.flag, born_host, body, stored)
-        return EncodedMessages(unique_id, ((*at, _tag_code(parsed), record),))
+            return EncodedMessages(unique_id, ((*queue, waiting.due_ms, record),), handle)
+        queue = (topic.name, queue_id)
+        record = self._record(request, topic, queue, request.flag, born_host, body, stored)
+        return EncodedMessages(unique_id, ((*queue, _tag_code(parsed), record),))
 
     def _fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
     ) -> tuple[Content, Delay | None] | None:
-        """Fit a resent message whose properties have grown too large into a record; returns its
-        content and its delay. None if it does not fit."""
+        """Fit a resent message whose properties have grown too large into a record.
+
+        Return the record's content and delay, or None if the message does not fit.
+        """
         properties = props.decode(text)
         if delay is not None:
             if not names.is_retry_topic(topic.name):
-                return None  # a new delay of its own: the sender can still shorten the message
+                return None  # This is a new delay, so the sender can shorten the message.
             content = waiting_content(properties, body, self.broker.state.feature_level)
             if content is not None:
                 return content, delay
-        encoded = fit_properties(properties)  # a retry without its pause is better than none
+        encoded = fit_properties(properties)  # Dropping the delay is better than losing the retry.
         return None if encoded is None else (Content(encoded, body), None)
 
     def _is_half(self, request: SendMessage, properties: dict[str, str]) -> bool:
-        """Whether the message is stored as a half message. **Raises** `IllegalMessage`,
-        `TooManyHalfMessages`."""
+        """Check whether the message should be stored as a half message.
+
+        **Raises** `IllegalMessage` if its transaction fields are invalid, or `TooManyHalfMessages`
+        if there is no room for another half message.
+        """
         is_retry = names.is_retry_topic(request.topic) or (
             request.reconsume_times > 0 and level_of(properties) > 0
         )
@@ -201,8 +211,8 @@ class MessageEncoder:
             self.broker.half_messages.admit()
         elif request.sys_flag & records.TRANSACTION_MASK and not is_retry:
             raise IllegalMessage(
-                "sysFlag makes this a transactional message,"
-                f" property {props.TRANSACTION_PREPARED} does not"
+                "sysFlag marks the message as transactional, but property "
+                f"{props.TRANSACTION_PREPARED} is not true"
             )
         return half
 
@@ -211,49 +221,55 @@ class MessageEncoder:
     def _batch(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
-        """The unique id is that of the whole batch; each message keeps its own properties."""
+        """Encode a batch. The batch has one unique id, and each message keeps its properties."""
         broker, config = self.broker, self.broker.config
         topic = target.topic
         if names.is_retry_topic(request.topic):
             raise IllegalMessage("batch request does not support retry group")
         if request.sys_flag & records.TRANSACTION_MASK:
-            raise IllegalMessage(NO_HALVES)
+            raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
         check_supported(props.decode(request.properties))
         unique_id = props.find(request.properties, props.UNIQ_KEY) or self.new_unique_id()
         fast = self._fast_batch(request, target, body, born_host)
         if fast is not None:
             return EncodedMessages(unique_id, fast)
-        at = (topic.name, target.queue_id)
+        queue = (topic.name, target.queue_id)
         messages: list[Message] = []
         size = 0
         for item in _items(body):
             try:
                 parsed = props.decode(item.properties.decode())
             except UnicodeDecodeError as error:
-                raise IllegalMessage(f"the batch cannot be read: properties, {error}") from error
+                raise IllegalMessage(
+                    "the batch cannot be read because a message's properties are not valid "
+                    f"UTF-8: {error}"
+                ) from error
             check_supported(parsed)
             adopt_start_time(parsed)
             if delay_of(parsed, broker.now_ms()) is not None:
-                raise IllegalMessage("a message of a batch cannot be delayed: send it alone")
+                raise IllegalMessage(
+                    "a batch cannot contain delayed messages; send each delayed message separately"
+                )
             if half_records.claims_half(parsed):
-                raise IllegalMessage(NO_HALVES)
+                raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
             if config.check_message_types:
                 check_type(topic, parsed)
             record = self._record(
-                request, topic, at, item.flag, born_host, item.body, item.properties
+                request, topic, queue, item.flag, born_host, item.body, item.properties
             )
-            messages.append((*at, _tag_code(parsed), record))
+            messages.append((*queue, _tag_code(parsed), record))
             size += len(record)
             if size > BATCH_RECORDS_BYTES_MAX:
                 raise IllegalMessage(
-                    f"the batch takes more than {BATCH_RECORDS_BYTES_MAX} bytes to store"
+                    f"the batch needs more than {BATCH_RECORDS_BYTES_MAX} bytes of storage; "
+                    "split it into smaller batches"
                 )
         return EncodedMessages(unique_id, messages)
 
     def _fast_batch(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> list[Message] | None:
-        """The messages of a batch that fits the fast path; None for any other."""
+        """Encode a batch on the fast path, or return None if the fast path cannot handle it."""
         broker, topic, queue_id = self.broker, target.topic, target.queue_id
         name, store_host = topic.name.encode(), broker.store_host
         if (
@@ -264,11 +280,11 @@ class MessageEncoder:
             or len(name) > records.TOPIC_SIZE_V1_MAX
         ):
             return None
-        never = records.MULTI_TAGS | records.BORN_HOST_IPV6 | records.STORE_HOST_IPV6
+        cleared_flags = records.MULTI_TAGS | records.BORN_HOST_IPV6 | records.STORE_HOST_IPV6
         shared = SharedFields(
             topic=topic.name,
             queue_id=queue_id,
-            sys_flag=request.sys_flag & ~never,
+            sys_flag=request.sys_flag & ~cleared_flags,
             born_ms=request.born_timestamp,
             born_host=born_host,
             stored_ms=broker.now_ms(),
@@ -281,18 +297,18 @@ class MessageEncoder:
         self,
         request: SendMessage,
         topic: TopicConfig,
-        at: tuple[str, int],
+        queue: tuple[str, int],
         flag: int,
         born_host: bytes,
         body: bytes,
         properties: bytes,
     ) -> bytes:
-        """The record of a message for `topic` that is stored in the queue `at`."""
+        """Encode the record of a message that is sent to `topic` and stored in `queue`."""
         sys_flag = request.sys_flag & ~(records.MULTI_TAGS | records.TRANSACTION_MASK)
         if topic.filter_type == "MULTI_TAG":
             sys_flag |= records.MULTI_TAGS
         return records.encode_record(
-            queue_id=at[1],
+            queue_id=queue[1],
             flag=flag,
             sys_flag=sys_flag,
             born_timestamp_ms=request.born_timestamp,
@@ -301,14 +317,17 @@ class MessageEncoder:
             store_host=self.broker.store_host,
             reconsume_times=request.reconsume_times,
             body=body,
-            topic=at[0],
+            topic=queue[0],
             properties=properties,
         )
 
 
 def _is_resent(topic: str, properties: Mapping[str, str]) -> bool:
-    """Whether a consumer or an operator sends a stored message again. It was accepted once, so it
-    is not refused for the size of its properties."""
+    """Check whether a consumer or an operator is resending a stored message.
+
+    Such a message has already been accepted once, so it is not rejected for the size of its
+    properties.
+    """
     return (
         names.is_retry_topic(topic)
         or names.is_dead_letter_topic(topic)
@@ -323,10 +342,10 @@ def _items(body: bytes) -> list[records.BatchItem]:
     except records.MalformedRecord as error:
         raise IllegalMessage(f"the batch cannot be read: {error}") from error
     if not items:
-        raise IllegalMessage("the batch holds no message")
+        raise IllegalMessage("the batch contains no messages")
     if len(items) > BATCH_MESSAGES_MAX:
         raise IllegalMessage(
-            f"the batch holds {len(items)} messages, at most {BATCH_MESSAGES_MAX} are allowed"
+            f"the batch contains {len(items)} messages, but the limit is {BATCH_MESSAGES_MAX}"
         )
     return items
 
@@ -337,6 +356,6 @@ def _tag_code(properties: dict[str, str]) -> int:
 
 
 def _without(text: str, keys: Collection[str]) -> str:
-    """The encoded properties except those of `keys`."""
+    """Return the encoded properties without those in `keys`."""
     pieces = (piece for piece in text.split("\x02") if piece)
     return "".join(f"{piece}\x02" for piece in pieces if piece.partition("\x01")[0] not in keys)

@@ -1,11 +1,16 @@
-"""Identities of messages: a hash of topic, unique id and body CRC, to find duplicates by.
+"""Computes message identities, which are used to find duplicates.
+
+An identity is a hash of a message's topic, unique id and body CRC.
 
 Invariants:
-- An identity is a hash. Equal identities are a reason to compare two records, never a proof.
-- It holds within one process only, as Python's string hashes do.
-- Messages without a unique id have none, nor have retries and dead letters: consumers send the same
-  message back on purpose.
-- A delayed or half message counts for the topic that it is meant for, not for the one it waits in.
+
+- Equal identities do not prove that two messages are the same, so the records must still be
+  compared.
+- An identity is valid only within one process, like Python's string hashes.
+- Messages without a unique id have no identity. Neither do retries and dead letters, because
+  consumers resend the same message on purpose.
+- The identity of a delayed or half message uses its destination topic, not the topic in which it
+  waits.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -27,30 +32,30 @@ _NAME_BYTES: Final = len(_UNIQUE_ID)
 _body_crc: Final[Callable[[bytes | bytearray, int], tuple[int]]] = Struct(">8xI").unpack_from
 
 STORED_FOR_ANOTHER: Final = frozenset({*WAITING_TOPICS, names.HALF_TOPIC})
-"""Topics whose messages are meant for another topic, named in their properties."""
+"""The topics whose messages are destined for another topic, which is named in their properties."""
 
 _Bytes = TypeVar("_Bytes", bytes, bytearray)
 
 
-def identity_of(data: bytes, at: int, end: int, topic: str) -> int:
-    """The identity of the record at `at` that is meant for `topic`; 0 if it has no unique id.
+def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
+    """Return the identity of the record at `data[start:end]`, or 0 if it has no unique id.
 
-    `FastSends` computes the same value inline.
+    `topic` is the record's destination topic. `FastSends` computes the same value inline.
     """
-    unique_id = unique_id_in(data, at, end)
+    unique_id = unique_id_in(data, start, end)
     if not unique_id:
         return 0
-    return _hash_of_id(unique_id) ^ _body_crc(data, at)[0] ^ hash(topic)
+    return _hash_of_id(unique_id) ^ _body_crc(data, start)[0] ^ hash(topic)
 
 
 def unique_id_in(data: _Bytes, at: int, end: int) -> _Bytes:
-    """The unique id property of the record at `at`, as encoded there; empty if it has none."""
+    """Return the encoded unique id property of a record, or empty bytes if it has none."""
     start = data.rfind(_UNIQUE_ID, at, end)
     return data[start : data.find(_END, start, end) + 1 or end] if start >= 0 else data[:0]
 
 
 def intended_topic(data: bytes, at: int, end: int, topic: str) -> str | None:
-    """The topic that a record stored in `topic` is meant for; None for retries and dead letters."""
+    """Return the destination of a record stored in `topic`, or None for a retry or dead letter."""
     if topic in STORED_FOR_ANOTHER:
         start = data.rfind(_REAL_TOPIC, at, end)
         if start < 0:
@@ -63,44 +68,51 @@ def intended_topic(data: bytes, at: int, end: int, topic: str) -> str | None:
 
 
 def identified_records(payload: bytes, containing: bytes = b"") -> Iterator[tuple[int, int]]:
-    """(identity, place in the payload) of each record that a `PutMessages` brings and that contains
-    these bytes."""
+    """Yield the identity and payload offset of each record in a `PutMessages` command.
+
+    Only records that contain the bytes `containing` are included.
+    """
     if payload[0] != put_messages.TAG:
         return
     put = decode_put_messages(payload)
-    at = put.records_at
+    start = put.records_at
     for number, size, _tags_code in MESSAGE.iter_unpack(put.table):
-        end = at + size
-        if payload.find(containing, at, end) >= 0:
-            topic = intended_topic(payload, at, end, put.queues[number][0])
-            identity = 0 if topic is None else identity_of(payload, at, end, topic)
+        end = start + size
+        if payload.find(containing, start, end) >= 0:
+            topic = intended_topic(payload, start, end, put.queues[number][0])
+            identity = 0 if topic is None else identity_of(payload, start, end, topic)
             if identity:
-                yield identity, at
-        at = end
+                yield identity, start
+        start = end
 
 
 @define(eq=False)
 class IdentityReader:
-    """Computes the identities of many records at once.
+    """Computes the identities of many records in bulk.
 
-    Most unique ids are as long as the one before, and as far from the end of their record. So the
-    reader cuts them all out in one expression, and searches record by record only where that fails.
+    Most unique ids have the same length as the previous one, and are the same distance from the end
+    of their record. The reader therefore slices them all out in one expression, and searches each
+    record only if that fails.
     """
 
     _id_to_end: int = field(default=0, init=False)
-    """Bytes from the start of the last unique id property to the end of its record."""
+    """The number of bytes from the start of the last unique id property to the end of its record.
+    """
     _id_bytes: int = field(default=0, init=False)
-    """Length of the last unique id property."""
+    """The length of the last unique id property."""
 
     def stored(
         self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
     ) -> list[int]:
-        """Identities of records stored in a topic. `places` are (log position, size); the payload
-        begins at log position `position`."""
+        """Return the identities of records that are stored in a topic.
+
+        `places` contains the log position and size of each record. `position` is the log position
+        of the payload.
+        """
         if topic in STORED_FOR_ANOTHER or topic.startswith("%"):
-            return _one_by_one(topic, places, payload, position)
-        id_bytes, far = self._id_bytes, position + self._id_to_end
-        ids = [payload[(begin := at + size - far) : begin + id_bytes] for at, size in places]
+            return _identities_by_destination(topic, places, payload, position)
+        id_bytes, shift = self._id_bytes, position + self._id_to_end
+        ids = [payload[(begin := at + size - shift) : begin + id_bytes] for at, size in places]
         joined = b"".join(ids)
         if not _are_unique_ids(joined, len(ids), id_bytes):
             return self._search(topic, places, payload, position)
@@ -109,11 +121,11 @@ class IdentityReader:
         return _combine(topic, joined, crcs, id_bytes)
 
     def unstored(self, topic: str, records: Sequence[bytes]) -> list[int]:
-        """Identities of records that are about to be stored in the topic they are meant for."""
-        far, id_bytes = self._id_to_end, self._id_bytes
-        ids = [record[-far : id_bytes - far] for record in records]
+        """Return the identities of records about to be stored in their destination topic."""
+        id_to_end, id_bytes = self._id_to_end, self._id_bytes
+        ids = [record[-id_to_end : id_bytes - id_to_end] for record in records]
         joined = b"".join(ids)
-        if far <= id_bytes or not _are_unique_ids(joined, len(ids), id_bytes):
+        if id_to_end <= id_bytes or not _are_unique_ids(joined, len(ids), id_bytes):
             return [
                 identity
                 for record in records
@@ -125,8 +137,8 @@ class IdentityReader:
     def _search(
         self, topic: str, places: list[tuple[int, int]], payload: bytes, position: int
     ) -> list[int]:
-        """As `stored`, for unique ids of different lengths or places."""
-        found = []
+        """Return identities like `stored`, for unique ids whose lengths or positions vary."""
+        identities = []
         for at, size in places:
             start = at - position
             end = start + size
@@ -134,17 +146,17 @@ class IdentityReader:
             if unique_id:
                 self._id_to_end = end - payload.rfind(_UNIQUE_ID, start, end)
                 self._id_bytes = len(unique_id)
-                found.append(identity_of(payload, start, end, topic))
-        return found
+                identities.append(identity_of(payload, start, end, topic))
+        return identities
 
 
 def scattered_identities(
     data: bytearray, at: int, queues: int, messages: int, hashes: dict[bytes, int | None]
 ) -> list[int] | None:
-    """Identities of the messages of a `PutMessages` in which few share a queue.
+    """Return the identities in a `PutMessages` command whose messages rarely share a queue.
 
-    Its table of queues begins at `at`. `hashes` caches the hashes of topic names. None if a record
-    has to be read to learn the topic that it is meant for.
+    The command's queue table starts at `at`, and `hashes` caches the hashes of topic names. Return
+    None if any record would have to be read to find its destination topic.
     """
     topics = []
     for _ in range(queues):
@@ -157,40 +169,40 @@ def scattered_identities(
         if topic_hash is None:
             return None
         topics.append(topic_hash)
-    found = []
-    begin = at + messages * MESSAGE.size
-    for number, size, _tags_code in MESSAGE.iter_unpack(bytes(data[at:begin])):
-        unique_id = unique_id_in(data, begin, begin + size)
+    identities = []
+    start = at + messages * MESSAGE.size
+    for number, size, _tags_code in MESSAGE.iter_unpack(bytes(data[at:start])):
+        unique_id = unique_id_in(data, start, start + size)
         if unique_id:
-            found.append(_hash_of_id(unique_id) ^ _body_crc(data, begin)[0] ^ topics[number])
-        begin += size
-    return found
+            identities.append(_hash_of_id(unique_id) ^ _body_crc(data, start)[0] ^ topics[number])
+        start += size
+    return identities
 
 
 def _hash_of_id(unique_id: bytes | bytearray) -> int:
-    """The hash of the id's text; `unique_id` is the property as encoded in a record."""
+    """Return the hash of the id string, given the whole property as it is encoded in a record."""
     return hash(unique_id[_NAME_BYTES:].rstrip(_END).decode("latin-1"))
 
 
 def _hash_of_topic(topic: bytes) -> int | None:
-    """None if each record has to be read to learn the topic that it is meant for."""
+    """Return the topic's hash, or None if each record must be read to find its destination."""
     name = topic.decode()
     return None if name in STORED_FOR_ANOTHER or name.startswith("%") else hash(name)
 
 
 def _combine(topic: str, joined: bytes, crcs: bytes, id_bytes: int) -> list[int]:
-    """The identities of records, from their joined unique id properties and their joined CRCs."""
+    """Compute identities from the records' concatenated unique id properties and CRCs."""
     text, topic_hash = joined.decode("latin-1"), hash(topic)
-    begins = range(_NAME_BYTES, len(text), id_bytes)
+    starts = range(_NAME_BYTES, len(text), id_bytes)
     id_size = id_bytes - _NAME_BYTES - len(_END)
     return [
-        hash(text[begin : begin + id_size]) ^ crc ^ topic_hash
-        for begin, crc in zip(begins, unpack(f">{len(crcs) // 4}I", crcs), strict=True)
+        hash(text[start : start + id_size]) ^ crc ^ topic_hash
+        for start, crc in zip(starts, unpack(f">{len(crcs) // 4}I", crcs), strict=True)
     ]
 
 
 def _are_unique_ids(joined: bytes, count: int, id_bytes: int) -> bool:
-    """Whether the bytes are exactly `count` unique id properties of this length."""
+    """Check whether the bytes consist of exactly `count` unique id properties of this length."""
     return (
         len(joined) == id_bytes * count
         and joined.count(_UNIQUE_ID) == joined.count(_END) == count
@@ -199,16 +211,16 @@ def _are_unique_ids(joined: bytes, count: int, id_bytes: int) -> bool:
     )
 
 
-def _one_by_one(
+def _identities_by_destination(
     topic: str, places: list[tuple[int, int]], payload: bytes, position: int
 ) -> list[int]:
-    """Identities of records that name the topic they are meant for."""
-    found = []
+    """Return the identities of records whose destination topic must be looked up individually."""
+    identities = []
     for at, size in places:
         start = at - position
         intended = intended_topic(payload, start, start + size, topic)
         if intended is not None:
             identity = identity_of(payload, start, start + size, intended)
             if identity:
-                found.append(identity)
-    return found
+                identities.append(identity)
+    return identities

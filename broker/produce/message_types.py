@@ -1,11 +1,11 @@
-"""Message types: which type a message has by its properties, and whether its topic takes that type.
+"""Determines a message's type from its properties, and checks that the topic accepts that type.
 
-The topic attribute `message.type` names the type; without it a topic takes normal messages. In
-RocketMQ the proxies check this, unless `enableTopicMessageTypeCheck` is off; here the broker does,
-if that setting is on.
+The topic attribute `message.type` specifies the accepted type. A topic without this attribute
+accepts normal messages. In RocketMQ, the proxies perform this check unless
+`enableTopicMessageTypeCheck` is off. Here, the broker performs it if that setting is on.
 
-**Source**: RocketMQ's `TopicMessageType.java`, `DefaultTopicMessageTypeValidator.java`; its proxy's
-`AbstractRemotingActivity.java` for the code.
+Source: RocketMQ's `TopicMessageType.java` and `DefaultTopicMessageTypeValidator.java`; its proxy's
+`AbstractRemotingActivity.java` for the response code.
 """
 
 from collections.abc import Mapping
@@ -34,8 +34,10 @@ _DELAYS: Final = (
 
 
 def type_of(properties: Mapping[str, str]) -> str:
-    """The type of a message. If its properties name several, the order is: transaction, delay,
-    FIFO."""
+    """Return the type of a message.
+
+    If the properties indicate several types, the order of precedence is transaction, delay, FIFO.
+    """
     if claims_half(properties):
         return TRANSACTION
     if any(key in properties for key in _DELAYS):
@@ -44,8 +46,10 @@ def type_of(properties: Mapping[str, str]) -> str:
 
 
 def takes_all(topic: TopicConfig) -> bool:
-    """Whether the topic takes messages of any type. Retry and dead-letter topics do, as consumers
-    send messages of all types back."""
+    """Check whether the topic accepts messages of any type.
+
+    Retry and dead-letter topics do, because consumers send back messages of all types.
+    """
     return (
         names.is_retry_topic(topic.name)
         or names.is_dead_letter_topic(topic.name)
@@ -54,7 +58,10 @@ def takes_all(topic: TopicConfig) -> bool:
 
 
 def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
-    """**Raises** `IllegalMessage` if the topic does not take this type."""
+    """Check the message's type against the topic's.
+
+    **Raises** `IllegalMessage` if the topic does not accept that type.
+    """
     if takes_all(topic):
         return
     expected = dict(topic.attributes).get(ATTRIBUTE, NORMAL)
@@ -67,5 +74,5 @@ def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
 
 
 def is_fifo(topic: TopicConfig | None) -> bool:
-    """Whether the topic exists and has the message type FIFO."""
+    """Check whether the topic exists and has the message type FIFO."""
     return topic is not None and (ATTRIBUTE, FIFO) in topic.attributes

@@ -1,12 +1,13 @@
-"""The put batch: all messages sent in one event-loop iteration become one log entry.
+"""The put batch, which combines the messages sent in one event-loop iteration into one log entry.
 
-A handler adds its messages. At the end of the iteration they are proposed as one `PutMessages`;
-when that entry has been applied, each send learns where its messages are.
+Handlers add messages to the batch, which is proposed as one `PutMessages` command at the end of the
+iteration. Once the entry has been applied, each send receives the offsets and log positions of its
+messages.
 
-Messages that have an identity can be found while they are pending, so that a duplicate of them
-waits for the same reply instead of being stored (`duplicate_lookup`).
+Pending messages can be looked up by identity, so that a duplicate can wait for the same reply
+instead of being stored (see `duplicate_lookup`).
 
-See also: how many entries are in flight, and why (`proposing.pipeline`).
+See also: `proposing.pipeline` explains how many entries can be in flight, and why.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,60 +22,63 @@ from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations
 
-MESSAGES_MAX: Final = 512  # per entry: 64 already reach four fifths of the peak rate
-BYTES_MAX: Final = 512 * 1024  # per entry: what a follower writes while the leader makes the next
+MESSAGES_MAX: Final = 512  # Per entry. Batches of 64 already reach 80% of peak throughput.
+BYTES_MAX: Final = 512 * 1024  # Per entry. A follower writes one while the leader builds the next.
 
 Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]
 
 FastSend = tuple[Any, ...]
-"""A send of the fast path: place and number of its messages, then what its answer needs."""
+"""A fast-path send: the index of its first message, its message count, and the data for its
+response.
+"""
 
 
 class FastResponder(Protocol):
-    """Answers the fast path's sends, entry by entry instead of one by one."""
+    """Responds to fast-path sends, handling a whole log entry at a time."""
 
     def stored(self, sends: Sequence[FastSend], replies: Sequence[MessageReply]) -> None:
-        """Their entry was applied; `replies` are those of the whole entry."""
+        """Respond to sends whose entry was applied. `replies` covers the whole entry."""
 
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
-        """Their entry was not applied, or its outcome is unknown."""
+        """Respond to sends whose entry was not applied or has an unknown outcome."""
 
 
 @define(eq=False)
 class PutBatch:
-    """Gathers messages and proposes them."""
+    """Collects messages and proposes them in batches."""
 
     _proposer: Proposer
     _now_ms: Callable[[], int]
     _deduplication_cache: DeduplicationCache | None = None
     _durations: Durations | None = None
-    """Counts how long it takes until messages are stored."""
+    """Records how long messages take to be stored."""
     pending: dict[int, list[Message] | Message] = field(factory=dict, init=False)
-    """By identity: messages that are gathered or in flight."""
+    """The messages that are batched or in flight, keyed by identity."""
     _pipeline: Pipeline = field(init=False)
-    _fast_answers: FastResponder = field(init=False)
+    _fast_responder: FastResponder = field(init=False)
 
-    # What is gathered for the next entry.
+    # The following fields contain the batch for the next entry.
     messages: list[Message] = field(factory=list, init=False)
     record_bytes: int = field(default=0, init=False)
     _sends: list[tuple[int, int, Completed, Failed]] = field(factory=list, init=False)
-    """Place of the first message, number of messages, and what to call."""
+    """For each send, the index of its first message, its message count, and its callbacks."""
     _fast_sends: list[FastSend] = field(factory=list, init=False)
     _identities: dict[int, int] = field(factory=dict, init=False)
-    """By identity: the place of its first message."""
+    """The index of the first message of each send, keyed by identity."""
     _other_identities: list[int] = field(factory=list, init=False)
-    """Of the second and later messages of each client's batch. Their duplicates do not wait for the
-    reply."""
+    """The identities of all but the first message in each client batch. Duplicates of these
+    messages do not wait for the reply.
+    """
     _duplicates: dict[int, list[tuple[Completed, Failed]]] = field(factory=dict, init=False)
-    """By identity: sends that wait for the reply to the pending messages."""
+    """The duplicate sends that are waiting for pending messages, keyed by identity."""
 
     def __attrs_post_init__(self) -> None:
         self._pipeline = Pipeline(self._proposer)
 
-    def answer_fast_sends_by(self, answers: FastResponder) -> None:
-        """Set what answers the messages that `add_fast` adds."""
-        self._fast_answers = answers
+    def answer_fast_sends_by(self, responder: FastResponder) -> None:
+        """Set the responder for the messages that are added with `add_fast`."""
+        self._fast_responder = responder
 
     def add(
         self,
@@ -85,47 +89,53 @@ class PutBatch:
         identity: int = 0,
         others: Sequence[int] = (),
     ) -> None:
-        """Store these messages side by side, all of them or none.
+        """Store these messages consecutively and atomically.
 
-        `completed` gets one reply per message once they are durable at a quorum and applied;
-        `failed` gets what to tell the client instead. `identity` is that of the first message, and
-        must not be pending; `others` are those of the messages behind it, as far as known.
+        `completed` receives one reply per message once the messages are durable on a quorum and
+        applied. Otherwise, `failed` receives the error to send to the client. `identity` is the
+        identity of the first message, and it must not already be pending. `others` contains the
+        known identities of the remaining messages.
         """
         size = sum([len(message[3]) for message in messages])
-        gathered = self.messages
-        if gathered and (
-            len(gathered) + len(messages) > MESSAGES_MAX or self.record_bytes + size > BYTES_MAX
+        batch = self.messages
+        if batch and (
+            len(batch) + len(messages) > MESSAGES_MAX or self.record_bytes + size > BYTES_MAX
         ):
             self.propose()
-        gathered = self.messages
+        batch = self.messages
         if identity:
             self.pending[identity] = list(messages)
-            self._identities[identity] = len(gathered)
+            self._identities[identity] = len(batch)
             self._other_identities += others
-        self._sends.append((len(gathered), len(messages), completed, failed))
-        gathered.extend(messages)
+        self._sends.append((len(batch), len(messages), completed, failed))
+        batch.extend(messages)
         self.record_bytes += size
 
     def add_fast(self, message: Message, identity: int, *answer: object) -> None:
-        """Store a message of the fast path. `FastResponder` gets `answer` behind the message's
-        place; `identity` is as in `add`.
+        """Store a message from the fast path.
+
+        The `FastResponder` receives the `answer` values after the message's index and count.
+        `identity` has the same meaning as in `add`.
         """
         size = len(message[3])
-        gathered = self.messages
-        if gathered and (len(gathered) == MESSAGES_MAX or self.record_bytes + size > BYTES_MAX):
+        batch = self.messages
+        if batch and (len(batch) == MESSAGES_MAX or self.record_bytes + size > BYTES_MAX):
             self.propose()
-            gathered = self.messages
+            batch = self.messages
         if identity:
             self.pending[identity] = message
-            self._identities[identity] = len(gathered)
-        self._fast_sends.append((len(gathered), 1, *answer))
-        gathered.append(message)
+            self._identities[identity] = len(batch)
+        self._fast_sends.append((len(batch), 1, *answer))
+        batch.append(message)
         self.record_bytes += size
 
     def gathered(self) -> tuple[Any, ...]:
-        """For compiled code that does what `add_fast` does: where it adds, and how many messages
-        and further bytes the entry may have. Its caller adds to `record_bytes`."""
-        left = BYTES_MAX - self.record_bytes
+        """Return the batch's containers and limits, for the compiled equivalent of `add_fast`.
+
+        The limits are the maximum number of messages and the number of bytes that still fit in the
+        entry. The caller must update `record_bytes`.
+        """
+        bytes_left = BYTES_MAX - self.record_bytes
         return (
             self.messages,
             self._fast_sends,
@@ -133,20 +143,23 @@ class PutBatch:
             self._other_identities,
             self.pending,
             MESSAGES_MAX,
-            left,
+            bytes_left,
         )
 
     def join(self, identity: int, completed: Completed, failed: Failed) -> None:
-        """Wait for the reply to the pending messages of this identity."""
+        """Register callbacks for the reply to the pending messages with this identity."""
         self._duplicates.setdefault(identity, []).append((completed, failed))
 
     def propose_if_due(self) -> None:
-        """Called at the end of an event-loop iteration, and when an entry was applied."""
+        """Propose the batch, unless the pipeline is full.
+
+        This is called at the end of each event-loop iteration and after an entry is applied.
+        """
         if not self._pipeline.is_full:
             self.propose()
 
     def propose(self) -> None:
-        """Propose what is gathered, if there is anything."""
+        """Propose the batch, unless it is empty."""
         if not self.messages:
             return
         payload = encode_put_messages(self._now_ms(), self.messages)
@@ -154,11 +167,11 @@ class PutBatch:
         others, durations, count = self._other_identities, self._durations, len(self.messages)
         self.messages, self.record_bytes, self._sends, self._fast_sends = [], 0, [], []
         self._identities, self._other_identities = {}, []
-        began_ms = durations.monotonic_ms() if durations is not None else 0
+        started_ms = durations.monotonic_ms() if durations is not None else 0
 
         def completed() -> None:
             if durations is not None:
-                durations.add(began_ms, count)
+                durations.add(started_ms, count)
             sends.extend(self._end_pending(identities))
 
         def applied(replies: Sequence[MessageReply]) -> None:
@@ -166,36 +179,38 @@ class PutBatch:
             if self._deduplication_cache is not None:
                 self._deduplication_cache.completed(replies, identities, others)
             if fast_sends:
-                self._fast_answers.stored(fast_sends, replies)
-            for at, messages, completed_send, _failed in sends:
-                completed_send(replies[at : at + messages])
+                self._fast_responder.stored(fast_sends, replies)
+            for index, messages, completed_send, _failed in sends:
+                completed_send(replies[index : index + messages])
 
         def failed(error: Exception) -> None:
             completed()
             if fast_sends:
-                self._fast_answers.failed(fast_sends, error)
+                self._fast_responder.failed(fast_sends, error)
             for _at, _messages, _completed, failed_send in sends:
                 failed_send(error)
 
         self._pipeline.propose(payload, applied, failed)
 
     def _end_pending(self, identities: dict[int, int]) -> list[tuple[int, int, Completed, Failed]]:
-        """Messages of these identities are no longer pending. Returns the duplicates that waited
-        for them, as in `_sends`."""
+        """Remove these identities from `pending`, and return the duplicates that were waiting.
+
+        The result has the same format as `_sends`.
+        """
         pending, duplicates = self.pending, self._duplicates
-        waited = []
+        waiters = []
         if duplicates:
-            for identity, at in identities.items():
+            for identity, index in identities.items():
                 for completed, failed in duplicates.pop(identity, ()):
-                    waited.append((at, len(as_messages(pending[identity])), completed, failed))
+                    waiters.append((index, len(as_messages(pending[identity])), completed, failed))
         if len(identities) == len(pending):
             pending.clear()
         else:
             for identity in identities:
                 del pending[identity]
-        return waited
+        return waiters
 
 
 def as_messages(pending: list[Message] | Message) -> Sequence[Message]:
-    """A value of `PutBatch.pending` as a sequence."""
+    """Return a value from `PutBatch.pending` as a sequence of messages."""
     return pending if isinstance(pending, list) else (pending,)

@@ -1,14 +1,15 @@
-"""Delivers replies: the answer of a consumer, pushed to the producer that waits for it.
+"""Request-reply messaging: pushes a consumer's reply to the producer that is waiting for it.
 
-A request is a message like others, with its sender's client id as a property. Its consumer sends
-the reply to `<cluster>_REPLY_TOPIC` at any broker of the cluster, with that id; the broker finds
-the sender among its producers and pushes the reply to it.
+A request is an ordinary message that has its sender's client id in a property. The consumer sends
+the reply, with that id, to `<cluster>_REPLY_TOPIC` on any broker in the cluster. The broker finds
+the requester among its producers and pushes the reply to it.
 
 Invariants:
-- Success means that the requester has received the reply. The reply is not stored: RocketMQ does so
-  by default, but no client reads it there, and a late reply is of no use.
-- The leader has no special part in this: any member pushes to a client that it knows, and asks the
-  other members for one that it does not.
+
+- Success means that the requester has received the reply. The reply is not stored. RocketMQ stores
+  replies by default, but no client reads the stored copy, and a late reply is useless.
+- The leader has no special role. Any member can push to a client that it knows, and it asks the
+  other members if it does not know the client.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ReplyMessageProcessor.java.
 """
@@ -39,11 +40,12 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import unpack_host
 
-_NOT_STORED: Final = "0"  # the message id; Java's clients fail on an answer without one
+_NOT_STORED: Final = "0"  # Java clients fail if a response has no message id.
 
 RECONNECT_S: Final = 1.0
-"""How long a reply waits for a requester whose member is out of reach. A member that stops closes
-its idle connections within half a second, and the requester then reconnects to the stable address.
+"""How long a reply waits for a requester whose member is unreachable. A member that is shutting
+down closes its idle connections within half a second, and the requester then reconnects to the
+stable address.
 """
 
 LOOK_S: Final = 0.02
@@ -51,20 +53,20 @@ LOOK_S: Final = 0.02
 
 @define(eq=False)
 class ReplyHandler:
-    """Codes 324 and 325; sends 326 to the clients."""
+    """Handles reply messages (codes 324 and 325), and pushes them to clients with code 326."""
 
     broker: BrokerContext
     calls: ClientCalls
 
     @handles(SendReplyMessage)
     async def reply(self, request: SendReplyMessage, context: RequestContext) -> Answer[SendReply]:
-        """Push the reply to the client that waits for it; success once that client has received
-        it."""
+        """Push the reply to the requester, and respond once the requester has received it."""
         self._admit(request, context)
         client_id = props.find(request.properties, props.REPLY_TO_CLIENT)
         if client_id is None:
             raise Refused(
-                f"the reply has no property {props.REPLY_TO_CLIENT}: no client waits for it"
+                f"the reply cannot be delivered because it has no {props.REPLY_TO_CLIENT} "
+                "property to identify the requester"
             )
         with self.calls.holding(context.frame.size):
             client = await self._requester(client_id)
@@ -77,18 +79,18 @@ class ReplyHandler:
                 return answer
             if not self.broker.guard.may_receive_replies(client.connection, client_id):
                 raise NotPermitted(
-                    f"producers of different users have the client id <{client_id}>, so the reply"
-                    " is not delivered: give each client an id of its own"
+                    "the reply was not delivered because producers of different users share the "
+                    f"client id <{client_id}>; give each client a unique id"
                 )
             try:
                 push = self._push(request, context)
-                taken = await self.calls.call(client, push, context.frame.body)
+                response = await self.calls.call(client, push, context.frame.body)
             except (ClientSilent, ClientGone) as error:
                 raise Refused(f"push reply message fail: {error.remark}") from error
-        if taken.code != ResponseCode.SUCCESS:
+        if response.code != ResponseCode.SUCCESS:
             raise Refused(
-                f"push reply message to <{client_id}> fail: it answered {taken.code},"
-                f" {taken.remark or 'without a remark'}"
+                f"push reply message to <{client_id}> fail: the client responded with code "
+                f"{response.code}, {response.remark or 'without a remark'}"
             )
         return Answer(
             SendReply(
@@ -101,7 +103,7 @@ class ReplyHandler:
         )
 
     async def _requester(self, client_id: str) -> ConnectedClient | None:
-        """The producer with this id. If its member has stopped, wait for its next connection."""
+        """Return the producer with this id, waiting for a reconnect if its member has stopped."""
         table = self.broker.client_table
         for _ in range(round(RECONNECT_S / LOOK_S)):
             client = table.producer(client_id)
@@ -111,7 +113,10 @@ class ReplyHandler:
         return table.producer(client_id)
 
     def _admit(self, request: SendReplyMessage, context: RequestContext) -> None:
-        """Raises: the refusal that a message like this would get in that topic."""
+        """Validate the reply like an ordinary message to the same topic.
+
+        **Raises** `Refused` if such a message would be rejected.
+        """
         broker = self.broker
         if not names.producers_may_send(request.topic):
             raise NotPermitted(f"Sending message to topic[{request.topic}] is forbidden.")
@@ -122,9 +127,7 @@ class ReplyHandler:
             raise QueueNotFound(topic.name, request.queue_id, topic.queues)
         size, size_max = len(context.frame.body), broker.config.max_message_bytes
         if size > size_max:
-            raise IllegalMessage(
-                f"the message body is {size} bytes, at most {size_max} are allowed"
-            )
+            raise IllegalMessage(f"the message body is {size} bytes, but the limit is {size_max}")
 
     def _push(self, request: SendReplyMessage, context: RequestContext) -> PushReply:
         now_ms = self.broker.now_ms()
@@ -140,12 +143,12 @@ class ReplyHandler:
             properties=props.append(request.properties, props.PUSH_REPLY_TIME, str(now_ms)),
             reconsume_times=request.reconsume_times,
             unit_mode=request.unit_mode,
-            born_host=_text(client_host(context)),
-            store_host=_text(self.broker.store_host),
+            born_host=_format_host(client_host(context)),
+            store_host=_format_host(self.broker.store_host),
             store_timestamp=now_ms,
         )
 
 
-def _text(packed: bytes) -> str:
+def _format_host(packed: bytes) -> str:
     host, port = unpack_host(packed)
     return f"{host}:{port}"

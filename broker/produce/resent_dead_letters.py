@@ -1,7 +1,7 @@
-"""Finds the retry topic in which a group will see a dead letter that an operator sends again.
+"""Chooses the retry topic for a dead letter that an operator resends.
 
-Tools send such a message to `%RETRY%group`, which only consumers that pull read. For a group that
-pops, which includes gRPC consumers, the broker stores it in the group's pop retry topic instead.
+Tools send such a message to `%RETRY%group`, which only pull consumers read. If the consumer group
+pops, as gRPC consumers do, the broker stores the message in the group's pop retry topic instead.
 """
 
 from dledger_py.broker.context import BrokerContext
@@ -16,8 +16,11 @@ from dledger_py.remoting.wire import properties as props
 
 
 def is_resent(request: SendMessage) -> bool:
-    """Whether a send to a retry topic is a dead letter. A consumer that sends a failed message back
-    counts the failure or asks for a delay."""
+    """Check whether a send to a retry topic is a resent dead letter.
+
+    By contrast, a consumer that sends back a failed message increments the retry count or requests
+    a delay.
+    """
     return (
         request.reconsume_times == 0
         and props.find(request.properties, props.RETRY_TOPIC) is not None
@@ -28,33 +31,40 @@ def is_resent(request: SendMessage) -> bool:
 def pop_retry_topic_for(
     broker: BrokerContext, group: GroupConfig, request: SendMessage
 ) -> TopicConfig | None:
-    """Where a resent dead letter is stored if the group pops its topic; None if the group pulls.
+    """Return the pop retry topic for a resent dead letter, or None if the consumer group pulls.
 
-    The topic may not exist yet. **Raises** InvalidParameter if the group cannot pop the letter.
+    The returned topic may not exist yet.
+
+    **Raises** `InvalidParameter` if the consumer group would not be able to pop the dead letter.
     """
     state = broker.state
     topic = props.find(request.properties, props.RETRY_TOPIC) or ""
     was_popped = props.find(request.properties, props.FIRST_POP_TIME) is not None
-    if names.is_retry_topic(topic) or not _pops(broker, group, topic, was_popped=was_popped):
+    if names.is_retry_topic(topic) or not _uses_pop(broker, group, topic, was_popped=was_popped):
         return None
     if topic not in state.topics:
         raise InvalidParameter(
-            f"group {group.name!r} cannot receive this dead letter: its topic {topic!r:.130} does"
-            f" not exist on {broker.config.broker_name}. Create the topic there, or send the"
-            " letter to another topic"
+            f"group {group.name!r} cannot receive this dead letter: its topic {topic!r:.130} "
+            f"does not exist on {broker.config.broker_name}. Create the topic there, or send the "
+            "message to another topic"
         )
     consumed = state.offsets.topics_of(group.name)
     if topic not in consumed and any(map(names.is_dead_letter_topic, consumed)):
         raise InvalidParameter(
-            f"group {group.name!r} cannot receive this dead letter: it pops dead letters, and not"
-            f" the letter's own topic {topic!r:.130}. Send the letter to a topic that it pops"
+            f"group {group.name!r} cannot receive this dead letter: it pops dead letters but "
+            f"does not pop the original topic {topic!r:.130}. Send the message to a topic that "
+            "the group pops"
         )
-    new = pop_retry_topic(group.name, topic, state.feature_level)
-    return state.topics.get(new.name) or new
+    default_config = pop_retry_topic(group.name, topic, state.feature_level)
+    return state.topics.get(default_config.name) or default_config
 
 
-def _pops(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
-    """Connected consumers show how the group consumes. Without any, its past has to decide."""
+def _uses_pop(broker: BrokerContext, group: GroupConfig, topic: str, *, was_popped: bool) -> bool:
+    """Check whether the consumer group pops this topic.
+
+    The request mode and the connected consumers take precedence. If no consumer is connected, the
+    result is whether the dead letter was originally popped.
+    """
     state = broker.state
     mode = state.request_modes.get(topic, group.name)
     if mode is not None and mode.mode == POP:

@@ -1,11 +1,11 @@
-"""Sending: stores single messages and batches, and answers where in the log they are.
+"""The send handler, which stores single messages and batches and responds with their offsets.
 
-A send passes these steps: the topic is checked (`topic_checks`), the messages are encoded
-(`message_encoding`), a duplicate is detected (`duplicate_lookup`), and the messages join the put
-batch of this event-loop iteration (`put_batch`). The answer waits until their entry is durable at a
-quorum and applied, because only applying assigns the offsets.
+The handler checks the topic (`topic_checks`), encodes the messages (`message_encoding`), checks for
+a duplicate (`duplicate_lookup`), and adds the messages to the put batch for this event-loop
+iteration (`put_batch`). It responds once the entry is durable on a quorum and applied, because
+offsets are not assigned until then.
 
-See also: the fast path, which most sends take (`fast_sends`).
+See also: `fast_sends` contains the fast path, which handles most sends.
 
 Source: docs/development/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
@@ -39,26 +39,27 @@ from dledger_py.remoting.wire import message as records
 _REPLY: Final = send_reply_template(REGION, trace_on=True)
 
 RESENT_BODY_BYTES_MAX: Final = MESSAGE_BYTES_LIMIT + 64 * 1024
-"""The limit for a message that a consumer sends back to its retry topic. The setting may have been
-higher when the message was first stored, and Java's consumers compress the body again, which makes
-an incompressible one slightly larger."""
+"""The body size limit for a message that a consumer sends back to its retry topic. The configured
+limit may have been higher when the message was first stored. Java consumers also compress the body
+again, which makes an incompressible body slightly larger.
+"""
 
 
 @define(eq=False)
 class SendHandler:
-    """Codes 10, 310 and 320: single, one-way and batch sends."""
+    """Handles single, one-way and batch sends (codes 10, 310 and 320)."""
 
     broker: BrokerContext
     topic_checks: TopicChecks
     duplicates: DuplicateLookup | None
-    """None if the settings want no deduplication."""
+    """The duplicate lookup, or None if deduplication is disabled."""
     encoder: MessageEncoder
 
     @handles(SendMessage)
     def send(
         self, request: SendMessage, context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Store one message, or a batch of them, and answer where they are."""
+        """Store a message or a batch of messages, and respond with their ids and queue offset."""
         broker, body = self.broker, context.frame.body
         if not broker.leadership.leads:
             return broker.leadership.relay(context, repeatable=self._is_deduplicated(request))
@@ -69,7 +70,7 @@ class SendHandler:
             body_bytes_max = RESENT_BODY_BYTES_MAX
         if len(body) > body_bytes_max:
             raise IllegalMessage(
-                f"the message body is {len(body)} bytes, at most {body_bytes_max} are allowed"
+                f"the message body is {len(body)} bytes, but the limit is {body_bytes_max}"
             )
         if not body and not request.batch:
             raise IllegalMessage("the message body is empty")
@@ -91,7 +92,7 @@ class SendHandler:
         return send.deferred
 
     def _is_deduplicated(self, request: SendMessage) -> bool:
-        """Whether the leader is certain to detect a repetition of this send."""
+        """Check whether the leader is certain to detect a duplicate of this send."""
         return (
             self.duplicates is not None
             and not request.batch
@@ -99,11 +100,11 @@ class SendHandler:
         )
 
     def _identity(self, request: SendMessage, messages: Sequence[Message]) -> int:
-        """What duplicates of the messages are found by; 0 if they are not looked for."""
+        """Return the identity used to find duplicates, or 0 if the send is not deduplicated."""
         if self.duplicates is None:
             return 0
         sent_properties = request.properties
-        if request.batch:  # the properties of a batch's messages are stored as they came
+        if request.batch:  # The properties of messages in a batch are stored unchanged.
             record = messages[0][3]
             sent_properties = records.properties_of(record, 0, len(record))
         return self.duplicates.identity_of(messages[0], sent_properties)
@@ -111,7 +112,7 @@ class SendHandler:
 
 @define(eq=False, kw_only=True)
 class _Send:
-    """One send, from its admission to its answer."""
+    """The state of one send, from validation to response."""
 
     handler: SendHandler
     target: SendTarget
@@ -126,7 +127,7 @@ class _Send:
         return self.encoded.messages
 
     def store(self, identity: int) -> None:
-        """Add the messages to the put batch, behind the creation of what they need."""
+        """Create any missing topic or consumer group, then add the messages to the put batch."""
         handler, broker, messages = self.handler, self.handler.broker, self.messages
         for creation in self.target.creations:
             handler.topic_checks.create(creation)
@@ -140,8 +141,11 @@ class _Send:
         broker.put_batch.add(messages, completed, failed, identity=identity, others=others)
 
     def stored(self, replies: Sequence[MessageReply]) -> None:
-        """Answer where the messages are. If their topic is new, the name servers learn of it first,
-        as its consumers ask them next."""
+        """Respond with the ids and queue offset of the stored messages.
+
+        If the topic is new, wait until the name servers know about it, because consumers will query
+        them next.
+        """
         broker, target, encoded = self.handler.broker, self.target, self.encoded
         if isinstance(replies[0], Reason):
             self.failed(error_of_refused_put(replies[0], target.topic, target.queue_id))
@@ -153,7 +157,7 @@ class _Send:
         if names.is_dead_letter_topic(target.topic.name):
             group = target.topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             rates.dead_letters_by_group.of((names.retry_topic_name(group), group)).total += 1
-        answer = _answer(
+        answer = _success_response(
             replies, broker.store_host, target.queue_id, encoded.unique_id, encoded.recall_handle
         )
         if self.topic_is_new:
@@ -162,7 +166,7 @@ class _Send:
             self.deferred.answer(answer)
 
     def answer_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
-        """Answer as the original was answered."""
+        """Send the same response as for the original message."""
         target, unique_id = self.target, self.encoded.unique_id
         if isinstance(replies[0], Reason):
             self.failed(error_of_refused_put(replies[0], target.topic, target.queue_id))
@@ -173,27 +177,28 @@ class _Send:
                 target.topic.name, original.deliver_ms, unique_id
             )
         self.deferred.answer(
-            _answer(replies, original.store_host, original.queue_id, unique_id, handle)
+            _success_response(replies, original.store_host, original.queue_id, unique_id, handle)
         )
 
     def failed(self, error: Exception) -> None:
-        """Tell the client that the messages were not stored, or that this is unknown."""
+        """Report to the client that the messages were not stored or that the outcome is unknown."""
         self.handler.broker.rates.put_refused.total += len(self.messages)
         self.deferred.refuse(error)
 
 
-def _answer(
+def _success_response(
     replies: Sequence[MessageReply],
     store_host: bytes,
     queue_id: int,
     unique_id: str,
     recall_handle: str | None,
 ) -> Answer[Any]:
-    """Where the messages are, rendered from a template, as there is one answer per send.
+    """Build the response to a successful send, using a template because every send needs one.
 
-    `transactionId` is the unique id: that is how Java clients learn it.
+    `transactionId` is set to the unique id, because Java clients read the unique id from that
+    field.
     """
-    places = cast("Sequence[tuple[int, int]]", replies)  # one queue stores all of them, or none
+    places = cast("Sequence[tuple[int, int]]", replies)  # All were stored in the same queue.
     ids = records.offset_message_ids(store_host, [position for _offset, position in places])
     offset = places[0][0]
     if recall_handle is not None:

@@ -1,7 +1,7 @@
-"""Where a sent message goes: checks its topic and queue, and refuses the send if they are missing.
+"""Determines the topic and queue for a sent message, and rejects the send if they do not exist.
 
-A topic that does not exist is created from the template that the request names (`TBW102`), if the
-settings and the template allow it; otherwise the send is refused with `TopicNotFound`.
+A missing topic is created from the template that the request names (`TBW102`), if both the settings
+and the template allow it. Otherwise, the send is rejected with `TopicNotFound`.
 
 Source: docs/development/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
@@ -42,24 +42,30 @@ Creation = EnsureTopics | EnsureGroups
 
 @frozen
 class SendTarget:
-    """The topic and queue of a message."""
+    """The topic and queue in which a message will be stored."""
 
     topic: TopicConfig
     queue_id: int
     creations: tuple[Creation, ...] = ()
-    """Commands that have to be proposed before the message, as topic or group do not exist."""
+    """The commands to propose before the message, to create a missing topic or consumer group."""
 
 
 @define(eq=False)
 class TopicChecks:
-    """Finds the targets of messages, and creates missing topics and groups."""
+    """Finds the target of each message, and creates missing topics and consumer groups."""
 
     broker: BrokerContext
     _creating: dict[str, TopicConfig] = field(factory=dict, init=False)
-    """Topics that are proposed and not applied yet: many first messages make one proposal."""
+    """The topics that have been proposed but not yet applied. Concurrent sends to a new topic share
+    one proposal.
+    """
 
     def find_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
-        """Where the message goes. **Raises** the refusal, `TopicNotFound` among others."""
+        """Return the topic and queue for the message.
+
+        **Raises** `TopicNotFound` if the topic does not exist and cannot be created, or another
+        `Refused` error if the message cannot be sent to it.
+        """
         broker, name = self.broker, request.topic
         if not names.producers_may_send(name):
             raise NotPermitted(f"Sending message to topic[{name}] is forbidden.")
@@ -73,12 +79,14 @@ class TopicChecks:
         return SendTarget(topic, self._writable_queue(topic, request.queue_id), (creation,))
 
     def is_new(self, topic: str) -> bool:
-        """Whether the topic is about to be created."""
+        """Check whether the topic is being created."""
         return topic in self._creating
 
     def create(self, creation: Creation) -> None:
-        """Propose a topic or group. If it fails, the messages that follow it in the log are
-        refused."""
+        """Propose the creation of a topic or consumer group.
+
+        If the creation fails, the messages that follow it in the log are rejected.
+        """
         topics = creation.topics if isinstance(creation, EnsureTopics) else ()
         self._creating.update((topic.name, topic) for topic in topics)
 
@@ -89,8 +97,10 @@ class TopicChecks:
         self.broker.proposer.submit(encode_command(creation), completed, completed)
 
     def _from_template_or_refuse(self, request: SendMessage) -> TopicConfig:
-        """The topic to create from the template that the request names. **Raises** `TopicNotFound`
-        if it may not be created."""
+        """Return the topic to create from the template that the request names.
+
+        **Raises** `TopicNotFound` if the topic may not be created automatically.
+        """
         name, config = request.topic, self.broker.config
         error = names.topic_name_error(name)
         if error is not None:
@@ -102,7 +112,7 @@ class TopicChecks:
         return topic_from_template(name, template, queues)
 
     def _writable_queue(self, topic: TopicConfig, queue_id: int) -> int:
-        """The requested queue; a random one if the client leaves the choice to the broker."""
+        """Return the requested queue id, or a random one if the client lets the broker choose."""
         if not topic.writable:
             raise NotPermitted(
                 f"the broker[{self.broker.config.broker_name}] topic[{topic.name}] is read only"
@@ -112,15 +122,16 @@ class TopicChecks:
         if queue_id >= 0:
             return queue_id
         if not topic.write_queues:
-            raise NotPermitted(f"the topic[{topic.name}] has no queue that may be written")
+            raise NotPermitted(f"the topic[{topic.name}] has no writable queues")
         return random.randrange(topic.write_queues)
 
     def _retry_target(self, request: SendMessage, context: RequestContext) -> SendTarget:
-        """The target of a message that a consumer itself sends back to its group's retry topic.
+        """Return the target of a message that a consumer sends directly to its group's retry topic.
 
-        That is the dead-letter topic if the message came back too often, and at once if the group
-        consumes in order: such consumers retry by themselves, and send back only what they give up.
-        A dead letter that an operator sends again goes to the retry topic that its group reads.
+        The target is the dead-letter topic if the message has been retried too often. It is always
+        the dead-letter topic if the consumer group consumes in order, because such consumers retry
+        locally and send back only the messages that they give up on. A dead letter that an operator
+        resends goes to the retry topic that its consumer group reads.
         """
         broker = self.broker
         group_name = request.topic.removeprefix(names.RETRY_PREFIX)
@@ -137,14 +148,14 @@ class TopicChecks:
             topic = topic or retry_topic(group_name, group.retry_queues)
             creations = (EnsureGroups(stamped_ms=broker.now_ms(), groups=(group,)),)
         if is_resent(request):
-            own_topic = props.find(request.properties, props.RETRY_TOPIC) or ""
-            broker.guard.require(context, on_topic(own_topic, LOOK_UP))
-            popped = pop_retry_topic_for(broker, group, request)
-            if popped is None:
+            original_topic = props.find(request.properties, props.RETRY_TOPIC) or ""
+            broker.guard.require(context, on_topic(original_topic, LOOK_UP))
+            pop_topic = pop_retry_topic_for(broker, group, request)
+            if pop_topic is None:
                 return SendTarget(topic, self._writable_queue(topic, request.queue_id), creations)
-            if popped.name not in broker.state.topics:
-                creations += (EnsureTopics(stamped_ms=broker.now_ms(), topics=(popped,)),)
-            return SendTarget(popped, 0, creations)
+            if pop_topic.name not in broker.state.topics:
+                creations += (EnsureTopics(stamped_ms=broker.now_ms(), topics=(pop_topic,)),)
+            return SendTarget(pop_topic, 0, creations)
         retries_max = max_retries(group, request.max_reconsume_times, context)
         in_order = broker.state.locks.consumes_in_order(group_name, broker.now_ms())
         if request.reconsume_times <= retries_max and not in_order:
@@ -158,15 +169,15 @@ class TopicChecks:
 
 
 def max_retries(group: GroupConfig, requested: int | None, context: RequestContext) -> int:
-    """How often a group's message is retried before it becomes a dead letter."""
-    # Clients before 3.5.9 send a default value that means nothing.
+    """Return the number of times that a message is retried before it becomes a dead letter."""
+    # Clients before 3.5.9 send a meaningless default value.
     if requested is not None and context.version >= VERSION_MAX_RECONSUME_TIMES:
         return requested
     return group.retry_max_times
 
 
 def error_of_refused_put(reason: Reason, topic: TopicConfig, queue_id: int) -> Refused:
-    """The refusal of a message whose topic was deleted, or lost the queue, before it was stored."""
+    """Return the error for a message whose topic or queue was removed before it could be stored."""
     if reason is Reason.UNKNOWN_QUEUE:
         return QueueNotFound(topic.name, queue_id, topic.queues)
     return TopicNotFound(topic.name)

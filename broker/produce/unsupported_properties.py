@@ -1,6 +1,7 @@
-"""Refuses messages whose properties ask for a feature that this broker does not have.
+"""Rejects messages whose properties request a feature that this broker does not support.
 
-Storing such a message as an ordinary one would report success for something that did not happen.
+Storing such a message as an ordinary message would report success for something that did not
+happen.
 
 Source: RocketMQ's MessageConst.java, SendMessageProcessor.java and MultiDispatch.java.
 """
@@ -17,16 +18,18 @@ UNSUPPORTED: Final = {
     "INNER_MULTI_DISPATCH": "light message queues. Send the message to each topic instead",
     "__LITE_TOPIC": "lite topics. Use a topic, a tag or a message group instead",
     _PRIORITY: "delivery by priority. Use one topic for each priority instead",
-    "TIMER_DEL_UNIQKEY": "deleting a delayed message with a message. Recall it instead",
+    "TIMER_DEL_UNIQKEY": "deleting a delayed message by sending another message. Recall it instead",
 }
-"""By property: the missing feature, and what to do without it."""
+"""For each property, the unsupported feature and a suggested alternative."""
 
 
 def check_supported(properties: Mapping[str, str]) -> None:
-    """**Raises** `IllegalMessage` for a property that would be ignored.
+    """Check that the broker supports all of a message's properties.
 
-    The priority of a message that was sent over gRPC is accepted: that protocol returns it to
-    consumers as a field of the message (docs/grpc.md).
+    A priority is accepted on a message that was sent over gRPC, because that protocol returns it to
+    consumers as a message field (see docs/grpc.md).
+
+    **Raises** `IllegalMessage` if a property would be ignored.
     """
     for key, feature in UNSUPPORTED.items():
         if key in properties and not (key == _PRIORITY and _FROM_PROXY in properties):
