@@ -1,2 +1,4 @@
-"""Push and pull consumption: pulls, long polls, offsets, queue locks, queue assignment and
-retries."""
+"""Handlers for push and pull consumers.
+
+This package covers pulls, long polls, consumer offsets, queue locks, queue assignment and retries.
+"""

@@ -1,11 +1,13 @@
-"""Queue assignment: which queues each consumer of a group gets, if the broker decides it; and
-whether the group pulls or pops a topic.
+"""Broker-side queue assignment, and the request mode (pull or pop) of each consumer group and
+topic.
 
-Every member answers, from its own table of connected clients and from the replicated request modes.
-It learns the queues of other broker groups from the name servers. If this member does not know the
-client yet, or no name server answers, the answer is empty and the client keeps its queues.
+Any member can compute an assignment, using its own table of connected clients and the replicated
+request modes. It gets the queues of other broker groups from the name servers. If the member does
+not know the client yet, or no name server responds, the response is empty and the client keeps its
+current queues.
 
-For pulls the result is what consumers would compute themselves, so a group may contain both kinds.
+In pull mode the broker computes the same assignment as a consumer would, so a consumer group can
+mix broker-side and client-side assignment.
 
 Source: docs/development/protocol/transactions-delays-pop.md; QueryAssignmentProcessor.java.
 """
@@ -45,18 +47,18 @@ _UNSET: Final = Mode()
 
 @define(eq=False)
 class AssignmentHandler:
-    """Codes 400 to 402."""
+    """Handles requests for queue assignments and request modes (codes 400 to 402)."""
 
     broker: BrokerContext
     topic_queues: TopicQueues
 
     @handles(QueryAssignment)
     async def assignment(self, request: QueryAssignment, context: RequestContext) -> Answer[None]:
-        """The client's queues of a topic."""
-        asked = decode_body(AssignmentQuestion, context.frame.body)
-        mode = self.broker.state.request_modes.get(asked.topic, asked.consumer_group) or _UNSET
-        queues = await self.topic_queues.of(asked.topic)
-        share = None if queues is None else self._share(asked, queues, mode)
+        """Return the queues of a topic that are assigned to the client."""
+        query = decode_body(AssignmentQuestion, context.frame.body)
+        mode = self.broker.state.request_modes.get(query.topic, query.consumer_group) or _UNSET
+        queues = await self.topic_queues.of(query.topic)
+        share = None if queues is None else self._assigned_queues(query, queues, mode)
         if share is None:
             return Answer(body=encode_body(Assignments()))
         assignments = tuple(
@@ -74,25 +76,27 @@ class AssignmentHandler:
     def set_mode(
         self, request: SetRequestMode, context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Let a group pull a topic or pop it. Its consumers follow when they ask for their queues
-        next."""
+        """Set whether a consumer group pulls or pops a topic.
+
+        The consumers switch to the new mode the next time they request their assignment.
+        """
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
-        wanted = decode_body(RequestMode, context.frame.body)
-        if names.is_retry_topic(wanted.topic):
+        requested = decode_body(RequestMode, context.frame.body)
+        if names.is_retry_topic(requested.topic):
             raise NotPermitted("retry topic is not allowed to set mode")
         command = commands.SetRequestMode(
             stamped_ms=self.broker.now_ms(),
-            topic=wanted.topic,
-            group=wanted.consumer_group,
-            mode=wanted.mode,
-            pop_share_queues=wanted.pop_share_queue_num,
+            topic=requested.topic,
+            group=requested.consumer_group,
+            mode=requested.mode,
+            pop_share_queues=requested.pop_share_queue_num,
         )
         return self.broker.proposer.propose_and_respond([command], context)
 
     @handles(GetRequestModes)
     def modes(self, request: GetRequestModes, context: RequestContext) -> Answer[None]:
-        """All request modes that were set."""
+        """Return all request modes that have been set."""
         table: dict[str, dict[str, RequestMode]] = {}
         for topic, group, mode, shared in self.broker.state.request_modes.state():
             table.setdefault(topic, {})[group] = RequestMode(
@@ -100,22 +104,24 @@ class AssignmentHandler:
             )
         return Answer(body=encode_body(RequestModes(message_request_mode_map=table)))
 
-    def _share(
-        self, asked: AssignmentQuestion, queues: Sequence[Queue], mode: Mode
+    def _assigned_queues(
+        self, query: AssignmentQuestion, queues: Sequence[Queue], mode: Mode
     ) -> Sequence[Queue] | None:
-        """The client's queues; None if they cannot be determined."""
-        if asked.message_model is MessageModel.BROADCASTING:
+        """Return the client's queues, or None if they cannot be determined."""
+        if query.message_model is MessageModel.BROADCASTING:
             return queues
-        group = self.broker.client_table.consumer_group(asked.consumer_group)
-        if group is None or asked.client_id not in group.clients:
+        group = self.broker.client_table.consumer_group(query.consumer_group)
+        if group is None or query.client_id not in group.clients:
             return None
-        share = _STRATEGIES.get(asked.strategy_name)
-        if share is None:
+        strategy = _STRATEGIES.get(query.strategy_name)
+        if strategy is None:
             return None
         consumers = sorted(group.clients)
         if mode.mode == POP:
-            return shared_by_pop(queues, consumers, asked.client_id, mode.pop_share_queues, share)
-        return share(queues, consumers, asked.client_id)
+            return shared_by_pop(
+                queues, consumers, query.client_id, mode.pop_share_queues, strategy
+            )
+        return strategy(queues, consumers, query.client_id)
 
 
 Share = Callable[[Sequence[Queue], Sequence[str], str], Sequence[Queue]]
@@ -124,17 +130,20 @@ Share = Callable[[Sequence[Queue], Sequence[str], str], Sequence[Queue]]
 def shared_by_pop(
     queues: Sequence[Queue], consumers: Sequence[str], consumer: str, shared: int, share: Share
 ) -> Sequence[Queue]:
-    """A consumer pops its own queues and those of the `shared` consumers behind it, so that a slow
-    consumer does not delay its messages. If that covers all consumers, it pops all queues."""
+    """Return the queues that a consumer should pop.
+
+    A consumer pops its own queues and those of the next `shared` consumers, so that a slow consumer
+    does not delay the messages in its queues. If that covers all consumers, it pops all queues.
+    """
     if shared <= 0 or shared >= len(consumers) - 1:
         return [Queue(queue.topic, queue.broker, ANY_QUEUE) for queue in queues]
-    place = consumers.index(consumer)
-    if len(consumers) > len(queues):  # more consumers than queues: each gets one queue all the same
-        return [sorted(queues)[place % len(queues)]] if queues else []
+    index = consumers.index(consumer)
+    if len(consumers) > len(queues):  # Every consumer gets a queue, even if it has to share it.
+        return [sorted(queues)[index % len(queues)]] if queues else []
     ring = (*consumers, *consumers)
     return [
         queue
-        for other in ring[place : place + shared + 1]
+        for other in ring[index : index + shared + 1]
         for queue in share(queues, consumers, other)
     ]
 

@@ -1,4 +1,7 @@
-"""Logs a warning for tag filters that probably select nothing, once for each group and topic."""
+"""Warnings about tag filters that probably match no messages.
+
+Each warning is logged once per consumer group and topic.
+"""
 
 from typing import Final
 
@@ -11,19 +14,21 @@ from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 log = structlog.get_logger()
 
 CHECKED_MAX: Final = 50_000
-"""Subscriptions that are remembered, by their hash; when there are more, all are checked again."""
+"""The maximum number of subscription hashes to remember. When the limit is reached, the set is
+cleared and all subscriptions are checked again.
+"""
 
 
 @define(eq=False)
 class FilterWarnings:
-    """One instance serves the whole member."""
+    """Warns about suspicious tag filters. Each member has a single instance."""
 
     _checked: set[int] = field(factory=set, init=False)
 
     def check(
         self, group: str, topic: str, expression_type: str | None, expression: str | None
     ) -> None:
-        """Examine a subscription of a heartbeat, a pull or a pop."""
+        """Check a subscription from a heartbeat, a pull or a pop, and warn if it looks wrong."""
         if not expression or expression == "*":
             return
         key = hash((group, topic, expression_type, expression))

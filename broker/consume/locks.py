@@ -1,8 +1,8 @@
-"""Queue locks: one consumer of a group at a time may consume a queue, which makes consuming in
-order possible.
+"""Queue locks, which make ordered consumption possible.
 
-Locks are part of the replicated state: a change of leader neither frees a queue in use nor keeps a
-free one locked. A client gets a lock once that is durable at a quorum.
+A lock ensures that only one consumer in a consumer group consumes a queue at a time. Locks are part
+of the replicated state, so a leader change neither unlocks a queue that is in use nor leaves a
+released queue locked. A lock is granted once it is durable on a quorum.
 
 Source: docs/development/protocol/consuming.md; AdminBrokerProcessor.java,
 RebalanceLockManager.java.
@@ -28,28 +28,30 @@ from dledger_py.remoting.commands.locks import (
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext, handles
 
-QUEUES_MAX: Final = 65_536  # limit of one request, and of a topic
-CLIENT_ID_CHARACTERS_MAX: Final = 1024  # address, process, unit name; stored with each lock
+QUEUES_MAX: Final = 65_536  # per request; also the queue limit of a topic
+CLIENT_ID_CHARACTERS_MAX: Final = 1024  # The client id is stored with every lock.
 
 
 @define(eq=False)
 class LockHandler:
-    """Codes 41 and 42."""
+    """Handles requests to lock and unlock queues (codes 41 and 42)."""
 
     broker: BrokerContext
 
     @handles(LockQueues)
     def lock(self, request: LockQueues, context: RequestContext) -> DeferredResponse[Any]:
-        """Lock queues for a client. The answer names the queues it owns; if some are missing, it
-        asks again in 20 s."""
+        """Lock queues for a client, and respond with the queues that it owns.
+
+        If the client did not get all the queues it requested, it tries again after 20 s.
+        """
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        asked = self._asked(context)
-        group = asked.consumer_group
+        lock_request = self._parse_request(context)
+        group = lock_request.consumer_group
         if group not in broker.state.groups:
-            # The group's first pull creates it. Behind Apache's proxy no heartbeat comes before
-            # this request.
+            # An unknown consumer group is accepted, because its first pull will create it. Apache's
+            # proxy sends no heartbeat before this request.
             error = names.group_name_error(group)
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
@@ -66,8 +68,8 @@ class LockHandler:
         command = commands.LockQueues(
             stamped_ms=broker.now_ms(),
             group=group,
-            owner=asked.client_id,
-            queues=self._ours(asked),
+            owner=lock_request.client_id,
+            queues=self._local_queues(lock_request),
         )
         broker.proposer.propose(command, replied, deferred.refuse)
         return deferred
@@ -76,33 +78,35 @@ class LockHandler:
     def unlock(
         self, request: UnlockQueues, context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Unlock queues; succeeds even if the client did not own them."""
+        """Unlock queues. The request succeeds even if the client did not own them."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        asked = self._asked(context)
+        unlock_request = self._parse_request(context)
         command = commands.UnlockQueues(
             stamped_ms=broker.now_ms(),
-            group=asked.consumer_group,
-            owner=asked.client_id,
-            queues=self._ours(asked),
+            group=unlock_request.consumer_group,
+            owner=unlock_request.client_id,
+            queues=self._local_queues(unlock_request),
         )
         return broker.proposer.propose_and_respond([command], context)
 
-    def _asked(self, context: RequestContext) -> QueuesOfClient:
-        asked = decode_body(QueuesOfClient, context.frame.body)
-        if not 0 < len(asked.client_id) <= CLIENT_ID_CHARACTERS_MAX:
+    def _parse_request(self, context: RequestContext) -> QueuesOfClient:
+        body = decode_body(QueuesOfClient, context.frame.body)
+        if not 0 < len(body.client_id) <= CLIENT_ID_CHARACTERS_MAX:
             raise InvalidParameter(
-                f"a clientId of {len(asked.client_id)} characters:"
-                f" 1 to {CLIENT_ID_CHARACTERS_MAX} are possible"
+                f"clientId must have 1 to {CLIENT_ID_CHARACTERS_MAX} characters, but it has "
+                f"{len(body.client_id)}"
             )
-        if len(asked.mq_set) > QUEUES_MAX:
-            raise InvalidParameter(f"{len(asked.mq_set)} queues: at most {QUEUES_MAX} at a time")
-        return asked
+        if len(body.mq_set) > QUEUES_MAX:
+            raise InvalidParameter(
+                f"the request lists {len(body.mq_set)} queues, but the limit is {QUEUES_MAX}"
+            )
+        return body
 
-    def _ours(self, asked: QueuesOfClient) -> tuple[Queue, ...]:
+    def _local_queues(self, body: QueuesOfClient) -> tuple[Queue, ...]:
         return tuple(
             (queue.topic, queue.queue_id)
-            for queue in asked.mq_set
+            for queue in body.mq_set
             if queue.broker_name == self.broker.config.broker_name
         )

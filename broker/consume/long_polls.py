@@ -1,17 +1,21 @@
-"""Long polls: holds pulls until a message arrives for them.
+"""Long polling, which suspends a pull until a message arrives for it.
 
-A pull that found no new message is *held* until a message arrives that its filter may match, until
-its topic or this member's role changes, until its consumer leaves, or until the client's waiting
-time is over. Each ends the same way: the pull runs once more and may not wait again, so one place
-decides what a pull is answered. When the connection ends, its pulls are dropped.
+A pull that finds no new message is suspended (`HeldPull`). It is resumed when a message arrives
+that may match its filter, when its topic or this member's role changes, when its consumer leaves,
+or when the client's timeout expires. In every case the pull runs once more and is not allowed to
+wait again, so the response is always decided by the same code. When a connection closes, its pulls
+are dropped.
 
-Pops wait in another instance: for any queue of a topic (`ANY_QUEUE`), and in several places at
-once, as several pulls of which the first to be woken releases the others.
+Pops use a separate `LongPolls` instance. A pop can wait for any queue of a topic (`ANY_QUEUE`). It
+can also wait on several keys at the same time: it then has one `HeldPull` per key, and the first to
+be resumed releases the others.
 
-If an event ends many waits, `RUN_AT_ONCE_MAX` pulls run at once. The others are postponed to `run`,
-so that the event loop can serve other requests in between.
+If one event wakes many pulls, only `RUN_AT_ONCE_MAX` of them run immediately. The rest are left to
+the `run` task, so that the event loop can serve other requests in between.
 
-Deadlines are on a monotonic clock. Source: docs/development/protocol/consuming.md .
+Deadlines use a monotonic clock.
+
+Source: docs/development/protocol/consuming.md.
 """
 
 import heapq
@@ -23,16 +27,16 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-HELD_MAX: Final = 100_000  # one per (client, queue): 2,000 clients with 50 queues each
-HOLD_MS_MAX: Final = 100_000  # clients ask for 15 to 20 s; silent connections are closed at 120 s
-ANY_QUEUE: Final = -1  # pops that take messages of any queue of a topic wait here
-RUN_AT_ONCE_MAX: Final = 64  # some milliseconds: each reads up to 256 KB
-ENDED_MAX: Final = 1_024  # ended pulls that the deadline heap may have beyond as many held ones
+HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
+HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
+ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
+RUN_AT_ONCE_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
+ENDED_MAX: Final = 1_024  # slack for finished pulls before the deadline heap is compacted
 
 
 @frozen(kw_only=True)
 class LongPollStatistics:
-    """Pulls held now; pulls that messages and that deadlines have ended since the start."""
+    """Counts of the pulls that are suspended, and of those woken or timed out since startup."""
 
     held: int
     woken: int
@@ -41,10 +45,11 @@ class LongPollStatistics:
 
 @define(eq=False, kw_only=True)
 class HeldPull:
-    """A waiting pull. `resume` runs it a second time.
+    """A suspended pull. Calling `resume` runs it a second time.
 
-    `tag_codes` is its tag filter; None for all messages. A pull with another filter has
-    `has_match`, which checks what has arrived since the last call, and may return True in doubt.
+    `tag_codes` is the pull's tag filter, or None if any tag matches. A pull with another kind of
+    filter sets `has_match`, which checks the messages that have arrived since its last call.
+    `has_match` may return True when it is unsure.
     """
 
     topic: str
@@ -52,29 +57,29 @@ class HeldPull:
     deadline_ms: int
     tag_codes: frozenset[int] | None
     owner: int
-    """The id of its connection."""
+    """The id of the connection on which the pull arrived."""
     resume: Callable[[], None]
     has_match: Callable[[], bool] | None = None
     expired: bool = False
-    """Whether its waiting time is over."""
+    """Whether the pull has timed out."""
     ended: bool = False
     group: str = ""
-    """Its consumer group."""
+    """The consumer group that sent the pull."""
     subscribed_topic: str = ""
-    """The topic that the request names, if it waits for another one."""
+    """The topic named in the request, if the pull is waiting on a different topic."""
 
 
 @define(eq=False)
 class LongPolls:
-    """All held pulls of this member."""
+    """Tracks the suspended pulls of this member."""
 
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
-    """In the order in which they came, without postponed ones."""
+    """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
-    """For each topic, the queues for which a pull was held since the topic last changed."""
+    """For each topic, the queues on which a pull has waited since the topic last changed."""
     _by_deadline: list[tuple[int, int, HeldPull]] = field(factory=list)
     _by_owner: dict[int, dict[str, set[HeldPull]]] = field(factory=dict)
-    """By connection and consumer group."""
+    """The pulls, keyed by connection id and then by consumer group."""
     _postponed: deque[HeldPull] = field(factory=deque)
     _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot)
     _sequence: int = 0
@@ -83,25 +88,25 @@ class LongPolls:
     _expired: int = 0
 
     def has_room(self) -> bool:
-        """Whether one more pull may be held; if not, it is answered at once."""
+        """Check whether there is room to suspend another pull."""
         return self._held < HELD_MAX
 
     def waits(self, topic: str, queue_id: int) -> bool:
-        """Whether a pull waits for this queue."""
+        """Check whether any pull is waiting on this queue."""
         return (topic, queue_id) in self._by_queue
 
     @property
     def busy(self) -> bool:
-        """Whether any pull is held."""
+        """Whether any pull is suspended."""
         return bool(self._by_queue or self._postponed)
 
     def count(self, group: str, topic: str, queue_id: int) -> int:
-        """How many pops of a group wait for this queue."""
+        """Return the number of pops from a consumer group that are waiting on this queue."""
         waiting = self._by_queue.get((topic, queue_id), ())
         return sum(pull.group == group for pull in waiting)
 
     def hold(self, pull: HeldPull) -> None:
-        """Hold the pull until one of the events happens."""
+        """Suspend the pull until it is woken, times out or is dropped."""
         self._by_queue.setdefault((pull.topic, pull.queue_id), {})[pull] = None
         self._queue_ids[pull.topic].add(pull.queue_id)
         self._by_owner.setdefault(pull.owner, {}).setdefault(pull.group, set()).add(pull)
@@ -109,54 +114,54 @@ class LongPolls:
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
         self._held += 1
         if len(self._by_deadline) > 2 * self._held + ENDED_MAX:
-            # On a busy queue, pulls end long before their deadlines: remove them before those.
+            # On a busy queue, pulls finish long before their deadlines, so remove them from the
+            # heap early.
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
             heapq.heapify(self._by_deadline)
 
     def wake(self, topic: str, queue_id: int, tags_codes: Iterable[int]) -> None:
-        """Messages with these tag hashes were added to the queue: resume the pulls that they
-        match."""
+        """Resume the pulls that match new messages in a queue, given the messages' tag hashes."""
         waiting = self._by_queue.pop((topic, queue_id), None)
         if waiting is None:
             return
         codes = frozenset(tags_codes)
-        wanted = [
+        matched = [
             pull
             for pull in waiting
             if pull.tag_codes is None or not pull.tag_codes.isdisjoint(codes)
         ]
-        for pull in wanted[RUN_AT_ONCE_MAX:]:
+        for pull in matched[RUN_AT_ONCE_MAX:]:
             del waiting[pull]
             self._postpone(pull)
-        wanted = [
-            pull for pull in wanted[:RUN_AT_ONCE_MAX] if pull.has_match is None or pull.has_match()
+        matched = [
+            pull for pull in matched[:RUN_AT_ONCE_MAX] if pull.has_match is None or pull.has_match()
         ]
-        for pull in wanted:
+        for pull in matched:
             del waiting[pull]
         if waiting:
             self._by_queue[topic, queue_id] = waiting
-        for pull in wanted:
+        for pull in matched:
             self._end_wait(pull)
 
     def wake_topics(self, topics: Collection[str]) -> None:
-        """These topics were changed or deleted: resume their pulls."""
+        """Resume the pulls on topics that have been changed or deleted."""
         for topic in topics:
             for queue_id in sorted(self._queue_ids.pop(topic, ())):
                 self._end_waits(self._by_queue.pop((topic, queue_id), ()))
 
     def wake_all(self) -> None:
-        """Resume every held pull, as the member's role has changed."""
+        """Resume all suspended pulls because the member's role has changed."""
         queues, self._by_queue = self._by_queue, {}
         self._end_waits(pull for waiting in queues.values() for pull in waiting)
 
     def end_all(self) -> None:
-        """Resume every held pull now, as the member stops."""
+        """Resume all suspended pulls immediately because the member is shutting down."""
         self.wake_all()
         while self._postponed:
             self._end_wait(self._postponed.popleft())
 
     async def run(self, flush: Callable[[], None]) -> None:
-        """Resume postponed pulls, until cancelled. `flush` sends their answers."""
+        """Resume postponed pulls until cancelled, calling `flush` to send their responses."""
         while True:
             while self._postponed:
                 self.run_postponed()
@@ -165,7 +170,10 @@ class LongPolls:
             await self._wakeups.park()
 
     def run_postponed(self) -> None:
-        """Resume some of the postponed pulls. A pull whose message is gone by now is held again."""
+        """Resume one batch of postponed pulls.
+
+        A pull that no longer has a matching message is suspended again.
+        """
         for _ in range(min(RUN_AT_ONCE_MAX, len(self._postponed))):
             pull = self._postponed.popleft()
             if pull.ended or pull.has_match is None or pull.has_match():
@@ -175,21 +183,26 @@ class LongPolls:
                 self._by_queue.setdefault((pull.topic, pull.queue_id), {})[pull] = None
 
     def release(self, pull: HeldPull) -> None:
-        """The request was answered by another way: forget this pull. Does nothing if it has
-        ended."""
+        """Forget a pull whose request has been completed elsewhere.
+
+        This does nothing if the pull has already finished.
+        """
         if pull.ended:
             return
         self._remove_from_queue(pull)
         self._forget(pull)
 
     def drop(self, owner: int) -> None:
-        """The connection has ended: forget its pulls."""
+        """Forget the pulls of a connection that has closed."""
         for pull in [pull for pulls in self._by_owner.get(owner, {}).values() for pull in pulls]:
             self._remove_from_queue(pull)
             self._forget(pull)
 
     def end_of_group(self, owner: int, group: str, kept_topics: Collection[str] = ()) -> None:
-        """A connection has left a group, or all of its topics but these: resume its pulls."""
+        """Resume a connection's pulls for a consumer group, except those on `kept_topics`.
+
+        Call this when the consumer leaves the group or unsubscribes from topics.
+        """
         pulls = [
             pull
             for pull in self._by_owner.get(owner, {}).get(group, ())
@@ -200,7 +213,7 @@ class LongPolls:
         self._end_waits(pulls)
 
     def expire(self, now_ms: int) -> None:
-        """Resume the pulls whose waiting time is over."""
+        """Resume the pulls that have timed out."""
         heap = self._by_deadline
         expired = []
         while heap and (heap[0][2].ended or heap[0][0] <= now_ms):
@@ -212,11 +225,11 @@ class LongPolls:
         self._end_waits(expired)
 
     def statistics(self) -> LongPollStatistics:
-        """For metrics."""
+        """Return the counters that are exported as metrics."""
         return LongPollStatistics(held=self._held, woken=self._woken, expired=self._expired)
 
     def _end_waits(self, pulls: Iterable[HeldPull]) -> None:
-        """Resume these pulls whatever their filter: the first at once, the others postponed."""
+        """Resume the pulls regardless of their filters, postponing all but the first batch."""
         pulls = iter(pulls)
         for pull in list(islice(pulls, RUN_AT_ONCE_MAX)):
             self._end_wait(pull)
@@ -229,7 +242,7 @@ class LongPolls:
         self._wakeups.unpark()
 
     def _end_wait(self, pull: HeldPull) -> None:
-        if not pull.ended:  # a pull resumed before may have released this one
+        if not pull.ended:  # A pull that was resumed earlier may have released this one.
             self._forget(pull)
             if pull.expired:
                 self._expired += 1
@@ -238,7 +251,7 @@ class LongPolls:
             pull.resume()
 
     def _remove_from_queue(self, pull: HeldPull) -> None:
-        """Does nothing if the pull is postponed."""
+        """Remove the pull from its queue's waiters. This does nothing for a postponed pull."""
         key = (pull.topic, pull.queue_id)
         waiting = self._by_queue.get(key)
         if waiting is not None:
@@ -249,9 +262,9 @@ class LongPolls:
     def _forget(self, pull: HeldPull) -> None:
         pull.ended = True
         self._held -= 1
-        of_owner = self._by_owner[pull.owner]
-        of_owner[pull.group].discard(pull)
-        if not of_owner[pull.group]:
-            del of_owner[pull.group]
-        if not of_owner:
+        by_group = self._by_owner[pull.owner]
+        by_group[pull.group].discard(pull)
+        if not by_group[pull.group]:
+            del by_group[pull.group]
+        if not by_group:
             del self._by_owner[pull.owner]

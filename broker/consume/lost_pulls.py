@@ -1,16 +1,18 @@
-"""Restarts the pulls that a Go consumer has lost with its previous connection.
+"""Restarts the pulls that a Go consumer lost when its previous connection broke.
 
-Go's client does not fail an open request when its connection breaks. After a member has died it
-waits 30 s for each held pull, although it reaches another member through the stable address within
-5 s, to commit its offsets. No request makes it pull again, but a rebalance does. So this member
-leaves the consumer out of its own consumer list for a moment: it gives up its queues, takes them
-again, and starts new pulls. The other consumers of the group see no change.
+The Go client does not fail outstanding requests when its connection breaks. After a member dies,
+the client waits 30 s for each suspended pull, even though it reaches another member through the
+stable address within 5 s to commit its offsets. No request can make it pull again, but a rebalance
+can. This member therefore briefly omits the consumer from the consumer list that it sends to that
+consumer. The consumer releases its queues, acquires them again, and starts new pulls. The other
+consumers in the consumer group see no change.
 
-The C++ client loses its pulls too, but must not be treated in this way: release 1.0.1 never pulls
-again from a queue that it gave up while a pull was lost.
+The C++ client also loses its pulls, but this workaround must not be applied to it. Release 1.0.1
+never pulls again from a queue that it released while a pull was lost.
 
-A consumer that takes a queue first queries its offset. A commit without such a query on the same
-connection therefore shows a consumer that took the queue on an earlier connection.
+A consumer queries its offset whenever it acquires a queue. An offset commit with no earlier query
+on the same connection therefore shows that the consumer acquired the queue on a previous
+connection.
 
 See also: docs/decisions/stable-address.md.
 """
@@ -29,23 +31,27 @@ from dledger_py.remoting.commands.heartbeats import ConsumeType
 from dledger_py.remoting.router import Connection, RequestContext
 
 OTHER_CONSUMER: Final = "restarting-lost-pulls"
-"""The only id in the list of a consumer that is left out."""
+"""The placeholder id that makes up the whole consumer list while a consumer is being omitted."""
 
-LEFT_OUT_S: Final = 0.1  # enough for a rebalance; a slower client gets another attempt
+LEFT_OUT_S: Final = 0.1  # Long enough for a rebalance. A slower client gets another attempt.
 RETAKE_S: Final = 0.4
 ATTEMPTS_MAX: Final = 8
-"""A client gets the list from any one of the topic's broker groups, so an attempt can miss."""
+"""The maximum number of restart attempts. An attempt can fail because the client may request the
+consumer list from any of the topic's broker groups.
+"""
 
 PLANNED_S: Final = 10.0
-"""How long after another member's planned stop its consumers take to commit here. They have lost no
-pulls, and a restart would cost an orderly consumer another three seconds."""
+"""The time within which consumers commit to this member after another member's planned shutdown.
+These consumers have not lost any pulls, and a restart would delay an orderly consumer by another
+three seconds.
+"""
 
-_CONSUMERS: Final = "consumers that may have lost pulls"  # attribute of a connection, by group
+_CONSUMERS: Final = "consumers that may have lost pulls"  # the key of a connection attribute
 
 
 @define(eq=False)
 class _Consumer:
-    """One consumer group on one connection."""
+    """The state of one consumer group on one connection."""
 
     known_topics: set[str] = field(factory=set)
     stalled_topics: set[str] = field(factory=set)
@@ -55,7 +61,10 @@ class _Consumer:
 
 @define(eq=False)
 class LostPulls(SupervisedTask):
-    """It has an effect only while its task runs, which is so with a stable address."""
+    """Detects consumers that have lost their pulls, and makes them rebalance.
+
+    This class has no effect unless its task is running, which requires a stable address.
+    """
 
     client_table: ClientTable
     _nursery: trio.Nursery | None = field(default=None, init=False)
@@ -69,17 +78,17 @@ class LostPulls(SupervisedTask):
                 self._nursery = None
 
     def member_left(self, *, planned: bool) -> None:
-        """Another member has stopped or failed, so its consumers are about to arrive here."""
+        """Record that another member has stopped or failed, so its consumers will connect here."""
         self._planned_until = trio.current_time() + PLANNED_S if planned else -inf
 
     def offset_queried(self, context: RequestContext, group: str, topic: str) -> None:
-        """The consumer takes a queue of this topic, and is about to pull from it."""
+        """Record that the consumer has acquired a queue of this topic and is about to pull."""
         if (consumer := self._consumer(context, group, topic)) is not None:
             consumer.known_topics.add(topic)
             consumer.stalled_topics.discard(topic)
 
     def offset_committed(self, context: RequestContext, group: str, topic: str) -> None:
-        """Restart the consumer's pulls if it took its queues on another connection."""
+        """Restart the consumer's pulls if it acquired its queues on another connection."""
         consumer = self._consumer(context, group, topic)
         if consumer is None or topic in consumer.known_topics:
             return
@@ -93,12 +102,15 @@ class LostPulls(SupervisedTask):
             self._nursery.start_soon(_restart, context.connection, group, consumer)
 
     def is_left_out(self, connection: Connection, group: str) -> bool:
-        """Whether this connection gets `OTHER_CONSUMER` as the group's list at the moment."""
+        """Check whether this connection currently gets `OTHER_CONSUMER` as its consumer list."""
         consumer: _Consumer | None = connection.attributes.get(_CONSUMERS, {}).get(group)
         return consumer is not None and consumer.is_left_out
 
     def _consumer(self, context: RequestContext, name: str, topic: str) -> _Consumer | None:
-        """None unless the request comes directly from a push consumer that can lose pulls."""
+        """Return the state of the consumer that sent the request.
+
+        Return None unless the request comes directly from a push consumer that can lose pulls.
+        """
         frame = context.frame
         if self._nursery is None or frame.language != "GO" or FORWARDED_BY in frame.fields:
             return None

@@ -1,7 +1,8 @@
-"""Gathers the offsets that consumers commit, and proposes many of them as one log entry.
+"""Batches consumer offset commits, so that many of them share one log entry.
 
-Every client commits every few seconds for each of its queues, mostly without waiting for an answer,
-and each pull may carry a commit too. One log entry for each would cost more than the messages.
+Every client commits the offset of each of its queues every few seconds, usually without waiting for
+a response, and any pull can also carry a commit. Writing a log entry per commit would cost more
+than writing the messages.
 """
 
 from collections.abc import Callable
@@ -14,24 +15,27 @@ from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 
-GATHER_MS: Final = 50  # RocketMQ flushes its offset file every 5 s; a crash may not cost as much
+GATHER_MS: Final = 50  # A crash loses far less than RocketMQ's flush interval of 5 s.
 GATHERED_MAX: Final = 1_000  # offsets per entry
 
 Answered = Callable[[Exception | None], None]
-"""Called with None, or with what to tell the client instead."""
+"""A callback that receives None on success, or the error to send to the client."""
 
 
 @define(eq=False)
 class OffsetCommits:
-    """Offsets wait for `GATHER_MS` at most, or until a client waits for the answer. Of one queue
-    the newest offset counts."""
+    """Collects offset commits and proposes them in batches.
+
+    A batch is proposed after at most `GATHER_MS`, or sooner if a client is waiting for a response.
+    If a queue's offset is committed several times, the latest commit wins.
+    """
 
     _proposer: Proposer
     _now_ms: Callable[[], int]
     _monotonic_ms: Callable[[], int]
     _pipeline: Pipeline = field(init=False)
     gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
-    """By group, topic and queue id."""
+    """The offsets in the current batch, keyed by consumer group, topic and queue id."""
     _waiting: list[Answered] = field(factory=list, init=False)
     _since_ms: int = field(default=0, init=False)
 
@@ -41,10 +45,10 @@ class OffsetCommits:
     def add(
         self, group: str, topic: str, queue_id: int, offset: int, answered: Answered | None = None
     ) -> None:
-        """Commit the offset that the group goes on from.
+        """Commit the offset from which the consumer group will continue.
 
-        With `answered` it is proposed at the end of this event-loop iteration, and `answered` is
-        called once that is durable at a quorum and applied.
+        If `answered` is given, the commit is proposed at the end of this event-loop iteration, and
+        `answered` is called once it is durable on a quorum and applied.
         """
         if not self.gathered:
             self._since_ms = self._monotonic_ms()
@@ -55,10 +59,10 @@ class OffsetCommits:
             self.propose()
 
     def end_reset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """End a reset, as the group's consumers go on from the offset that an operator set.
+        """Complete an offset reset, because the consumers have moved to the new offset.
 
-        Offsets committed before are void (`state.resets`), so they go into the log first. If the
-        command is refused, the next pull ends the reset.
+        The reset invalidates earlier offset commits (see `state.resets`), so they must be proposed
+        first. If the command is rejected, the next pull completes the reset.
         """
         if self.gathered:
             self.propose()
@@ -69,18 +73,23 @@ class OffsetCommits:
 
     @property
     def pending(self) -> bool:
-        """Whether there are commits that the replicated state does not have yet."""
+        """Whether any commits have not yet been applied to the replicated state."""
         return bool(self.gathered) or self._pipeline.in_flight > 0
 
     def propose_if_due(self) -> None:
-        """Called at the end of an event-loop iteration: proposes offsets that a client waits for,
-        or that have waited long enough."""
+        """Propose the batch if a client is waiting for it or it has reached its maximum age.
+
+        This is called at the end of each event-loop iteration.
+        """
         if self._waiting or (self.gathered and self._monotonic_ms() - self._since_ms >= GATHER_MS):
             self.propose()
 
     def propose(self, answered: Answered | None = None) -> None:
-        """Propose all gathered offsets, even if there are none: `answered` is called when every
-        commit so far is applied, or certainly never will be."""
+        """Propose the current batch, even if it is empty.
+
+        `answered` is called once every earlier commit has either been applied or can no longer be
+        applied.
+        """
         if answered is not None:
             self._waiting.append(answered)
         commits = tuple((*key, offset) for key, offset in self.gathered.items())
@@ -88,8 +97,8 @@ class OffsetCommits:
         self.gathered, self._waiting = {}, []
 
         def answer_all(error: Exception | None) -> None:
-            for answer in waiting:
-                answer(error)
+            for callback in waiting:
+                callback(error)
 
         command = CommitOffsets(stamped_ms=self._now_ms(), commits=commits)
         self._pipeline.propose(encode_command(command), lambda _reply: answer_all(None), answer_all)

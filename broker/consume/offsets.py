@@ -1,7 +1,8 @@
-"""Consumer offsets, and the ends of queues.
+"""Handlers for consumer offsets and for the first and last offsets of queues.
 
-Only the leader answers commits and the two requests whose outdated answer would rewind a consumer
-(codes 14 and 30). Every member answers the others from what it has applied.
+Only the leader handles offset commits and the two queries for which a stale response would rewind a
+consumer (codes 14 and 30). Any member handles the other queries, using the state that it has
+applied.
 
 Source: docs/development/protocol/consuming.md; ConsumerManageProcessor.java.
 """
@@ -34,7 +35,7 @@ ReadBarrier = Callable[[Callable[[object], None]], None]
 
 @define(eq=False)
 class OffsetHandler:
-    """Codes 14, 15, 29, 30, 31 and 32."""
+    """Handles offset commits and offset queries (codes 14, 15, 29, 30, 31 and 32)."""
 
     broker: BrokerContext
 
@@ -42,8 +43,7 @@ class OffsetHandler:
     def commit(
         self, request: UpdateConsumerOffset, context: RequestContext
     ) -> Answer[None] | DeferredResponse[None]:
-        """Store the offset that the group goes on from. Answered once that is durable at a
-        quorum."""
+        """Store a consumer group's offset, and respond once it is durable on a quorum."""
         broker = self.broker
         broker.lost_pulls.offset_committed(context, request.consumer_group, request.topic)
         if not broker.leadership.leads:
@@ -71,8 +71,10 @@ class OffsetHandler:
     def committed(
         self, request: QueryConsumerOffset, context: RequestContext
     ) -> Answer[OffsetReply] | DeferredResponse[OffsetReply]:
-        """The offset that the group goes on from, never older than a commit that was answered
-        before."""
+        """Return the consumer group's committed offset.
+
+        The result is never older than a commit that has already been acknowledged.
+        """
         self.broker.lost_pulls.offset_queried(context, request.consumer_group, request.topic)
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
@@ -84,17 +86,17 @@ class OffsetHandler:
         offset = broker.state.offsets.get(request.consumer_group, topic, queue_id)
         if offset is not None:
             return Answer(rendered=_OFFSET % offset)
-        known = broker.state.topics.get(topic)
+        topic_config = broker.state.topics.get(topic)
         first = broker.state.deletions.first_offset(topic, queue_id)
         if (
-            known is not None
-            and 0 <= queue_id < known.queues
+            topic_config is not None
+            and 0 <= queue_id < topic_config.queues
             and broker.queues.min_offset(topic, queue_id) == first
             and request.set_zero_if_not_found is not False
         ):
-            # A new group starts with the first message of a queue that still has all its messages,
-            # even if there is none yet. If the answer were "not found", the client would ask for
-            # the end next, and miss what is sent between the two requests.
+            # A new consumer group starts at the first offset if the queue has never been trimmed,
+            # even if the queue is still empty. After a "not found" response the client would query
+            # the end of the queue, and would miss any messages sent between the two requests.
             return Answer(rendered=_OFFSET % first)
         raise OffsetNotFound
 
@@ -102,7 +104,7 @@ class OffsetHandler:
     def end(
         self, request: GetMaxOffset, context: RequestContext
     ) -> Answer[OffsetReply] | DeferredResponse[OffsetReply]:
-        """The offset that the next message of the queue gets."""
+        """Return the offset that the next message in the queue will get."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -116,7 +118,7 @@ class OffsetHandler:
 
     @handles(GetMinOffset)
     def begin(self, request: GetMinOffset, context: RequestContext) -> Answer[OffsetReply]:
-        """The offset of the first message that can be read."""
+        """Return the offset of the first message that can still be read."""
         known_queue(self.broker.state, request.topic, request.queue_id)
         return Answer(
             rendered=_OFFSET % self.broker.queues.min_offset(request.topic, request.queue_id)
@@ -124,9 +126,9 @@ class OffsetHandler:
 
     @handles(SearchOffset)
     async def by_time(self, request: SearchOffset, context: RequestContext) -> Answer[OffsetReply]:
-        """The offset of the message that was stored at a time."""
+        """Return the offset of the message that was stored at the given time."""
         known_queue(self.broker.state, request.topic, request.queue_id)
-        # As in RocketMQ, everything except UPPER means LOWER, including values of later releases.
+        # As in RocketMQ, any value other than UPPER means LOWER, even one from a later release.
         boundary = Boundary.UPPER if request.boundary_type.upper() == "UPPER" else Boundary.LOWER
         offset = await self.broker.stored_times.search(
             request.topic, request.queue_id, request.timestamp, boundary
@@ -137,7 +139,7 @@ class OffsetHandler:
     async def earliest(
         self, request: GetEarliestTime, context: RequestContext
     ) -> Answer[TimestampReply]:
-        """When the oldest message of the queue was stored; -1 if there is none."""
+        """Return the store time of the oldest message in the queue, or -1 if the queue is empty."""
         known_queue(self.broker.state, request.topic, request.queue_id)
         first = self.broker.queues.min_offset(request.topic, request.queue_id)
         stored_ms = await self.broker.stored_times.of(request.topic, request.queue_id, first)
@@ -146,17 +148,18 @@ class OffsetHandler:
     def _linearized(
         self, context: RequestContext, answer: Callable[[], Answer[OffsetReply]]
     ) -> DeferredResponse[OffsetReply]:
-        """Answer after everything that was acknowledged before this request came.
+        """Respond once all writes that were acknowledged before this request have been applied.
 
-        Pending commits are applied first, one-way ones too: a consumer that leaves commits one-way,
-        and its successor asks at once. If there are some, applying them proves leadership as well
-        as a round of heartbeats does.
+        Pending commits are applied first. This includes one-way commits, because a departing
+        consumer commits one-way and its successor queries the offset immediately. Applying the
+        commits confirms leadership just as a round of heartbeats does, so no read barrier is needed
+        in that case.
         """
         deferred = context.deferred()
 
         def passed(error: object) -> None:
             if error is not None:
-                # The client may safely ask again, whatever the reason was.
+                # The client can safely retry, whatever the error was.
                 deferred.refuse(NoLeader())
                 return
             try:

@@ -1,23 +1,27 @@
-"""Pulling: answers consumers with the messages of a queue, or holds the pull until there is one.
+"""The pull handler, which returns messages from a queue or suspends the pull until one arrives.
 
-Every member answers from what it has applied, so consumers only see committed messages. A pull runs
-when it comes and, if it had to wait, once more when a message arrives, something else changes, or
-its waiting time is over. Records in the page cache are read at once, others by a worker thread.
+Any member can serve a pull. It uses the state that it has applied, so consumers only see committed
+messages. A pull runs when it arrives. If it has to wait, it runs once more when a message arrives,
+when another event wakes it, or when it times out. Records in the page cache are read immediately,
+and other records are read in a worker thread.
 
-The index alone is enough to filter by tags. For an SQL92 expression the records are read and
-evaluated, a limited range per pull; `nextBeginOffset` is behind those that do not match. A held
-pull with an expression evaluates what arrives, and goes on waiting if nothing matches.
+Filtering by tag needs only the index. For an SQL92 expression, each pull reads and evaluates a
+limited range of records, and `nextBeginOffset` points past the records that did not match. A
+suspended pull evaluates its expression on new messages, and keeps waiting if none of them match.
 
-Under access control, a topic that holds other topics' messages is read without the filter. Each
-record is checked first and filtered afterwards, so that a filter reveals nothing about the others.
+When access control is enabled, a topic that contains messages from other topics is read without the
+filter. Permissions are checked for each record before the filter is applied, so that a filter
+cannot reveal anything about messages that the user may not read.
 
 Invariants:
-- Every answer has all four header fields, as Java's clients unbox them unchecked.
-- Code 0 never comes with an empty body: ali-ons and Java crash on it.
-- Only a member that has just been confirmed as the leader answers that an offset is beyond the end.
-  A follower may lag, and its answer would send consumers back to messages they already have.
-  Likewise only the leader announces resets (`state.resets`), as others may know of resets that are
-  over.
+
+- Every response has all four header fields, because the Java clients unbox them without a null
+  check.
+- A response with code 0 never has an empty body, because that crashes the ali-ons and Java clients.
+- A member reports that an offset is past the end of the queue only after confirming that it is the
+  leader. A follower may be lagging, and its response would send consumers back to messages that
+  they have already received. Similarly, only the leader announces offset resets (see
+  `state.resets`), because other members may not know that a reset has completed.
 
 Source: docs/development/protocol/consuming.md; PullMessageProcessor.java.
 """
@@ -74,16 +78,15 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
-SCANNED_MAX: Final = 800  # index entries per pull: limits the cost of a filter that matches nothing
+SCANNED_MAX: Final = 800  # Index entries per pull. This bounds the cost of filtering.
 OTHERS_MESSAGES_MAX: Final = 32
-"""Messages of one pull by a client in another language than Python, whatever it asks for:
-RocketMQ's brokers give no more, and clients size their buffers and their flow control by that."""
+"""The maximum number of messages per pull for non-Python clients, however many they request.
+RocketMQ's brokers never return more, and clients size their buffers and flow control accordingly.
+"""
 
 OUR_LANGUAGE: Final = LanguageCode.PYTHON.name
 
-FILTERING_MS_MAX: Final = (
-    5  # per pull on the event loop, whatever the expression and the properties
-)
+FILTERING_MS_MAX: Final = 5  # the time that one pull may spend filtering on the event loop
 
 NOT_FOUND, RETRY, MOVED = (
     ResponseCode.PULL_NOT_FOUND,
@@ -98,29 +101,33 @@ _FIELDS: Final = (
 NO_MATCH: Final = "NO_MATCHED_MESSAGE"
 
 _DROPS_HELD_PULLS: Final = "drops held pulls when it closes"
-_RESETS_TOLD: Final = "resets told"
+_ANNOUNCED_RESETS: Final = "announced resets"
 
 
 @define(eq=False)
 class _Pull:
-    """A pull that passed the checks. It is never changed, but freezing it would slow each pull.
+    """A pull that has passed validation.
 
-    `held_for` is the connection it may be held for; None if it may not wait. `at` is the offset to
-    read from: the requested one, or a later one if the messages before it were filtered out while
-    the pull was held. `checked_as` is the request's context if each message has to be checked.
+    Instances are never modified, but the class is not frozen because that would slow down every
+    pull.
+
+    `held_for` is the connection on which the pull may be suspended, or None if it must not wait.
+    `offset` is the offset to read from. It is the requested offset, or a later one if messages were
+    filtered out while the pull was suspended. `checked_as` is the request's context if permissions
+    must be checked for each message.
     """
 
     request: PullMessage
     message_filter: MessageFilter
     deferred: DeferredResponse[Any]
     held_for: Connection | None
-    at: int
+    offset: int
     checked_as: RequestContext | None
 
 
 @define(eq=False)
 class PullHandler:
-    """Codes 11 and 361."""
+    """Handles pull requests (codes 11 and 361)."""
 
     broker: BrokerContext
 
@@ -128,7 +135,7 @@ class PullHandler:
     def pull(
         self, request: PullMessage, context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Answer with messages of one queue, or hold the request until there is one."""
+        """Respond with messages from one queue, or suspend the request until a message arrives."""
         broker = self.broker
         if request.max_msg_nums > OTHERS_MESSAGES_MAX and context.language != OUR_LANGUAGE:
             request.max_msg_nums = OTHERS_MESSAGES_MAX
@@ -139,7 +146,7 @@ class PullHandler:
             )
         if (
             broker.state.resets.count
-            and self._reset_of(request) is not None
+            and self._pending_reset(request) is not None
             and broker.leadership.leads
         ):
             return self._pull_after_reset(request, message_filter, context)
@@ -168,23 +175,23 @@ class PullHandler:
             context if is_checked else None,
         )
 
-    def _rerun(self, held: _Pull, at: int, connection: Connection) -> None:
-        """The wait of a held pull has ended: run the request once more, without waiting again.
+    def _rerun(self, held: _Pull, offset: int, connection: Connection) -> None:
+        """Run a suspended pull once more, without allowing it to wait again.
 
-        Messages that were filtered out meanwhile are skipped, unless the filter has changed.
+        Messages that were filtered out during the wait are skipped, unless the filter has changed.
         """
         broker = self.broker
         request, deferred = held.request, held.deferred
         try:
             message_filter = self._admit(request)
-        except Refused as error:  # the topic was deleted, or has fewer queues
+        except Refused as error:  # The topic was deleted, or its queue count was reduced.
             deferred.refuse(error)
             return
-        at = at if message_filter == held.message_filter else request.queue_offset
-        pull = _Pull(request, message_filter, deferred, None, at, held.checked_as)
+        offset = offset if message_filter == held.message_filter else request.queue_offset
+        pull = _Pull(request, message_filter, deferred, None, offset, held.checked_as)
         if (
             broker.state.resets.count
-            and self._reset_of(request) is not None
+            and self._pending_reset(request) is not None
             and broker.leadership.leads
         ):
             broker.ledger.read_barrier_nowait(
@@ -194,7 +201,10 @@ class PullHandler:
             self._run_or_refuse(pull)
 
     def _run_or_refuse(self, pull: _Pull) -> None:
-        """As `_run`, for callers that are not the router, which answers refusals itself."""
+        """Run the pull like `_run`, but send any `Refused` error to the client.
+
+        This is for callbacks that run outside the router, which normally handles these errors.
+        """
         try:
             self._run(pull)
         except Refused as error:
@@ -202,16 +212,18 @@ class PullHandler:
 
     # --- resets ----------------------------------------------------------------------------------
 
-    def _reset_of(self, request: PullMessage) -> Reset | None:
-        """The offset that an operator reset the group to, if its consumers have not followed
-        yet."""
+    def _pending_reset(self, request: PullMessage) -> Reset | None:
+        """Return the pending offset reset for the request's consumer group and queue, if any."""
         return self.broker.state.resets.get(request.consumer_group, request.topic, request.queue_id)
 
     def _pull_after_reset(
         self, request: PullMessage, message_filter: MessageFilter, context: RequestContext
     ) -> DeferredResponse[Any]:
-        """Ignore the offset that the pull commits, as the reset made it void. A deposed leader may
-        know of resets that are over, so a read barrier comes first."""
+        """Handle a pull on a queue that has a pending offset reset.
+
+        The offset that the pull commits is ignored, because the reset invalidated it. A read
+        barrier is needed first, because a deposed leader may not know that the reset has completed.
+        """
         pull = self._start(request, message_filter, context)
         self.broker.ledger.read_barrier_nowait(
             lambda outcome: self._run_reset(pull, context.connection, outcome)
@@ -219,24 +231,27 @@ class PullHandler:
         return pull.deferred
 
     def _run_reset(self, pull: _Pull, connection: Connection, outcome: object) -> None:
-        """Tell the consumer which offset to go on from. The reset ends when the consumer pulls from
-        there, or goes on elsewhere after it was told. (RocketMQ tells it once, and does not check
-        that the answer arrived.)"""
+        """Send the consumer the offset to continue from, or complete the reset.
+
+        The reset is complete when the consumer pulls from the new offset, or when it pulls from any
+        offset after being notified. (RocketMQ notifies the consumer once and does not check that
+        the response arrived.)
+        """
         request = pull.request
-        reset = self._reset_of(request)
+        reset = self._pending_reset(request)
         if outcome is not None:
             self._answer_empty(pull, NOT_FOUND, "NO_NEW_MSG", request.queue_offset)
         elif reset is None:
             self._run_or_refuse(pull)
         else:
             queue = (request.consumer_group, request.topic, request.queue_id)
-            told: dict[tuple[str, str, int], Reset] = connection.attributes.setdefault(
-                _RESETS_TOLD, {}
+            announced: dict[tuple[str, str, int], Reset] = connection.attributes.setdefault(
+                _ANNOUNCED_RESETS, {}
             )
             offset, _stamped_ms = reset
-            was_told = told.get(queue) == reset
-            told[queue] = reset  # the next pull may come before the end of the reset is applied
-            if request.queue_offset != offset and not was_told:
+            was_announced = announced.get(queue) == reset
+            announced[queue] = reset  # The next pull may arrive before `EndResets` is applied.
+            if request.queue_offset != offset and not was_announced:
                 self._answer_empty(pull, MOVED, "OFFSET_RESET", offset)
                 return
             self.broker.offset_commits.end_reset(*queue, offset)
@@ -245,15 +260,15 @@ class PullHandler:
     # --- reading ---------------------------------------------------------------------------------
 
     def _run(self, pull: _Pull) -> None:
-        """Read once, then answer, hold the pull, or leave the read to a worker thread."""
+        """Try to read, and then respond, suspend the pull, or pass the read to a worker thread."""
         broker = self.broker
         request = pull.request
-        topic, queue_id, offset = request.topic, request.queue_id, pull.at
+        topic, queue_id, offset = request.topic, request.queue_id, pull.offset
         message_filter = None if pull.checked_as else pull.message_filter
         first = broker.queues.min_offset(topic, queue_id)
         end = broker.queues.next_offset(topic, queue_id)
         if not first <= offset < end:
-            self._run_outside(pull, first, end)
+            self._run_out_of_range(pull, first, end)
             return
         limit = max(1, min(request.max_msg_nums, MESSAGES_MAX))
         units = broker.queues.range(
@@ -279,11 +294,11 @@ class PullHandler:
         try:
             fetched = read(nowait=True)
         except BlockingIOError:
-            began_ms = broker.monotonic_ms()
+            started_ms = broker.monotonic_ms()
 
             def found(fetched: Fetched) -> None:
-                took_ms = broker.monotonic_ms() - began_ms
-                broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, took_ms)
+                elapsed_ms = broker.monotonic_ms() - started_ms
+                broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, elapsed_ms)
                 self._answer(pull, fetched)
 
             broker.cold_reads.submit(lambda: read(nowait=False), found, pull.deferred.refuse)
@@ -299,7 +314,10 @@ class PullHandler:
         *,
         nowait: bool,
     ) -> Fetched:
-        """The messages that the expression matches; on the event loop, for a limited time."""
+        """Return the messages that match the expression.
+
+        When this runs on the event loop, it stops after `FILTERING_MS_MAX`.
+        """
         broker = self.broker
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         return broker.reader.select(
@@ -319,7 +337,7 @@ class PullHandler:
             except Refused as error:
                 pull.deferred.refuse(error)
                 return
-        if not fetched.body:  # the records were read to filter them, and none matched
+        if not fetched.body:  # The filter had to read the records, and none of them matched.
             self._answer_empty(pull, RETRY, NO_MATCH, fetched.next_offset)
             return
         rates.pulls_found.total += 1
@@ -336,18 +354,21 @@ class PullHandler:
         )
 
     def _permitted(self, pull: _Pull, context: RequestContext, fetched: Fetched) -> Fetched:
-        """The messages that the user may consume and the filter matches.
+        """Return the messages that match the filter and that the user is allowed to consume.
 
-        A group's own retries are never skipped: its offset would move past messages that nothing
-        else delivers to it. **Raises** RetryWithheld, or the refusal of the guard.
+        A consumer group's own retries are never skipped, because its offset would move past
+        messages that it cannot receive in any other way.
+
+        **Raises** `RetryWithheld` if the first message is such a retry and the user may not read
+        it, or the guard's error if the guard rejects the request.
         """
         broker, request = self.broker, pull.request
         access = MessageAccess.of(broker, context, request.topic, SUB)
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         is_own_topic = is_retry_topic_of(request.topic, request.consumer_group)
-        own = own_retries(broker.state, request.consumer_group, request.topic)
+        retry_filter = own_retries(broker.state, request.consumer_group, request.topic)
         parts: list[bytes] = []
-        end, following = 0, pull.at
+        end, next_offset = 0, pull.offset
         for record in decode_records(fetched.body):
             start, end = end, end + record.size
             missing = access.missing(record) if access else None
@@ -355,34 +376,38 @@ class PullHandler:
             if missing is None:
                 if matches(pull.message_filter, properties):
                     parts.append(fetched.body[start:end])
-            elif is_own_topic and matches(own, properties):
-                if following == pull.at:
+            elif is_own_topic and matches(retry_filter, properties):
+                if next_offset == pull.offset:
                     raise RetryWithheld(record, missing)
                 break
-            following = record.queue_offset + 1
+            next_offset = record.queue_offset + 1
             if broker.monotonic_ms() >= until_ms:
                 break
-        return Fetched(body=b"".join(parts), messages=len(parts), next_offset=following)
+        return Fetched(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
 
-    def _run_outside(self, pull: _Pull, first: int, end: int) -> None:
-        """Answer a pull whose offset no message has."""
-        offset = pull.at
+    def _run_out_of_range(self, pull: _Pull, first: int, end: int) -> None:
+        """Handle a pull whose offset is outside the range of stored messages."""
+        offset = pull.offset
         if offset < first:
             status = "OFFSET_TOO_SMALL" if end else "NO_MESSAGE_IN_QUEUE"
             self._answer_empty(pull, MOVED, status, first)
         elif offset == end or not self.broker.leadership.leads:
             self._hold_or_answer_empty(pull)
         else:
-            self.broker.ledger.read_barrier_nowait(lambda outcome: self._run_beyond(pull, outcome))
+            self.broker.ledger.read_barrier_nowait(
+                lambda outcome: self._run_past_end(pull, outcome)
+            )
 
-    def _run_beyond(self, pull: _Pull, outcome: object) -> None:
-        """Continue a pull from beyond the end. `outcome` is None if this member was confirmed as
-        the leader."""
+    def _run_past_end(self, pull: _Pull, outcome: object) -> None:
+        """Continue a pull whose offset was past the end of the queue, after a read barrier.
+
+        `outcome` is None if this member was confirmed as the leader.
+        """
         request = pull.request
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
         if outcome is not None:
             self._hold_or_answer_empty(pull)
-        elif pull.at > end:
+        elif pull.offset > end:
             status = "OFFSET_OVERFLOW_BADLY" if end else "NO_MESSAGE_IN_QUEUE"
             self._answer_empty(pull, MOVED, status, end)
         else:
@@ -392,13 +417,13 @@ class PullHandler:
         broker = self.broker
         request, connection = pull.request, pull.held_for
         if connection is None or not broker.long_polls.has_room():
-            if pull.at > request.queue_offset:
-                self._answer_empty(pull, RETRY, NO_MATCH, pull.at)
+            if pull.offset > request.queue_offset:
+                self._answer_empty(pull, RETRY, NO_MATCH, pull.offset)
                 return
             status = "OFFSET_OVERFLOW_ONE" if request.queue_offset else "NO_MESSAGE_IN_QUEUE"
             self._answer_empty(pull, NOT_FOUND, status, request.queue_offset)
             return
-        if connection.closed:  # `on_close` would call at once
+        if connection.closed:  # `on_close` would run its callback immediately.
             return
         if _DROPS_HELD_PULLS not in connection.attributes:
             connection.attributes[_DROPS_HELD_PULLS] = True
@@ -410,63 +435,70 @@ class PullHandler:
             deadline_ms=broker.monotonic_ms() + wait_ms,
             tag_codes=None,
             owner=connection.id,
-            resume=lambda: self._rerun(pull, pull.at, connection),
+            resume=lambda: self._rerun(pull, pull.offset, connection),
             group=request.consumer_group,
         )
         message_filter = None if pull.checked_as else pull.message_filter
         if isinstance(message_filter, SqlFilter):
-            looking = _FilteredScan(self, request, message_filter, pull.at)
-            held.has_match = looking.scan
-            held.resume = lambda: self._rerun(pull, looking.at, connection)
+            filtered_scan = _FilteredScan(self, request, message_filter, pull.offset)
+            held.has_match = filtered_scan.scan
+            held.resume = lambda: self._rerun(pull, filtered_scan.offset, connection)
         else:
             held.tag_codes = message_filter
         broker.long_polls.hold(held)
 
-    def scan(self, request: PullMessage, message_filter: SqlFilter, at: int) -> tuple[bool, int]:
-        """Whether a held pull should run for what has arrived from `at` on, and where to scan from
-        next time. True in doubt, as running the pull decides."""
-        units = self.broker.queues.range(request.topic, request.queue_id, at, SCANNED_MAX)
+    def scan(
+        self, request: PullMessage, message_filter: SqlFilter, offset: int
+    ) -> tuple[bool, int]:
+        """Evaluate a suspended pull's filter on the messages from `offset` on.
+
+        Return whether the pull should be resumed, and the offset at which the next scan should
+        start. If the scan is inconclusive, the pull is resumed and decides for itself.
+        """
+        units = self.broker.queues.range(request.topic, request.queue_id, offset, SCANNED_MAX)
         try:
-            fetched = self._select(units, at, message_filter, 1, nowait=True)
+            fetched = self._select(units, offset, message_filter, 1, nowait=True)
         except (BlockingIOError, Refused):
-            return True, at
+            return True, offset
         if fetched.messages or not units:
-            return True, at
+            return True, offset
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
         return fetched.next_offset < end, fetched.next_offset
 
-    def _answer_empty(self, pull: _Pull, code: ResponseCode, status: str, following: int) -> None:
+    def _answer_empty(self, pull: _Pull, code: ResponseCode, status: str, next_offset: int) -> None:
         self.broker.rates.pulls_missed.total += 1
         pull.deferred.answer(
-            Answer(code=code, remark=status, rendered=self._fields(pull.request, following))
+            Answer(code=code, remark=status, rendered=self._fields(pull.request, next_offset))
         )
 
-    def _fields(self, request: PullMessage, following: int) -> bytes:
+    def _fields(self, request: PullMessage, next_offset: int) -> bytes:
         first = self.broker.queues.min_offset(request.topic, request.queue_id)
         end = self.broker.queues.next_offset(request.topic, request.queue_id)
-        return _FIELDS % (end, first, following)
+        return _FIELDS % (end, first, next_offset)
 
     # --- admission -----------------------------------------------------------------------------
 
     def _admit(self, request: PullMessage) -> MessageFilter:
-        """Check the request in RocketMQ's order. Returns its filter.
+        """Validate the request, in the same order as RocketMQ, and return its filter.
 
-        **Raises** the refusal.
+        **Raises** `Refused` if the consumer group, topic, queue or subscription cannot be used.
         """
         group = consuming_group(self.broker.state, request.consumer_group)
         if group is None:
             ensure_group(self.broker, request.consumer_group)
         check_readable(self.broker.state, request.topic, request.queue_id, verb="pulling")
         if request.topic.startswith(RETRY_PREFIX) and (
-            own := own_retries(self.broker.state, request.consumer_group, request.topic)
+            retry_filter := own_retries(self.broker.state, request.consumer_group, request.topic)
         ):
-            return own
+            return retry_filter
         if request.sys_flag & CARRIES_SUBSCRIPTION:
             return filter_of(request.expression_type, request.subscription)
-        return self._registered(request, group)
+        return self._registered_filter(request, group)
 
-    def _registered(self, request: PullMessage, settings: GroupConfig | None) -> MessageFilter:
-        """The filter from the group's heartbeats."""
+    def _registered_filter(
+        self, request: PullMessage, settings: GroupConfig | None
+    ) -> MessageFilter:
+        """Return the filter that the consumer group registered in its heartbeats."""
         group = self.broker.client_table.subscriber(request.consumer_group)
         if group is None:
             raise SubscriptionMissing(request.consumer_group, request.topic)
@@ -475,15 +507,17 @@ class PullHandler:
             and settings is not None
             and not settings.consume_broadcast_enable
         ):
-            raise NotPermitted(f"the group {request.consumer_group} may not consume by broadcast")
+            raise NotPermitted(
+                f"broadcast consumption is disabled for consumer group {request.consumer_group}"
+            )
         subscription = group.subscriptions.get(request.topic)
         if subscription is None:
             raise SubscriptionMissing(request.consumer_group, request.topic)
         if subscription.sub_version < request.sub_version:
-            # Java's consumers raise the version at each rebalance, and sometimes announce it only
-            # with the next heartbeat, 20 s later. RocketMQ refuses them until then. Clients filter
-            # by tags themselves, so they may get all messages. They leave expressions to the
-            # broker, so those have to be current.
+            # Java consumers increase the subscription version at each rebalance, and sometimes do
+            # not announce it until the next heartbeat, 20 s later. RocketMQ rejects their pulls
+            # until then. Clients also filter by tag themselves, so it is safe to send them all
+            # messages. Only the broker evaluates SQL92 expressions, so those must be up to date.
             if not is_by_tag(subscription.expression_type):
                 raise SubscriptionOutdated(request.consumer_group, request.topic)
             return None
@@ -495,13 +529,13 @@ class PullHandler:
 
 @define(eq=False)
 class _FilteredScan:
-    """How far a held pull has evaluated its expression on what arrived."""
+    """Tracks how far a suspended pull has evaluated its expression on new messages."""
 
-    pulling: PullHandler
+    handler: PullHandler
     request: PullMessage
     message_filter: SqlFilter
-    at: int
+    offset: int
 
     def scan(self) -> bool:
-        found, self.at = self.pulling.scan(self.request, self.message_filter, self.at)
+        found, self.offset = self.handler.scan(self.request, self.message_filter, self.offset)
         return found

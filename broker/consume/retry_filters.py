@@ -1,10 +1,11 @@
-"""Separates the retries of different consumer groups that are stored in one topic.
+"""Filters that separate the retries of different consumer groups that share a retry topic.
 
-Below feature level 3, `%RETRY%a_b_c` holds the pop retries of group `a` for topic `b_c`, those of
-group `a_b` for topic `c`, and the pull retries of group `a_b_c`. Each group has its own offset in
-that topic, and skips the records whose properties show that they belong to another group.
+Below feature level 3, `%RETRY%a_b_c` contains the pop retries of consumer group `a` for topic
+`b_c`, the pop retries of group `a_b` for topic `c`, and the pull retries of group `a_b_c`. Each
+group has its own offset in that topic, and skips the records whose properties show that they belong
+to another group.
 
-Invariant: a record whose properties do not show its owner is delivered, so no retry is lost.
+Invariant: A record is delivered if its properties do not identify its owner, so no retry is lost.
 
 See also: docs/decisions/pop-retry-topics.md.
 """
@@ -19,9 +20,9 @@ from dledger_py.remoting.wire import properties as props
 
 
 def own_retries(state: ReplicatedState, group: str, stored_in: str) -> SqlFilter | None:
-    """The filter for a group that reads one of its retry topics. None if it needs no filter."""
+    """Return the filter that a consumer group needs for one of its retry topics, or None."""
     if stored_in == names.retry_topic_name(group):
-        prefixes = (group[:at] for at, letter in enumerate(group) if letter == "_")
+        prefixes = (group[:index] for index, letter in enumerate(group) if letter == "_")
         others = frozenset(prefix for prefix in prefixes if prefix in state.groups)
         if not others:
             return None
@@ -42,12 +43,18 @@ def _is_pop_retry_of(stored_in: str, group: str, properties: Mapping[str, str]) 
 
 
 def _was_sent_back(stored_in: str, properties: Mapping[str, str]) -> bool:
-    """Only a pull retry has waited as a delayed message, which names its retry topic."""
+    """Check whether the record is a pull retry.
+
+    Only pull retries are stored as delayed messages first, so only they name the retry topic as
+    their real topic.
+    """
     return properties.get(props.REAL_TOPIC) == stored_in
 
 
 def _popped_by(stored_in: str, properties: Mapping[str, str]) -> str | None:
-    """The group whose pop retry this is; None if it is not recognizable as a pop retry."""
+    """Return the consumer group that owns a pop retry, or None if the record does not look like
+    one.
+    """
     if props.FIRST_POP_TIME not in properties or _was_sent_back(stored_in, properties):
         return None
     suffix = f"_{properties.get(props.RETRY_TOPIC)}"

@@ -1,15 +1,15 @@
-"""Retry policies: how long a consumer group waits before it tries a message again.
+"""Retry policies, which set how long a consumer group waits before a message is retried.
 
-An operator sets the policy as JSON, which is stored as it came:
+An operator sets the policy as JSON, and the broker stores the JSON unchanged:
 
     {"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[1000,5000,10000]}}
     {"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000,"max":7200000,"multiplier":2}}
 
-It applies whenever a consumer leaves the delay to the broker; in RocketMQ only pops and proxies use
-it. A group without a policy waits by delay levels, from 10 s on, which equals RocketMQ's default
-policy.
+The policy applies whenever a consumer lets the broker choose the delay. (In RocketMQ, only pops and
+proxies use it.) A consumer group without a policy uses the delay levels, starting at 10 s, which
+matches RocketMQ's default policy.
 
-**Source**: RocketMQ's `CustomizedRetryPolicy.java`, `ExponentialRetryPolicy.java`,
+Source: RocketMQ's `CustomizedRetryPolicy.java`, `ExponentialRetryPolicy.java`,
 `GroupRetryPolicy.java`.
 """
 
@@ -21,14 +21,14 @@ from attrs import frozen
 
 from dledger_py.broker.errors import InvalidParameter
 
-PAUSES_MAX: Final = 64  # RocketMQ's own list has 18; a policy has 1,024 characters anyhow
-PAUSE_MS_MAX: Final = 40 * 86_400_000  # RocketMQ's furthest timer is three days
+PAUSES_MAX: Final = 64  # RocketMQ's default has 18. A policy is limited to 1,024 characters.
+PAUSE_MS_MAX: Final = 40 * 86_400_000  # RocketMQ's longest timer delay is three days.
 MULTIPLIER_MAX: Final = 1000
 
 FIRST_PAUSE: Final = 2
-"""The first retry takes the third pause of a list, as delay levels 1 and 2 serve other purposes."""
+"""The index of the delay for the first retry. Delay levels 1 and 2 are not used for retries."""
 
-DOUBLINGS_MAX: Final = 32  # RocketMQ's; every policy has reached its longest pause by then
+DOUBLINGS_MAX: Final = 32  # As in RocketMQ. Every policy has reached its maximum delay by then.
 
 INITIAL_MS: Final = 5_000
 MULTIPLIER: Final = 2
@@ -37,60 +37,62 @@ LONGEST_MS: Final = 7_200_000
 
 @frozen
 class Customized:
-    """A list of pauses; the last one repeats."""
+    """A retry policy with an explicit list of delays. The last delay is repeated."""
 
     pauses_ms: tuple[int, ...]
 
     def pause_ms(self, retries: int) -> int:
-        """How long to wait after this many retries."""
+        """Return the delay for a message that has already been retried `retries` times."""
         return self.pauses_ms[min(max(retries, 0) + FIRST_PAUSE, len(self.pauses_ms) - 1)]
 
 
 @frozen
 class Exponential:
-    """Each pause is a multiple of the one before, up to a longest one."""
+    """A retry policy in which each delay is a multiple of the previous one, up to a maximum."""
 
     initial_ms: int
     multiplier: int
     longest_ms: int
 
     def pause_ms(self, retries: int) -> int:
-        """How long to wait after this many retries."""
-        grown: int = self.multiplier ** min(max(retries, 0), DOUBLINGS_MAX)
-        return min(self.longest_ms, self.initial_ms * grown)
+        """Return the delay for a message that has already been retried `retries` times."""
+        factor: int = self.multiplier ** min(max(retries, 0), DOUBLINGS_MAX)
+        return min(self.longest_ms, self.initial_ms * factor)
 
 
 Policy = Customized | Exponential
 
 
-@lru_cache(maxsize=256)  # every retry needs the policy, and many groups have the same one
+@lru_cache(maxsize=256)  # Every retry needs the policy, and many groups share the same one.
 def policy_of(text: str) -> Policy | None:
-    """The policy that a group's JSON describes; None if the group waits by delay levels.
+    """Parse a consumer group's retry policy. Return None if the group uses the delay levels.
 
-    **Raises** InvalidParameter.
+    **Raises** `InvalidParameter` if the text is not a valid policy.
     """
     try:
         document = msgspec.json.decode(text)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise InvalidParameter(f"groupRetryPolicy cannot be read: {error}") from error
+        raise InvalidParameter(f"groupRetryPolicy is not valid JSON: {error}") from error
     if not isinstance(document, dict):
-        raise InvalidParameter("groupRetryPolicy: an object is expected")
+        raise InvalidParameter("groupRetryPolicy must be a JSON object")
     match document.get("type", "CUSTOMIZED"):
         case "CUSTOMIZED":
-            given = _object(document, "customizedRetryPolicy")
-            return None if given is None else Customized(_pauses(given.get("next")))
+            options = _object(document, "customizedRetryPolicy")
+            return None if options is None else Customized(_pauses(options.get("next")))
         case "EXPONENTIAL":
-            given = _object(document, "exponentialRetryPolicy")
-            return None if given is None else _exponential(given)
+            options = _object(document, "exponentialRetryPolicy")
+            return None if options is None else _exponential(options)
         case kind:
             raise InvalidParameter(
-                f"groupRetryPolicy: type {kind!r:.40} is neither CUSTOMIZED nor EXPONENTIAL"
+                f"groupRetryPolicy: type must be CUSTOMIZED or EXPONENTIAL, not {kind!r:.40}"
             )
 
 
 def kept_policy_of(text: str) -> Policy | None:
-    """As `policy_of`, for a stored policy, which may date from a release that did not validate
-    policies: an invalid one counts as none."""
+    """Parse a stored policy like `policy_of`, but return None if it is invalid.
+
+    The policy may have been stored by a release that did not validate policies.
+    """
     try:
         return policy_of(text)
     except InvalidParameter:
@@ -98,31 +100,32 @@ def kept_policy_of(text: str) -> Policy | None:
 
 
 def _object(document: dict[str, Any], name: str) -> dict[str, Any] | None:
-    found = document.get(name)
-    if found is not None and not isinstance(found, dict):
-        raise InvalidParameter(f"groupRetryPolicy: {name} is no object")
-    return found
+    value = document.get(name)
+    if value is not None and not isinstance(value, dict):
+        raise InvalidParameter(f"groupRetryPolicy: {name} must be a JSON object")
+    return value
 
 
-def _pauses(given: Any) -> tuple[int, ...]:
-    if not isinstance(given, list) or not 0 < len(given) <= PAUSES_MAX:
+def _pauses(delays: Any) -> tuple[int, ...]:
+    if not isinstance(delays, list) or not 0 < len(delays) <= PAUSES_MAX:
         raise InvalidParameter(
-            f"groupRetryPolicy: next has to be a list of 1 to {PAUSES_MAX} pauses, in ms"
+            f"groupRetryPolicy: next must be a list of 1 to {PAUSES_MAX} delays in milliseconds"
         )
-    return tuple(_number("next", each, 0, PAUSE_MS_MAX) for each in given)
+    return tuple(_number("next", delay, 0, PAUSE_MS_MAX) for delay in delays)
 
 
-def _exponential(given: dict[str, Any]) -> Exponential:
+def _exponential(options: dict[str, Any]) -> Exponential:
     return Exponential(
-        initial_ms=_number("initial", given.get("initial", INITIAL_MS), 0, PAUSE_MS_MAX),
-        multiplier=_number("multiplier", given.get("multiplier", MULTIPLIER), 1, MULTIPLIER_MAX),
-        longest_ms=_number("max", given.get("max", LONGEST_MS), 0, PAUSE_MS_MAX),
+        initial_ms=_number("initial", options.get("initial", INITIAL_MS), 0, PAUSE_MS_MAX),
+        multiplier=_number("multiplier", options.get("multiplier", MULTIPLIER), 1, MULTIPLIER_MAX),
+        longest_ms=_number("max", options.get("max", LONGEST_MS), 0, PAUSE_MS_MAX),
     )
 
 
-def _number(name: str, value: Any, least: int, most: int) -> int:
-    if type(value) is not int or not least <= value <= most:
+def _number(name: str, value: Any, minimum: int, maximum: int) -> int:
+    if type(value) is not int or not minimum <= value <= maximum:
         raise InvalidParameter(
-            f"groupRetryPolicy: {name} {value!r:.40}, {least} to {most} are possible"
+            f"groupRetryPolicy: {name} must be an integer from {minimum} to {maximum}, not "
+            f"{value!r:.40}"
         )
     return value

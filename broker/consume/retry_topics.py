@@ -1,7 +1,7 @@
-"""Finds the retry topics that are deleted together with a topic or a group.
+"""Finds the retry topics to delete along with a topic or a consumer group.
 
-`%RETRY%a_b` is the retry topic of group `a_b`, and also the legacy retry topic of group `a` for
-topic `b`. Such a topic stays while another group or topic may use it.
+`%RETRY%a_b` is the retry topic of consumer group `a_b`, but it is also the legacy pop retry topic
+of group `a` for topic `b`. Such a topic is kept as long as another group or topic may be using it.
 """
 
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from dledger_py.broker.state.names import RETRY_PREFIX, pop_retry_topic_names, r
 
 
 def of_topic(machine: ReplicatedState, topic: str) -> tuple[str, ...]:
-    """Retry topics for messages that groups popped of this topic."""
+    """Return the pop retry topics that should be deleted along with this topic."""
     suffixes = (name.removeprefix(RETRY_PREFIX) for name in pop_retry_topic_names("", topic))
     retries = (
         name
@@ -21,37 +21,41 @@ def of_topic(machine: ReplicatedState, topic: str) -> tuple[str, ...]:
         and name.removeprefix(RETRY_PREFIX).removesuffix(suffix) in machine.groups
     )
     return tuple(
-        name for name in retries if not _is_shared(machine, name, lambda _group, of: of != topic)
+        name
+        for name in retries
+        if not _is_shared(machine, name, lambda _group, other: other != topic)
     )
 
 
 def of_group(machine: ReplicatedState, group: str) -> tuple[str, ...]:
-    """All retry topics of this group."""
-    separate, shared = pop_retry_topic_names(group, "")
+    """Return the retry topics that should be deleted along with this consumer group."""
+    prefix, legacy_prefix = pop_retry_topic_names(group, "")
     popped = (
         name
-        for name in machine.topics.starting_with(shared)
-        if name.removeprefix(shared) in machine.topics
+        for name in machine.topics.starting_with(legacy_prefix)
+        if name.removeprefix(legacy_prefix) in machine.topics
         and not _is_shared(machine, name, lambda other, _topic: other != group)
     )
-    own = retry_topic_name(group)
+    pull_retry_topic = retry_topic_name(group)
     return (
-        *((own,) if own in machine.topics else ()),
-        *machine.topics.starting_with(separate),
+        *((pull_retry_topic,) if pull_retry_topic in machine.topics else ()),
+        *machine.topics.starting_with(prefix),
         *popped,
     )
 
 
 def _is_shared(
-    machine: ReplicatedState, retries: str, is_other: Callable[[str, str], bool]
+    machine: ReplicatedState, retry_topic: str, is_other: Callable[[str, str], bool]
 ) -> bool:
-    """Whether a retry topic may belong to another group or topic. `is_other` says whether a group
-    and a topic are others."""
-    name = retries.removeprefix(RETRY_PREFIX)
+    """Check whether a retry topic may also belong to another consumer group or topic.
+
+    `is_other(group, topic)` returns True if that pair is unaffected by the deletion.
+    """
+    name = retry_topic.removeprefix(RETRY_PREFIX)
     return name in machine.groups or any(
-        name[:at] in machine.groups
-        and name[at + 1 :] in machine.topics
-        and is_other(name[:at], name[at + 1 :])
-        for at, letter in enumerate(name)
+        name[:index] in machine.groups
+        and name[index + 1 :] in machine.topics
+        and is_other(name[:index], name[index + 1 :])
+        for index, letter in enumerate(name)
         if letter == "_"
     )

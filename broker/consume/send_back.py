@@ -1,11 +1,13 @@
-"""Retries by push consumers: a message that a consumer could not handle is stored once more.
+"""The send-back handler, which stores a copy of a message that a push consumer failed to process.
 
-The message is read from the log and put into the group's retry topic, with a delay that grows each
-time it comes back (by levels, or as the group's retry policy says). It goes to the group's
-dead-letter topic instead if it came back too often or the consumer gave it up.
+The message is read from the log and copied to the consumer group's retry topic. Its delay grows
+with each retry, following either the delay levels or the group's retry policy. If the message has
+been retried too often, or the consumer has given up on it, it is copied to the group's dead-letter
+topic instead.
 
-The consumer gets its answer when the copy is in the log, and only then commits the offset behind
-the message. So the message is in one of the two places whichever member leads.
+The broker responds once the copy is in the log, and only then does the consumer commit an offset
+past the message. The consumer group therefore receives either the original or the copy, even if the
+leader changes.
 
 Source: docs/development/protocol/consuming.md; AbstractSendMessageProcessor.java
 (consumerSendMsgBack).
@@ -46,18 +48,20 @@ from dledger_py.remoting.wire.message import (
 )
 
 FIRST_LEVEL: Final = 3
-"""The delay level of the first retry, 10 s; each further retry takes the next level."""
+"""The delay level of the first retry (10 s). Each further retry uses the next level."""
 
 
 @frozen(kw_only=True)
 class _Pause:
-    """How long a retry waits: `own_ms` if that is set, else a delay level, else not at all."""
+    """The delay of a retry. `own_ms` takes precedence over `level`; if both are 0, there is no
+    delay.
+    """
 
     level: int = 0
     own_ms: int = 0
 
     def waiting(self, now_ms: int) -> WaitingQueue | None:
-        """The queue it waits in."""
+        """Return the queue in which the retry waits, or None if it is not delayed."""
         if self.own_ms:
             return until(now_ms + self.own_ms, now_ms)
         return at_level(self.level, now_ms) if self.level else None
@@ -68,7 +72,7 @@ NO_PAUSE: Final = _Pause()
 
 @define(eq=False)
 class SendBackHandler:
-    """Code 36."""
+    """Handles requests to send back a failed message (code 36)."""
 
     broker: BrokerContext
     topic_checks: TopicChecks
@@ -77,7 +81,7 @@ class SendBackHandler:
     def send_back(
         self, request: SendBack, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Store the message once more, as a retry or a dead letter."""
+        """Store a copy of the message as a retry or a dead letter."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -85,10 +89,10 @@ class SendBackHandler:
         group = broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group, names.group_name_error(request.group) or "")
-        # A proxy acknowledges the message once it has forwarded it like this.
+        # A proxy forwards a dead letter with these values, and then acknowledges the message.
         is_forwarded = request.delay_level < 0 and request.max_reconsume_times == 0
         if group.retry_queues == 0 and not is_forwarded:
-            return Answer()  # the group wants no retries
+            return Answer()  # The consumer group has disabled retries.
         retries_max = max_retries(group, request.max_reconsume_times, context)
         deferred = context.deferred()
         broker.cold_reads.read(
@@ -107,7 +111,11 @@ class SendBackHandler:
         candidate: bytearray | None,
         deferred: DeferredResponse[Any],
     ) -> None:
-        """**Raises** Refused."""
+        """Copy the message that was read from the log, and respond once the copy is stored.
+
+        **Raises** `Refused` if the message does not exist, the user may not consume it, or the
+        retry topic is not writable.
+        """
         broker = self.broker
         stored = confirmed(broker.queues, request.offset, candidate) if candidate else None
         if stored is None:
@@ -137,7 +145,9 @@ class SendBackHandler:
         broker.put_batch.add((message,), completed, deferred.refuse)
 
     def _marked_if_popped(self, record: Record, group: GroupConfig) -> Record:
-        """A dead letter records whether its group pops, for `resent_dead_letters`."""
+        """Mark a dead letter if its consumer group pops, because `resent_dead_letters` needs to
+        know.
+        """
         broker = self.broker
         is_popped = broker.state.pops.get((group.name, record.topic, record.queue_id)) is not None
         if not is_popped or record.property(props.FIRST_POP_TIME):
@@ -146,13 +156,17 @@ class SendBackHandler:
         return evolve(record, properties=marked)
 
     def _pause(self, group: GroupConfig, level: int, retries: int) -> _Pause:
-        """The delay level that the consumer asks for. If it leaves that to the broker, the pause of
-        the group's retry policy, or a level that grows with the retries."""
+        """Return the delay for a retry.
+
+        The delay level that the consumer requested takes precedence. If the consumer lets the
+        broker choose, the consumer group's retry policy applies. Without a policy, the level grows
+        with the number of retries.
+        """
         policy = kept_policy_of(group.retry_policy) if level == 0 else None
         if policy is not None:
             return _Pause(own_ms=policy.pause_ms(retries))
         levels_ms = self.broker.config.delay_levels_ms
-        # A producer may have written a negative number of retries into the message.
+        # A producer may have set a negative retry count on the message.
         level = min(level or FIRST_LEVEL + max(retries, 0), len(levels_ms))
         return _Pause(level=level, own_ms=pause_of_its_own(level, levels_ms))
 
@@ -175,12 +189,12 @@ class SendBackHandler:
         return topic
 
     def _copy(self, record: Record, topic: TopicConfig, queue_id: int, pause: _Pause) -> Message:
-        """The message as it is stored once more."""
+        """Return the copy of the message to store in `topic`."""
         now_ms = self.broker.now_ms()
         parsed = props.decode(record.properties)
         for key in OLD_TIMES:
             parsed.pop(key, None)
-        if names.is_dead_letter_topic(topic.name):  # says which retry topic it came through
+        if names.is_dead_letter_topic(topic.name):  # Record the retry topic that it came from.
             group = topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             parsed.setdefault(props.REAL_TOPIC, names.retry_topic_name(group))
             parsed.setdefault(props.REAL_QUEUE_ID, "0")
@@ -188,7 +202,7 @@ class SendBackHandler:
         parsed.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
         parsed[props.DELAY] = str(pause.level)
         tag = parsed.get(props.TAGS)
-        at, code = (topic.name, queue_id), tags_code(tag) if tag else 0
+        queue, code = (topic.name, queue_id), tags_code(tag) if tag else 0
         waiting, content = pause.waiting(now_ms), None
         if waiting is not None:
             parsed[props.REAL_TOPIC], parsed[props.REAL_QUEUE_ID] = topic.name, str(queue_id)
@@ -196,16 +210,16 @@ class SendBackHandler:
                 parsed[props.TIMER_OUT_MS] = str(now_ms + pause.own_ms)
             content = waiting_content(parsed, record.body, self.broker.state.feature_level)
         if waiting is not None and content is not None:
-            at, code = (waiting.topic, waiting.queue_id), waiting.due_ms
+            queue, code = (waiting.topic, waiting.queue_id), waiting.due_ms
             properties, record = content.properties, evolve(record, body=content.body)
-        else:  # a retry without its pause is better than none
+        else:  # It is better to retry without the delay than to lose the retry.
             properties = fit_stored_properties(parsed)
         copy = copy_for_retry(
             record,
-            *at,
+            *queue,
             properties,
             now_ms=now_ms,
             store_host=self.broker.store_host,
             origin_digest=origin_digest(record),
         )
-        return (*at, code, copy)
+        return (*queue, code, copy)

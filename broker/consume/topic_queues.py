@@ -1,7 +1,9 @@
-"""The readable queues of a topic in all broker groups.
+"""Looks up the readable queues of a topic across all broker groups.
 
-This group's queues come from the replicated state, those of other groups from the name servers, by
-the registrar's connections. Source: TopicRouteInfoManager.java, which asks every 30 s.
+The queues of this broker group come from the replicated state. The queues of other broker groups
+come from the name servers, over the registrar's connections.
+
+Source: TopicRouteInfoManager.java, which polls every 30 s.
 """
 
 from collections.abc import Sequence
@@ -19,28 +21,31 @@ from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 
 BELIEVED_MS: Final = 5_000
-"""For how long an answer of a name server is used. Each consumer asks for each topic every 20 s, so
-this keeps many consumers from loading the name servers."""
+"""How long a name server's response is cached. Each consumer requests its assignment for each topic
+every 20 s, so without a cache many consumers would put a heavy load on the name servers.
+"""
 
-KEPT_MAX: Final = 10_000
-"""Topics with a cached answer; the cache is cleared when it is full."""
+CACHED_TOPICS_MAX: Final = 10_000
+"""The maximum number of cached topics. The cache is cleared when it is full."""
 
-Others = dict[str, int]
-"""Number of readable queues, by broker group."""
+QueueCounts = dict[str, int]
+"""The number of readable queues in each broker group."""
 
 
 @define(eq=False)
 class TopicQueues:
-    """Looks them up, and caches what name servers answer."""
+    """Looks up the queues of topics, and caches the name servers' responses."""
 
     broker: BrokerContext
-    _heard: dict[str, tuple[int, Others]] = field(factory=dict, init=False)
+    _cache: dict[str, tuple[int, QueueCounts]] = field(factory=dict, init=False)
 
     async def of(self, topic: str) -> Sequence[Queue] | None:
-        """All readable queues of the topic, sorted. None if no broker group has it, or no name
-        server answers."""
+        """Return all readable queues of the topic in sorted order.
+
+        Return None if no broker group has the topic or no name server responds.
+        """
         broker = self.broker
-        counts = await self._others(topic) if broker.config.namesrv else {}
+        counts = await self._queue_counts(topic) if broker.config.namesrv else {}
         if counts is None:
             return None
         config = broker.state.topics.get(topic)
@@ -57,9 +62,9 @@ class TopicQueues:
             for queue_id in range(count)
         ]
 
-    async def _others(self, topic: str) -> Others | None:
+    async def _queue_counts(self, topic: str) -> QueueCounts | None:
         now_ms = self.broker.monotonic_ms()
-        cached = self._heard.get(topic)
+        cached = self._cache.get(topic)
         if cached is not None and now_ms - cached[0] < BELIEVED_MS:
             return cached[1]
         try:
@@ -70,17 +75,17 @@ class TopicQueues:
             counts = {}
         except (ClientError, MalformedBody):
             return None
-        if len(self._heard) >= KEPT_MAX:
-            self._heard.clear()
-        self._heard[topic] = (now_ms, counts)
+        if len(self._cache) >= CACHED_TOPICS_MAX:
+            self._cache.clear()
+        self._cache[topic] = (now_ms, counts)
         return counts
 
 
-def _counts(body: bytes) -> Others:
+def _counts(body: bytes) -> QueueCounts:
     route = decode_body(TopicRoute, body)
-    there = {broker.broker_name for broker in route.broker_datas if broker.broker_addrs}
+    registered = {broker.broker_name for broker in route.broker_datas if broker.broker_addrs}
     return {
         queues.broker_name: queues.read_queue_nums
         for queues in route.queue_datas
-        if queues.perm & PERM_READ and queues.broker_name in there
+        if queues.perm & PERM_READ and queues.broker_name in registered
     }
