@@ -1,2 +1,5 @@
-"""Pop consumption: messages of any queue, hidden from other consumers until acknowledged or
-redelivered."""
+"""Pop consumption.
+
+A consumer pops messages from any queue of a topic. The messages are then hidden from the other
+consumers in its group until they are acknowledged or redelivered.
+"""

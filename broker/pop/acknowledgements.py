@@ -1,11 +1,12 @@
-"""Acknowledging: consumers are done with popped messages, or change their invisible time.
+"""Handlers that acknowledge popped messages and change their invisible time.
 
-Many acknowledgements go through the log in one entry, and are answered once it is applied.
+Acknowledgements are batched into log entries, and the broker responds once the entry is applied.
 
-A handle is outdated once its message was acknowledged, redelivered, or given another invisible
-time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer can do
-nothing about it; changing the invisible time with one is refused. A `RENEWABLE` handle outlasts
-changes of the invisible time, also those that are applied while its own request is in flight.
+A handle becomes outdated when its message is acknowledged, redelivered or given a new invisible
+time. Acknowledging with an outdated handle succeeds, as in RocketMQ, because the consumer could not
+do anything about an error. Changing the invisible time with an outdated handle fails. A `RENEWABLE`
+handle stays valid when the invisible time changes, even if the change is applied while a request
+with that handle is in flight.
 
 Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.
@@ -51,21 +52,23 @@ from dledger_py.remoting.router import Answer, DeferredResponse, Refused, Reques
 from dledger_py.remoting.wire.schema import Malformed
 
 BATCH_MAX: Final = 16_384
-"""Messages of one batch: proxies acknowledge a few hundred at a time. Each may belong to another
-group and topic, and all go into one log entry: some 7 MB with the longest names."""
+"""The maximum number of messages in a batch acknowledgement. Proxies acknowledge a few hundred at a
+time. The whole batch goes into one log entry, which reaches about 7 MB if every message has a
+different consumer group and topic and all names have the maximum length.
+"""
 
 RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
 
 
 @define(eq=False)
 class AckHandler:
-    """Codes 200051, 200053 and 200151."""
+    """Handles acknowledgements and invisible time changes (codes 200051, 200053 and 200151)."""
 
     broker: BrokerContext
 
     @handles(AckMessage)
     def ack(self, request: AckMessage, context: RequestContext) -> DeferredResponse[Any]:
-        """The consumer is done with one message."""
+        """Acknowledge one message."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -88,15 +91,14 @@ class AckHandler:
 
     @handles(AckMessages)
     def ack_all(self, request: AckMessages, context: RequestContext) -> DeferredResponse[Any]:
-        """The consumer is done with several messages. Rows that name none are ignored, as in
-        RocketMQ."""
+        """Acknowledge a batch of messages. As in RocketMQ, invalid rows are ignored."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         body = context.frame.body
         rows = decode_body(BatchAcks, body).acks if body else ()
         if not rows:
-            raise NothingFound("no message is named that is to be acknowledged")
+            raise NothingFound("the acknowledgement batch contains no messages")
         acks: list[Ack] = []
         messages = 0
         for row in rows:
@@ -104,7 +106,10 @@ class AckHandler:
                 acks.append(ack)
                 messages += count_of(ack[-1])
             if messages > BATCH_MAX:
-                raise InvalidParameter(f"more than {BATCH_MAX} messages are acknowledged at once")
+                raise InvalidParameter(
+                    f"the acknowledgement batch has more than {BATCH_MAX} messages; split it "
+                    "into smaller batches"
+                )
         deferred = context.deferred()
         broker.pop_batch.ack(acks, lambda: deferred.answer(Answer()), deferred.refuse)
         return deferred
@@ -113,8 +118,11 @@ class AckHandler:
     def change(
         self, request: ChangeInvisibleTime, context: RequestContext
     ) -> DeferredResponse[InvisibleTimeReply]:
-        """Give a message another invisible time, from now on. 0 makes it available again
-        immediately. Below feature level 3, `suspend` is ignored."""
+        """Set a new invisible time for a message, measured from the current time.
+
+        An invisible time of 0 makes the message available again immediately. `suspend` is ignored
+        below feature level 3.
+        """
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -130,15 +138,15 @@ class AckHandler:
         handle: Handle,
         deferred: DeferredResponse[InvisibleTimeReply],
     ) -> None:
-        def changed(new: Reason | int) -> None:
-            if isinstance(new, Reason):
+        def changed(outcome: Reason | int) -> None:
+            if isinstance(outcome, Reason):
                 if renewed := self._renewed(request, handle):
                     self._propose_change(request, renewed, deferred)
                 else:
-                    deferred.refuse(_unchanged(new, request))
+                    deferred.refuse(_change_error(outcome, request))
                 return
             header = InvisibleTimeReply(
-                pop_time=new,
+                pop_time=outcome,
                 invisible_time=request.invisible_time,
                 revive_qid=handle.revive_qid,
             )
@@ -159,9 +167,10 @@ class AckHandler:
             self.broker.pop_batch.change(change, changed, deferred.refuse)
 
     def _renewed(self, request: AckMessage | ChangeInvisibleTime, handle: Handle) -> Handle | None:
-        """The handle that has replaced a renewable one, if there is any.
+        """Return the handle that has replaced a renewable handle, if any.
 
-        A redelivery has another offset, so a later handle of this offset is of the same delivery.
+        A redelivered message has a new offset, so a later handle for the same offset must belong to
+        the same delivery.
         """
         if handle.revive_qid != RENEWABLE:
             return None
@@ -170,8 +179,8 @@ class AckHandler:
         )
         if queue is None:
             return None
-        own = queue.checkpoints.get((handle.first_offset, handle.pop_ms))
-        if own is not None and own.bit(request.offset):
+        checkpoint = queue.checkpoints.get((handle.first_offset, handle.pop_ms))
+        if checkpoint is not None and checkpoint.bit(request.offset):
             return None
         for first_offset, pop_ms in queue.checkpoints:  # at most `IN_FLIGHT_MAX`
             if first_offset == request.offset and pop_ms > handle.pop_ms:
@@ -179,15 +188,19 @@ class AckHandler:
         return None
 
     def _resolve(self, request: RequestT) -> tuple[RequestT, Handle]:
-        """The request with the topic in which its message is stored, and its handle.
+        """Return the request, with the topic in which its message is stored, and the decoded
+        handle.
 
-        Java's clients before 5.2 do not know `Origin.RETRY_V2`, and name the topic they popped.
-        **Raises** the refusal, if the request names no message.
+        Java clients before 5.2 do not support `Origin.RETRY_V2`, and send the topic that they
+        popped.
+
+        **Raises** `Refused` if the request does not identify a message, or `Malformed` if the
+        handle cannot be decoded.
         """
         try:
             handle = decode_handle(request.extra_info)
         except Malformed:
-            self._check_place(request)  # RocketMQ reports these errors first
+            self._check_location(request)  # RocketMQ reports these errors first.
             raise
         is_v2 = handle.origin is Origin.RETRY_V2 or handle.revive_qid == OF_RETRY_V2
         if is_v2 and not names.is_retry_topic(request.topic):
@@ -195,14 +208,17 @@ class AckHandler:
             request = evolve(request, topic=stored_in)
             if handle.revive_qid not in (IN_ORDER, RENEWABLE):
                 handle = evolve(handle, revive_qid=OF_RETRY_V2)
-        self._check_place(request)
+        self._check_location(request)
         return request, handle
 
-    def _check_place(self, request: AckMessage | ChangeInvisibleTime) -> None:
-        """**Raises** the refusal, if the group, topic, queue or offset cannot exist."""
+    def _check_location(self, request: AckMessage | ChangeInvisibleTime) -> None:
+        """Validate the consumer group, topic, queue id and offset of the request.
+
+        **Raises** `Refused` if any of them is invalid.
+        """
         broker = self.broker
         group = request.consumer_group
-        if group not in broker.state.groups:  # nothing is in flight for it, whatever its name is
+        if group not in broker.state.groups:  # An unknown group has nothing in flight.
             error = names.group_name_error(group)
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
@@ -220,7 +236,7 @@ class AckHandler:
             )
 
     def _acks_of(self, row: BatchAck) -> Iterable[Ack]:
-        """The acknowledgements that a row of a batch stands for; none if the row is invalid."""
+        """Yield the acknowledgements in one row of a batch, or nothing if the row is invalid."""
         try:
             topic = real_topic(row.group, row.topic, Origin(row.origin))
             offsets = row.offsets()
@@ -229,14 +245,14 @@ class AckHandler:
         if topic not in self.broker.state.topics or row.group not in self.broker.state.groups:
             return
         for first in range(0, len(offsets), MESSAGES_MAX):
-            some = offsets[first : first + MESSAGES_MAX]
+            chunk = offsets[first : first + MESSAGES_MAX]
             yield (
                 row.group,
                 topic,
                 row.queue_id,
                 row.first_offset,
                 row.pop_ms,
-                runs_of(some),
+                runs_of(chunk),
             )
 
 
@@ -244,7 +260,7 @@ def _ack(group: str, topic: str, queue_id: int, handle: Handle, offset: int) -> 
     return (group, topic, queue_id, handle.first_offset, handle.pop_ms, ((offset, 1),))
 
 
-def _unchanged(reason: Reason, request: ChangeInvisibleTime) -> Refused:
+def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:
     if reason is Reason.TABLE_FULL:
-        return Refused("too many messages are in flight for this one to get a time of its own")
+        return Refused("cannot change the invisible time because too many messages are in flight")
     return HandleOutdated(request.topic, request.queue_id, request.offset)

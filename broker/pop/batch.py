@@ -1,8 +1,8 @@
-"""The pop batch: pops and acknowledgements of one event-loop iteration, each kind in one log entry.
+"""Batches the pops and acknowledgements of an event-loop iteration into one log entry per kind.
 
-An entry for each would cost more than the messages.
+Writing a log entry per request would cost more than writing the messages.
 
-See also: how many entries are in flight, and why (`proposing.pipeline`).
+See also: `proposing.pipeline` explains how many entries can be in flight, and why.
 """
 
 from collections.abc import Callable
@@ -23,17 +23,17 @@ from dledger_py.broker.state.commands.pops import (
 )
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
-POPS_MAX: Final = 256  # of an entry: applying them holds the loop for a millisecond or two
-CLAIMS_MAX: Final = 4_096  # an entry that has so many takes no more pops: 0.3 MB, at worst 1.2
-ACKS_MAX: Final = 1_024  # acknowledgements and changes of an entry
+POPS_MAX: Final = 256  # Per entry. Applying this many blocks the event loop for 1 to 2 ms.
+CLAIMS_MAX: Final = 4_096  # An entry is full at this count: about 0.3 MB, or at worst 1.2 MB.
+ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry
 
 Outcomes = tuple[Reason | tuple[int, ...], ...]
 
 Taken = Callable[[int, Outcomes], None]
-"""Called with the stamp of a pop and the outcome of each of its claims."""
+"""A callback that receives the timestamp of a pop and the outcome of each of its claims."""
 
 Changed = Callable[[Reason | int], None]
-"""Called with the new time of the pop, which the next handle names, or why there is none."""
+"""A callback that receives the pop time for the new handle, or the reason why the change failed."""
 
 Done = Callable[[], None]
 Failed = Callable[[Exception], None]
@@ -41,16 +41,16 @@ Failed = Callable[[Exception], None]
 
 @define(eq=False)
 class PopBatch:
-    """Gathers pops, acknowledgements and changes of invisible times, and proposes them."""
+    """Collects pops, acknowledgements and invisible time changes, and proposes them in batches."""
 
     _proposer: Proposer
     _now_ms: Callable[[], int]
     is_due: bool = field(default=False, init=False)
-    """Whether something was added since `propose_if_due` proposed."""
+    """Whether anything has been added since `propose_if_due` last proposed."""
     _pipeline: Pipeline = field(init=False)
     _pops: list[tuple[Pop, Taken, Failed]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
-    """How many claims the gathered pops have."""
+    """The total number of claims in the batched pops."""
     _acks: list[Ack] = field(factory=list, init=False)
     _acked: list[tuple[Done, Failed]] = field(factory=list, init=False)
     _changes: list[tuple[HandleChange, Changed, Failed]] = field(factory=list, init=False)
@@ -60,7 +60,7 @@ class PopBatch:
         self._pipeline = Pipeline(self._proposer)
 
     def pop(self, pop: Pop, taken: Taken, failed: Failed) -> None:
-        """Take messages. `failed` is called if none were taken, or if that is unknown."""
+        """Add a pop to the batch. `failed` is called if it fails or its outcome is unknown."""
         self._pops.append((pop, taken, failed))
         self.is_due = True
         self._claims += len(pop.claims)
@@ -68,28 +68,36 @@ class PopBatch:
             self._propose_pops()
 
     def ack(self, acks: list[Ack], done: Done, failed: Failed) -> None:
-        """Acknowledge messages. `done` is called once that is applied, even if none was in
-        flight."""
+        """Add acknowledgements to the batch.
+
+        `done` is called once they are applied, even if none of the messages was in flight.
+        """
         self._acks += acks
         self._acked.append((done, failed))
         self.is_due = True
         self._propose_acks_if_many()
 
     def change(self, change: HandleChange, changed: Changed, failed: Failed) -> None:
-        """Give a message a new invisible time."""
+        """Add a change of a message's invisible time to the batch."""
         self._changes.append((change, changed, failed))
         self.is_due = True
         self._propose_acks_if_many()
 
     def suspend(self, change: HandleChange, changed: Changed, failed: Failed) -> None:
-        """As `change`, but the delivery does not count as an attempt. Needs feature level 3."""
+        """Add a change like `change`, but do not count the delivery as an attempt.
+
+        This requires feature level 3.
+        """
         self._suspensions.append((change, changed, failed))
         self.is_due = True
         if len(self._suspensions) >= ACKS_MAX:
             self._propose_suspensions()
 
     def propose_if_due(self) -> None:
-        """Called at the end of an event-loop iteration, and when an entry was applied."""
+        """Propose the batched requests, unless the pipeline is full.
+
+        This is called at the end of each event-loop iteration and after an entry is applied.
+        """
         if self._pipeline.is_full:
             return
         self.is_due = False

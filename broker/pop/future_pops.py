@@ -1,8 +1,8 @@
-"""Ends the invisible times that a clock which was ahead has computed.
+"""Expires pops whose invisible time was computed by a clock that was ahead.
 
-After the group time has stepped back, such a pop would hide its messages, and block a queue that is
-consumed in order, for the whole size of the step. Its invisible time starts again at the
-correction instead.
+When the group time steps back, such a pop would hide its messages for the whole length of the step,
+and would block its queue if the queue is consumed in order. To prevent this, its invisible time
+restarts when the clock is corrected.
 """
 
 from collections.abc import Iterable
@@ -16,14 +16,14 @@ from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.pops import Handle, PopKey, PopQueue
 
 PAUSE_MS: Final = 1_000
-"""The pause before the next attempt, if a proposal was refused."""
+"""How long to wait before retrying a rejected proposal."""
 
 Pop = tuple[PopKey, Handle]
 
 
 @define(eq=False)
 class FuturePops(Scheduler[Pop]):
-    """Schedules each pop whose stamp is in the future."""
+    """Schedules the expiry of each pop whose timestamp is in the future."""
 
     def all_keys(self) -> Iterable[Pop]:
         state, now_ms = self.broker.state, self.broker.now_ms()
@@ -42,11 +42,11 @@ class FuturePops(Scheduler[Pop]):
         if queue is None or start_ms == pop_ms:
             return None
         invisible_ms = _until_ms(queue, handle) - pop_ms
-        # A time before the pop's own stamp was set after the correction.
+        # A deadline earlier than the pop's timestamp was set after the clock was corrected.
         return start_ms + invisible_ms if invisible_ms >= 0 else None
 
     def begin(self, key: Pop, now_ms: int) -> None:
-        if self.due_ms(key) is None:  # it was acknowledged or changed meanwhile
+        if self.due_ms(key) is None:  # The pop has since been acknowledged or changed.
             self.finish(key)
             return
         command = ExpirePops(stamped_ms=now_ms, pops=((*key[0], *key[1]),))
@@ -58,7 +58,7 @@ class FuturePops(Scheduler[Pop]):
 
 
 def _until_ms(queue: PopQueue, handle: Handle) -> int:
-    """When the last message of this pop becomes visible; 0 if none is in flight."""
+    """Return when the pop's last message becomes visible, or 0 if none is in flight."""
     if (checkpoint := queue.checkpoints.get(handle)) is not None:
         return checkpoint.until_ms
     held = queue.order.held.values()

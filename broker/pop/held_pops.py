@@ -1,12 +1,11 @@
-"""Holds pops until there may be a message for them, in any queue of the topic or in the group's
-retries.
+"""Suspends pops until a message may be available in the topic or in the consumer group's retries.
 
-Each pop waits in two places (`consume.long_polls`), and leaves both when either ends its wait. An
-arriving message wakes only as many pops as get something: the first one takes it, and the next
-finds nothing.
+Each pop waits on two keys (see `consume.long_polls`), and is removed from both when either one
+wakes it. A new message wakes only the pops that actually receive something: the first pop claims
+the message, and the next one finds nothing and keeps waiting.
 
-Invariant: a pop takes no message after its consumer has left the group or unsubscribed from the
-topic, even if the connection stays open.
+Invariant: A pop never claims a message after its consumer has left the consumer group or
+unsubscribed from the topic, even if the connection stays open.
 """
 
 from collections.abc import Callable, Collection
@@ -22,45 +21,50 @@ from dledger_py.remoting.router import Connection, RequestContext
 
 _WATCHED: Final = "held pops watch"
 _DEPARTURES: Final = "departures from groups"
-"""Attribute of a connection. By group: the number of its last departure, and the topics it kept."""
+"""The key of a connection attribute. The attribute maps each consumer group to the sequence number
+of its last departure and the topics that remain subscribed.
+"""
 
 
 @define(eq=False, kw_only=True)
 class HeldPops:
-    """Long polls of pops and of `Notification` requests."""
+    """Tracks the long polls of pop and `Notification` requests."""
 
     environment: Environment
     polls: LongPolls = field(factory=LongPolls)
     ending: bool = field(default=False, init=False)
-    """Whether the member stops, and all held pops have to be answered."""
+    """Whether the member is shutting down and must respond to all suspended pops."""
     arrivals: int = field(default=0, init=False)
-    """How often messages arrived while pops were held."""
+    """The number of times that messages have arrived while pops were suspended."""
     departures: int = field(default=0, init=False)
-    """How often a consumer left a group or changed its subscriptions."""
+    """The number of times that a consumer has left a group or changed its subscriptions."""
 
     @property
     def busy(self) -> bool:
-        """Whether any request is held."""
+        """Whether any request is suspended."""
         return self.polls.busy
 
     @property
     def waiting(self) -> int:
-        """How many requests are held. Each waits in two places."""
+        """The number of suspended requests. Each request waits on two keys."""
         return self.polls.statistics().held // 2
 
     def wait_ms(self, poll_ms: int) -> int:
-        """How long a request may be held. The time counts from its arrival, not from its
-        `bornTime`, because the client's clock may be wrong."""
+        """Return how long a request may be suspended.
+
+        The time is measured from the request's arrival, not from its `bornTime`, because the
+        client's clock may be wrong.
+        """
         return max(0, min(poll_ms, HOLD_MS_MAX))
 
     def left(self, connection: Connection, group: str, kept_topics: Collection[str] = ()) -> None:
-        """A consumer has left its group, or all topics but these: end its other requests."""
+        """Complete a departing consumer's suspended requests, except those on `kept_topics`."""
         self.departures += 1
         connection.attributes.setdefault(_DEPARTURES, {})[group] = (self.departures, kept_topics)
         self.polls.end_of_group(connection.id, group, kept_topics)
 
     def has_left(self, connection: Connection, request: PopMessage, since: int) -> bool:
-        """Whether the consumer of a pop has left since `departures` had this value."""
+        """Check whether the pop's consumer has left since `departures` had the value `since`."""
         if since == self.departures:
             return False
         departure = connection.attributes.get(_DEPARTURES, {}).get(request.consumer_group)
@@ -74,18 +78,20 @@ class HeldPops:
         has_match: Callable[[], bool],
         resume: Callable[[], None],
     ) -> list[HeldPull]:
-        """Wait for messages of the topic, for the group's retries of it, and for queues
-        in order that become free. Returns what `release` needs."""
+        """Suspend a request until a message or retry arrives, or an ordered queue is unblocked.
+
+        Return the list to pass to `release`.
+        """
         connection = context.connection
         if _WATCHED not in connection.attributes:
             connection.attributes[_WATCHED] = True
             connection.on_close(lambda: self.polls.drop(connection.id))
         group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
-        places = [(topic, queue_id), (_second_place(group, topic), ANY_QUEUE)]
+        keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
         held = [
             HeldPull(
-                topic=place,
-                queue_id=number,
+                topic=wait_topic,
+                queue_id=wait_queue_id,
                 deadline_ms=deadline_ms,
                 tag_codes=None,
                 owner=connection.id,
@@ -94,42 +100,45 @@ class HeldPops:
                 group=group,
                 subscribed_topic=topic,
             )
-            for place, number in places
+            for wait_topic, wait_queue_id in keys
         ]
         for pull in held:
             self.polls.hold(pull)
         return held
 
     def release(self, held: list[HeldPull]) -> None:
-        """End the wait in all places."""
+        """Stop waiting on all keys."""
         for pull in held:
             self.polls.release(pull)
         held.clear()
 
     def end_all(self) -> None:
-        """Answer all held requests, as the member stops."""
+        """Respond to all suspended requests because the member is shutting down."""
         self.ending = True
         self.polls.end_all()
         self.ending = False
 
     def arrived(self, topic: str, queue_id: int) -> None:
-        """Messages were added to a queue: let the pops that wait for them take some. Has an effect
-        only while `busy`."""
+        """Wake the pops that are waiting on a queue that has received messages.
+
+        This has no effect unless `busy` is true.
+        """
         self.arrivals += 1
         self.polls.wake(topic, queue_id, ())
         self.polls.wake(topic, ANY_QUEUE, ())
         if names.is_retry_topic(topic) and (owner := names.split_pop_retry_topic(topic)):
-            self.polls.wake(_second_place(*owner), ANY_QUEUE, ())
+            self.polls.wake(_retry_wait_key(*owner), ANY_QUEUE, ())
 
     def freed(self, group: str, topic: str) -> None:
-        """A queue that is consumed in order may be free, or will be sooner."""
+        """Wake waiting pops because an ordered queue may be unblocked earlier than expected."""
         if self.polls.busy:
-            self.polls.wake(_second_place(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
+            self.polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
 
 
-def _second_place(group: str, topic: str) -> str:
-    """Where a pop waits for retries under either name, and for queues that become free.
+def _retry_wait_key(group: str, topic: str) -> str:
+    """Return the key on which a pop waits for retries and for ordered queues to be unblocked.
 
-    Other groups may wait under the same name. That only makes their pops search in vain.
+    The key covers both the current and the legacy name of the retry topic. Other consumer groups
+    may have the same key, which only causes their pops to search unnecessarily.
     """
     return names.legacy_pop_retry_topic_name(group, topic)

@@ -1,13 +1,13 @@
-"""The invisible time: for how long a popped message stays hidden from other consumers of its group.
+"""Limits on the invisible time, during which a popped message is hidden from the consumer group.
 
-The consumer chooses it: each pop request names an `invisibleTime` for its messages. Our client asks
-for 1 to 300 s, by default 60 (`dledger_py.client.client`). The broker accepts 1 ms to 12 hours, and
-0 in a change of the time. The deadline is the leader's stamp of the pop plus this time, and is part
-of the replicated state (`state.pops`).
+The consumer chooses the time by setting `invisibleTime` in each pop request. Our client requests 1
+to 300 s, with a default of 60 s (see `dledger_py.client.client`). The broker accepts 1 ms to 12
+hours, and also accepts 0 when the time is changed. The deadline is the leader's timestamp for the
+pop plus the invisible time, and it is part of the replicated state (see `state.pops`).
 
-It ends early if the consumer acknowledges the message, sets another time for it
-(`acknowledging.change`), or leaves the group (`owners`). When it is over and the message is not
-acknowledged, `redelivery` delivers the message again.
+The invisible time ends early if the consumer acknowledges the message, sets a new time for it
+(`AckHandler.change`), or leaves the consumer group (see `owners`). If the time expires before the
+message is acknowledged, `redelivery` delivers the message again.
 """
 
 from typing import Final
@@ -15,13 +15,19 @@ from typing import Final
 from dledger_py.broker.errors import InvalidParameter
 
 INVISIBLE_MS_MAX: Final = 12 * 3_600_000
-"""The log cannot be trimmed while messages in it are in flight; this limits that delay. Java's
-clients and ours ask for five minutes at most."""
+"""The maximum invisible time. The log cannot be trimmed past a message that is in flight, so this
+limit bounds how long trimming is delayed. The Java clients and our client request at most five
+minutes.
+"""
 
 
 def check_invisible_time(invisible_ms: int, *, least_ms: int = 1) -> None:
-    """**Raises** InvalidParameter if a consumer asks for less or more than is possible."""
+    """Validate an invisible time.
+
+    **Raises** `InvalidParameter` if it is less than `least_ms` or more than `INVISIBLE_MS_MAX`.
+    """
     if not least_ms <= invisible_ms <= INVISIBLE_MS_MAX:
         raise InvalidParameter(
-            f"invisibleTime {invisible_ms}: {least_ms} to {INVISIBLE_MS_MAX} ms are possible"
+            f"invisibleTime must be between {least_ms} and {INVISIBLE_MS_MAX} ms, not "
+            f"{invisible_ms}"
         )

@@ -1,20 +1,23 @@
-"""Remembers which connection popped which messages, to make them available when their consumer
-leaves.
+"""Tracks which connection popped which messages, so they can be released when a consumer leaves.
 
-    unregisters           at once: a consumer finishes or gives up its work before it says so
-    connection ends       after `RETURN_MS`, unless the client has reconnected by then
+- If the consumer unregisters, its messages are released immediately, because a consumer finishes or
+  abandons its work before it unregisters.
+- If its connection closes, its messages are released after `RETURN_MS`, unless the client has
+  reconnected by then.
 
-Only the leader remembers this, and only for consumers that send heartbeats by the connection they
-pop by. A proxy pops for many consumers by one connection and sends no heartbeats for them: when
-that connection ends, its consumers are still there. What they popped waits for its invisible time,
-as does everything after a change of leader.
+Only the leader tracks this, and only for consumers that send heartbeats and pops over the same
+connection. A proxy pops for many consumers over one connection and sends no heartbeats for them, so
+those consumers may still be running when that connection closes. Their messages stay hidden until
+the invisible time expires. The same is true of all messages after a leader change.
 
-Messages of an answer that could not be delivered, because the connection had ended or the consumer
-had left, are available again immediately, and their delivery does not count as an attempt.
+If a response cannot be delivered because the connection has closed or the consumer has left, its
+messages are released immediately, and the delivery does not count as an attempt.
 
-Invariants: a handle is valid until its message is moved to the retry topic, so a late
-acknowledgement still counts. What is remembered here is not replicated; ending the invisible time
-is (`ExpirePops`).
+Invariants:
+
+- A handle is valid until its message is moved to the retry topic, so a late acknowledgement still
+  takes effect.
+- Ownership is not replicated, but the release of messages is (`ExpirePops`).
 """
 
 from collections.abc import Iterable
@@ -31,24 +34,24 @@ from dledger_py.broker.state.pops import Handle, PopKey
 from dledger_py.remoting.router import Connection
 
 EXPIRED_MAX: Final = 1_000
-"""Pops of one log entry: 200 KB with the longest names."""
+"""The maximum number of pops per log entry, which is about 200 KB with the longest names."""
 
-PRUNED_FROM: Final = 64  # pops of one consumer; from here on, those that are over are removed
+PRUNED_FROM: Final = 64  # Finished pops are pruned once a consumer has this many.
 
 Taken = tuple[PopKey, Handle]
 
 
 @define(eq=False)
-class _Owned:
-    """What one connection popped for one group."""
+class _OwnedPops:
+    """The pops that one connection has made for one consumer group."""
 
     pruned_at: int
     taken: list[Taken] = field(factory=list)
 
 
 @frozen
-class _Gone:
-    """What a client had popped whose connection has ended."""
+class _OrphanedPops:
+    """The pops of a client whose connection has closed."""
 
     due_ms: int
     client_id: str
@@ -58,61 +61,64 @@ class _Gone:
 
 @define(eq=False)
 class PopOwners:
-    """One instance serves the whole member."""
+    """Tracks the owners of popped messages. Each member has a single instance."""
 
     broker: BrokerContext
-    _owned: IndexedDict[tuple[int, str], _Owned] = field(factory=IndexedDict, init=False)
-    """By connection id and group."""
-    _gone: list[_Gone] = field(factory=list, init=False)
-    """Ordered by `due_ms`."""
+    _owned: IndexedDict[tuple[int, str], _OwnedPops] = field(factory=IndexedDict, init=False)
+    """The pops, keyed by connection id and consumer group."""
+    _orphaned: list[_OrphanedPops] = field(factory=list, init=False)
+    """The pops of disconnected clients, ordered by `due_ms`."""
 
     def took(self, connection: Connection, group: str, taken: Iterable[Taken]) -> None:
-        """A connection has popped messages."""
-        if WATCHED not in connection.attributes:  # no client beats by it
+        """Record that a connection has popped messages."""
+        if WATCHED not in connection.attributes:  # No client sends heartbeats on it.
             return
-        owned = self._owned.setdefault((connection.id, group), _Owned(PRUNED_FROM))
+        owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNED_FROM))
         owned.taken += taken
         if len(owned.taken) >= owned.pruned_at:
-            owned.taken = [each for each in owned.taken if self._in_flight(each)]
+            owned.taken = [pop for pop in owned.taken if self._in_flight(pop)]
             owned.pruned_at = max(PRUNED_FROM, 2 * len(owned.taken))
 
     def left(self, connection: Connection, group: str) -> None:
-        """The consumer leaves the group."""
+        """Release the messages of a consumer that is leaving its group."""
         owned = self._owned.pop((connection.id, group), None)
         if owned is not None:
             self.give_back(owned.taken)
 
     def closed(self, connection: Connection) -> None:
-        """The connection has ended. Must be called before its clients leave the client table."""
+        """Schedule the release of the messages of a connection that has closed.
+
+        This must be called before the connection's clients are removed from the client table.
+        """
         due_ms = self.broker.monotonic_ms() + RETURN_MS
         for key in self._owned.keys_with(0, connection.id):
             taken = self._owned.pop(key).taken
-            members = self.broker.client_table.consumer_group(key[1])
-            client_id = members.beats_by(connection) if members is not None else None
+            group = self.broker.client_table.consumer_group(key[1])
+            client_id = group.beats_by(connection) if group is not None else None
             if client_id is not None:
-                self._gone.append(_Gone(due_ms, client_id, key[1], taken))
+                self._orphaned.append(_OrphanedPops(due_ms, client_id, key[1], taken))
 
     def look(self) -> None:
-        """Give back the messages of clients that have not reconnected in time."""
+        """Release the messages of clients that have not reconnected in time."""
         now_ms = self.broker.monotonic_ms()
-        while self._gone and self._gone[0].due_ms <= now_ms:
-            gone = self._gone.pop(0)
-            members = self.broker.client_table.consumer_group(gone.group)
-            if members is None or gone.client_id not in members.clients:
-                self.give_back(gone.taken)
+        while self._orphaned and self._orphaned[0].due_ms <= now_ms:
+            orphaned = self._orphaned.pop(0)
+            group = self.broker.client_table.consumer_group(orphaned.group)
+            if group is None or orphaned.client_id not in group.clients:
+                self.give_back(orphaned.taken)
 
     def give_back(self, taken: Iterable[Taken]) -> None:
-        """End the invisible time of these messages, if they are in flight."""
+        """Expire the invisible time of these messages, if they are still in flight."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(LIFECYCLES):
             return
         rows = [(*key, *handle) for key, handle in taken if self._in_flight((key, handle))]
-        for at in range(0, len(rows), EXPIRED_MAX):
-            part = tuple(rows[at : at + EXPIRED_MAX])
-            broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=part))
+        for start in range(0, len(rows), EXPIRED_MAX):
+            chunk = tuple(rows[start : start + EXPIRED_MAX])
+            broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=chunk))
 
     def give_back_undelivered(self, taken: Iterable[Taken]) -> None:
-        """As `give_back`, for the messages of one pop that no consumer has seen."""
+        """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
             self.give_back(taken)

@@ -1,6 +1,8 @@
-"""Questions about pops: whether a pop would find messages, which ones, and how many pops wait.
+"""Handlers for read-only queries about pops.
 
-Every member answers from what it has applied. Nothing is taken, and filters are ignored.
+They report whether a pop would find messages, which messages it would get, and how many pops are
+waiting. Any member can respond, using the state that it has applied. No messages are claimed, and
+filters are ignored.
 
 Source: docs/development/protocol/transactions-delays-pop.md; NotificationProcessor.java,
 PeekMessageProcessor.java, PollingInfoProcessor.java.
@@ -33,7 +35,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 @define(eq=False)
 class PeekHandler:
-    """Codes 200052, 200054 and 200055."""
+    """Handles peek, notification and polling info requests (codes 200052, 200054 and 200055)."""
 
     broker: BrokerContext
     pop_queues: PopQueues
@@ -42,8 +44,11 @@ class PeekHandler:
     def notify(
         self, request: Notification, context: RequestContext
     ) -> Answer[NotificationReply] | DeferredResponse[NotificationReply]:
-        """Answer as soon as a pop would find a message. If a blocked queue will be free sooner than
-        expected, answer that there is none yet: the client asks again."""
+        """Respond as soon as a pop would find a message.
+
+        If a blocked queue will be unblocked sooner than expected, respond that there is no message
+        yet, so that the client sends a new request.
+        """
         broker = self.broker
         self.pop_queues.check(request)
         if self.pop_queues.available(request):
@@ -63,29 +68,32 @@ class PeekHandler:
                     Answer(NotificationReply(has_msg=self.pop_queues.available(request)))
                 )
 
-        def has_news() -> bool:
+        def should_wake() -> bool:
             queues = self.pop_queues
             return queues.available(request) or queues.blocked_until_ms(request) < until_ms
 
         now_ms = broker.now_ms()
         until_ms = int(min(now_ms + wait_ms, self.pop_queues.blocked_until_ms(request)))
         deadline_ms = broker.monotonic_ms() + until_ms - now_ms
-        held += broker.held_pops.hold(request, context, deadline_ms, has_news, end)
+        held += broker.held_pops.hold(request, context, deadline_ms, should_wake, end)
         return deferred
 
     @handles(PollingInfo)
     def polling(self, request: PollingInfo, context: RequestContext) -> Answer[PollingInfoReply]:
-        """How many pops this member holds; those held by other members are not counted."""
+        """Return the number of pops that are suspended on this member only."""
         polls = self.broker.held_pops.polls
-        found = polls.count(request.consumer_group, request.topic, request.queue_id)
-        return Answer(PollingInfoReply(polling_num=found))
+        count = polls.count(request.consumer_group, request.topic, request.queue_id)
+        return Answer(PollingInfoReply(polling_num=count))
 
     @handles(PeekMessage)
     def peek(self, request: PeekMessage, context: RequestContext) -> DeferredResponse[PopReply]:
-        """The messages that a pop would get next. As in RocketMQ, retries carry the name of their
-        retry topic, and messages have no handle."""
+        """Return the messages that the next pop would get.
+
+        As in RocketMQ, retries carry the name of their retry topic, and the messages have no
+        handles.
+        """
         self.pop_queues.check(request, request.max_msg_nums)
-        parts, left = self._next(request)
+        parts, remaining = self._next(request)
         deferred: DeferredResponse[Any] = context.deferred()
 
         def read(*, nowait: bool) -> bytes:
@@ -96,31 +104,31 @@ class PeekHandler:
             return b"".join(bodies)
 
         def found(body: bytes) -> None:
-            # Even a peek at an ordinary topic includes messages of retry topics.
+            # Even a peek at an ordinary topic includes messages from retry topics.
             if requester := self.broker.guard.restricted_requester(context):
                 body = MessageAccess(self.broker, context, requester, SUB).shown(body)
             code = ResponseCode.SUCCESS if body else ResponseCode.PULL_NOT_FOUND
-            deferred.answer(Answer(PopReply(rest_num=left), body=body, code=code))
+            deferred.answer(Answer(PopReply(rest_num=remaining), body=body, code=code))
 
         self.broker.cold_reads.read(read, found, deferred.refuse)
         return deferred
 
     def _next(self, request: PeekMessage) -> tuple[list[Selected], int]:
-        """The messages that a pop would take, and how many it would leave."""
+        """Return the messages that a pop would claim, and the number that would remain."""
         messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
         parts: list[Selected] = []
-        left = 0
+        remaining = 0
         for query in islice(self.pop_queues.queries(request, None), COUNTED_MAX):
-            left += self.pop_queues.selection.count_left(query)
+            remaining += self.pop_queues.selection.count_left(query)
             if messages_left <= 0 or bytes_left <= 0:
                 continue
             try:
                 part = self.pop_queues.selection.select(query, messages_left, bytes_left)
-            except (Full, BlockingIOError):  # the latter: shared retries that are not in memory
+            except (Full, BlockingIOError):  # Filtering a shared retry topic may need the disk.
                 continue
             if isinstance(part, Selected) and part.chosen:
                 parts.append(part)
                 messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                left -= len(part.chosen)
-        return parts, max(0, left)
+                remaining -= len(part.chosen)
+        return parts, max(0, remaining)

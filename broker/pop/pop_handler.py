@@ -1,15 +1,15 @@
-"""Popping: gives messages of any queue to one consumer of a group, for a limited time.
+"""The pop handler, which leases messages from any queue of a topic to one consumer in a group.
 
-The time is the invisible time that the consumer asks for (`invisible_time`). Only the leader gives
-messages out: it selects them (`selection`), and answers once the log says that they are taken, so
-no later leader gives them to another consumer. If the answer is lost, the messages are redelivered
-after their invisible time.
+The lease lasts for the invisible time that the consumer requests (see `invisible_time`). Only the
+leader hands out messages. It selects them (see `selection`) and responds once the log records that
+they are claimed, so no later leader can give them to another consumer. If the response is lost, the
+messages are redelivered when their invisible time expires.
 
-A pop that finds nothing is held until a message arrives for it, or until the client's waiting time
-is over. Followers hold pops too, and forward one to the leader when there seems to be a message for
-it; the leader does not hold a forwarded pop.
+A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
+Followers also suspend pops, and forward a pop to the leader when a message appears to be available.
+The leader does not suspend a forwarded pop.
 
-See also: how an answer is encoded (`answers`); how consumers acknowledge (`acknowledgements`).
+See also: `responses` encodes the response, and `acknowledgements` handles acknowledgements.
 
 Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java,
 PopLongPollingService.java.
@@ -43,55 +43,60 @@ from dledger_py.remoting.router import Answer, DeferredResponse, Refused, Reques
 from dledger_py.remoting.wire.codes import ResponseCode
 
 LOST_RACES_MAX: Final = 16
-"""How often a pop selects again because its messages were taken before it was applied."""
+"""The maximum number of times that a pop selects again because another pop claimed its messages
+first.
+"""
 
 CLAIMS_MAX: Final = 1_024
-"""Queues of one pop at a time. Most of them yield no message, only a new offset: what lay before
-was trimmed, or nothing matched. A topic has up to 65,536 queues, too many for one log entry."""
+"""The maximum number of queues in one proposed pop. Most of these claims only advance the offset,
+because earlier messages were trimmed or nothing matched the filter. A topic can have 65,536 queues,
+which is too many for one log entry.
+"""
 
 SEARCH_MS_MAX: Final = 10
-"""How long a pop searches before the event loop serves other requests; then it continues. Only
-thousands of queues, or hundreds with filters that match little, take so long."""
+"""How long a pop may search before it yields to the event loop. A search takes this long only with
+thousands of queues, or with hundreds of queues and a filter that rarely matches.
+"""
 
 EMPTY_MAX: Final = 10_000
-"""Entries of `PopHandler._empty_after`. Beyond that it is cleared, and held pops search once
-more.
+"""The maximum size of `PopHandler._empty_after`. When it is full, it is cleared, and suspended pops
+search once more.
 """
 
 
 @define(eq=False)
 class _Search:
-    """The progress of a pop through the queues."""
+    """The progress of a pop's search through the queues."""
 
     queues: Iterator[QueueQuery]
     messages_total: int
-    """How many messages were stored when the search began."""
+    """The total number of stored messages when the search started."""
     blocked_ms: list[int] = field(factory=list)
-    """When queues are free again that are consumed in order and have messages in flight."""
+    """The times at which ordered queues with messages in flight will be unblocked."""
     full: bool = False
-    """Whether a queue has so many messages in flight that no more can be taken."""
+    """Whether any queue has reached its limit of messages in flight."""
 
 
 @define(eq=False, kw_only=True)
 class _Pop:
-    """One pop, from its request to its answer."""
+    """The state of one pop, from request to response."""
 
     request: PopMessage
     context: RequestContext
     deferred: DeferredResponse[PopReply]
     message_filter: MessageFilter
     until_ms: int
-    """When the client's waiting time is over, on the monotonic clock."""
+    """When the client's timeout expires, on the monotonic clock."""
     may_wait: bool
     departures: int
-    """`HeldPops.departures` when the request arrived."""
+    """The value of `HeldPops.departures` when the request arrived."""
     lost_races: int = 0
     held: list[HeldPull] = field(factory=list)
     search: _Search | None = None
-    """A search to continue."""
+    """An interrupted search that should be resumed."""
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         return self.deferred.completed or self.deferred.abandoned
 
     @property
@@ -101,32 +106,37 @@ class _Pop:
 
 @frozen
 class _NothingFound:
-    """No message can be taken. If queues are blocked, the time when the first is free again."""
+    """The result of a search that found no messages.
+
+    If any queues are blocked, `blocked_until_ms` is the time at which the first one is unblocked.
+    """
 
     blocked_until_ms: int | None = None
 
 
 @define(eq=False)
 class PopHandler:
-    """Code 200050."""
+    """Handles pop requests (code 200050)."""
 
     broker: BrokerContext
     pop_queues: PopQueues
     owners: PopOwners
     _empty_after: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
-    """By group, topic and queue id: the number of the arrival after which a search found nothing.
-    Of many pops that wait for one message, all but two are spared the search."""
+    """The value of `HeldPops.arrivals` when a search last found nothing, keyed by consumer group,
+    topic and queue id. When many pops are waiting and one message arrives, only two of them have to
+    search.
+    """
 
     @handles(PopMessage)
     def pop(
         self, request: PopMessage, context: RequestContext
     ) -> Answer[PopReply] | DeferredResponse[PopReply]:
-        """Give out messages, or hold the request until there are any."""
+        """Respond with messages, or suspend the request until messages are available."""
         broker = self.broker
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
-        leads = broker.leadership.leads
-        if not leads and not self.pop_queues.knows(request):
-            return broker.leadership.relay(context)  # the leader may know more
+        is_leader = broker.leadership.leads
+        if not is_leader and not self.pop_queues.knows(request):
+            return broker.leadership.relay(context)  # The leader's state may be more recent.
         pop = _Pop(
             request=request,
             context=context,
@@ -136,8 +146,8 @@ class PopHandler:
             may_wait=wait_ms > 0 and FORWARDED_BY not in context.frame.fields,
             departures=broker.held_pops.departures,
         )
-        if leads:
-            self._take_or_wait(pop)
+        if is_leader:
+            self._claim_or_wait(pop)
         elif pop.may_wait and not self.pop_queues.available(request):
             self._wait_or_answer_empty(pop, None)
         else:
@@ -145,7 +155,10 @@ class PopHandler:
         return pop.deferred
 
     def _admit(self, request: PopMessage, context: RequestContext) -> MessageFilter:
-        """Check the request, and return its filter. **Raises** the refusal."""
+        """Validate the request and return its filter.
+
+        **Raises** `Refused` if the request is invalid or not permitted.
+        """
         return filter_for_pop(self.broker, context, request, self.pop_queues.admit(request))
 
     # --- waiting ---------------------------------------------------------------------------------
@@ -155,7 +168,9 @@ class PopHandler:
         if not pop.may_wait or broker.monotonic_ms() >= pop.until_ms:
             self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "no message was found")
         elif not broker.held_pops.polls.has_room():
-            self._answer_empty(pop, ResponseCode.POLLING_FULL, "too many requests are held")
+            self._answer_empty(
+                pop, ResponseCode.POLLING_FULL, "too many long polls are waiting on this broker"
+            )
         elif not pop.deferred.abandoned:
             deadline_ms = pop.until_ms
             if blocked_until_ms is not None:
@@ -170,10 +185,10 @@ class PopHandler:
             )
 
     def _try_held(self, pop: _Pop) -> bool:
-        """Let a held pop take what has arrived. Returns whether it is held no longer."""
+        """Let a suspended pop try to claim new messages. Return whether its wait is over."""
         broker = self.broker
-        if pop.is_over or pop.request.order or self._has_left(pop):
-            return True  # a pop in order has to find out anew until when its queue is blocked
+        if pop.is_finished or pop.request.order or self._has_left(pop):
+            return True  # An ordered pop must recompute how long its queue is blocked.
         if not broker.leadership.leads:
             if not self.pop_queues.available(pop.request):
                 return False
@@ -182,17 +197,20 @@ class PopHandler:
             return True
         if self._empty_after.get(pop.key) == broker.held_pops.arrivals:
             return False
-        if self._try_to_take(pop) is not None:
+        if self._try_claim(pop) is not None:
             return False
         broker.held_pops.release(pop.held)
         return True
 
     def _woken(self, pop: _Pop) -> None:
-        """Continue a held pop whose wait has ended: its time or that of a blocked queue is over,
-        its topic has changed, or another member leads."""
+        """Continue a suspended pop whose wait is over.
+
+        This happens when the pop times out, a queue is unblocked, the topic changes, or the leader
+        changes.
+        """
         broker = self.broker
         broker.held_pops.release(pop.held)
-        if pop.is_over:
+        if pop.is_finished:
             return
         if broker.held_pops.ending or broker.monotonic_ms() >= pop.until_ms:
             pop.may_wait = False
@@ -202,10 +220,10 @@ class PopHandler:
             return
         try:
             pop.message_filter = self._admit(pop.request, pop.context)
-        except Refused as error:  # the topic was deleted, or has fewer queues
+        except Refused as error:  # The topic was deleted, or its queue count was reduced.
             pop.deferred.refuse(error)
             return
-        self._take_or_wait(pop)
+        self._claim_or_wait(pop)
 
     def _relay(self, pop: _Pop) -> None:
         try:
@@ -213,34 +231,37 @@ class PopHandler:
         except Refused as error:
             pop.deferred.refuse(error)
 
-    # --- taking ----------------------------------------------------------------------------------
+    # --- claiming --------------------------------------------------------------------------------
 
-    def _take_or_wait(self, pop: _Pop) -> None:
-        """Take messages, or wait for some, or answer that there are none."""
+    def _claim_or_wait(self, pop: _Pop) -> None:
+        """Claim messages, wait for messages, or respond that there are none."""
         if self._has_left(pop):
             self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
             return
-        nothing = self._try_to_take(pop)
+        nothing = self._try_claim(pop)
         if nothing is not None:
             self._wait_or_answer_empty(pop, nothing.blocked_until_ms)
 
     def _has_left(self, pop: _Pop) -> bool:
         return self.broker.held_pops.has_left(pop.context.connection, pop.request, pop.departures)
 
-    def _try_to_take(self, pop: _Pop) -> _NothingFound | None:
-        """Search for messages and take them. None if the pop will be answered, or continues by
-        itself."""
+    def _try_claim(self, pop: _Pop) -> _NothingFound | None:
+        """Search for messages and claim them.
+
+        Return None if the pop needs no further action from the caller, because it will either get a
+        response or continue on its own.
+        """
         search = pop.search or _Search(
             self.pop_queues.queries(pop.request, pop.message_filter), self._messages_total()
         )
         pop.search = None
         parts: list[Selected] = []
         wanted = max(1, pop.request.max_msg_nums)
-        left, bytes_left = wanted, BYTES_MAX
+        messages_left, bytes_left = wanted, BYTES_MAX
         until_ms = self.broker.monotonic_ms() + SEARCH_MS_MAX
         for query in search.queues:
             try:
-                part = self.pop_queues.selection.select(query, left, bytes_left)
+                part = self.pop_queues.selection.select(query, messages_left, bytes_left)
             except Full:
                 search.full = True
                 continue
@@ -251,13 +272,13 @@ class PopHandler:
                 break
             if isinstance(part, Blocked):
                 search.blocked_ms.append(part.until_ms)
-            elif part is not None and not (part.follows_failure and left < wanted):
+            elif part is not None and not (part.follows_failure and messages_left < wanted):
                 parts.append(part)
-                left -= len(part.chosen)
+                messages_left -= len(part.chosen)
                 bytes_left -= part.size
-                # A consumer that stops at a failure would not attempt the other queues' messages.
+                # A consumer that stops at a failure would not try the other queues' messages.
                 is_alone = part.follows_failure or (pop.request.one_queue and part.chosen)
-                if is_alone or left <= 0 or bytes_left <= 0 or len(parts) >= CLAIMS_MAX:
+                if is_alone or messages_left <= 0 or bytes_left <= 0 or len(parts) >= CLAIMS_MAX:
                     break
             if self.broker.monotonic_ms() >= until_ms:
                 if parts:
@@ -265,12 +286,12 @@ class PopHandler:
                 self._continue_later(pop, search)
                 return None
         if parts:
-            self._take_selected(pop, parts)
+            self._claim_selected(pop, parts)
             return None
         return self._end_search(pop, search)
 
     def _continue_later(self, pop: _Pop, search: _Search) -> None:
-        """Let the event loop serve other requests, then continue with the next queue."""
+        """Yield to the event loop, and then continue the search with the next queue."""
         pop.search = search
         self.broker.cold_reads.submit(
             _no_read, lambda _nothing: self._search_again(pop), pop.deferred.refuse
@@ -283,7 +304,7 @@ class PopHandler:
         if not pop.may_wait and pop.message_filter is not None:
             self._skip_unmatched(pop)
         if search.messages_total != self._messages_total():
-            # A message may have arrived in a queue that the search had passed.
+            # A message may have arrived in a queue that the search has already checked.
             search.blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
         elif pop.message_filter is None and not pop.request.order:
             if len(self._empty_after) >= EMPTY_MAX:
@@ -294,18 +315,18 @@ class PopHandler:
     def _messages_total(self) -> int:
         return self.broker.state.queues.messages_total
 
-    def _take_selected(self, pop: _Pop, parts: Sequence[Selected]) -> None:
-        """Propose the pop of the selected messages, and answer when that is applied."""
+    def _claim_selected(self, pop: _Pop, parts: Sequence[Selected]) -> None:
+        """Propose a pop of the selected messages, and respond once it is applied."""
 
         def decided(stamped_ms: int, outcomes: Outcomes) -> None:
             lost_races = any(isinstance(outcome, Reason) for outcome in outcomes)
-            got = [
+            popped = [
                 PopResponse(part=part, counts=outcome)
                 for part, outcome in zip(parts, outcomes, strict=True)
                 if part.chosen and not isinstance(outcome, Reason)
             ]
-            if got:
-                self._read(pop, stamped_ms, got)
+            if popped:
+                self._read(pop, stamped_ms, popped)
             elif pop.deferred.abandoned:
                 return
             elif Reason.TABLE_FULL in outcomes:
@@ -313,11 +334,12 @@ class PopHandler:
                     pop, ResponseCode.POLLING_FULL, "too many messages are in flight"
                 )
             elif Reason.UNKNOWN_GROUP in outcomes and pop.lost_races:
-                pop.deferred.refuse(
-                    GroupNotFound(pop.request.consumer_group)
-                )  # the group cannot be created either
+                # The group could not be created either.
+                pop.deferred.refuse(GroupNotFound(pop.request.consumer_group))
             elif lost_races and pop.lost_races >= LOST_RACES_MAX:
-                self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "others came first")
+                self._answer_empty(
+                    pop, ResponseCode.POLLING_TIMEOUT, "other consumers popped the messages first"
+                )
             else:
                 pop.lost_races += lost_races
                 self._search_again(pop)
@@ -353,41 +375,46 @@ class PopHandler:
         self.broker.pop_batch.pop(command, taken, lost)
 
     def _search_again(self, pop: _Pop) -> None:
-        """Start again for a pop that got nothing."""
+        """Restart the search for a pop that received no messages."""
         try:
             pop.message_filter = self._admit(pop.request, pop.context)
         except Refused as error:
             pop.deferred.refuse(error)
             return
         if self.broker.leadership.leads:
-            self._take_or_wait(pop)
+            self._claim_or_wait(pop)
         else:
-            self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "another member leads")
+            self._answer_empty(
+                pop, ResponseCode.POLLING_TIMEOUT, "this member is no longer the leader"
+            )
 
     def _skip_unmatched(self, pop: _Pop) -> None:
-        """Propose how far no message matched the filter."""
-        passed = map(
+        """Propose to advance the consumer group past messages that did not match the filter."""
+        skipped = map(
             self.pop_queues.selection.skipped,
             self.pop_queues.queries(pop.request, pop.message_filter),
         )
-        parts = [*islice((part for part in passed if part is not None), CLAIMS_MAX)]
+        parts = [*islice((part for part in skipped if part is not None), CLAIMS_MAX)]
         if parts:
             self._propose(pop.request, parts, lambda _stamped_ms, _outcomes: None, _ignore)
 
     # --- reading ---------------------------------------------------------------------------------
 
     def _read_then_search(self, pop: _Pop, query: QueueQuery) -> None:
-        """Read records from the disk that the filter has to see, then search again."""
+        """Read the records that the filter needs from disk, and then search again."""
         self.broker.cold_reads.submit(
             self.pop_queues.selection.reader_for(query),
             lambda _read: self._search_again(pop),
             pop.deferred.refuse,
         )
 
-    def _read(self, pop: _Pop, stamped_ms: int, got: Sequence[PopResponse]) -> None:
-        """Answer with the messages that were taken."""
+    def _read(self, pop: _Pop, stamped_ms: int, results: Sequence[PopResponse]) -> None:
+        """Read the claimed messages and send the response."""
         broker = self.broker
-        taken = [(each.part.key, (next(iter(each.part.claim.runs))[0], stamped_ms)) for each in got]
+        taken = [
+            (result.part.key, (next(iter(result.part.claim.runs))[0], stamped_ms))
+            for result in results
+        ]
         if pop.deferred.abandoned or self._has_left(pop):
             self.owners.give_back_undelivered(taken)
             if not pop.deferred.abandoned:
@@ -396,29 +423,31 @@ class PopHandler:
         self.owners.took(pop.context.connection, pop.request.consumer_group, taken)
 
         def read(*, nowait: bool) -> list[bytes]:
-            return [each.read(broker.reader, nowait=nowait) for each in got]
+            return [result.read(broker.reader, nowait=nowait) for result in results]
 
         def found(bodies: list[bytes]) -> None:
             request = pop.request
             if broker.guard.checks:
-                for popped, body in zip(got, bodies, strict=True):
+                for popped, body in zip(results, bodies, strict=True):
                     require_popped(broker, pop.context, popped.part.key[1], body)
-            left = self.pop_queues.count_left(request, pop.message_filter)
-            answer = answer_of(request, broker.config.broker_name, stamped_ms, got, bodies, left)
-            self._count_popped(pop, got, len(answer.body))
+            remaining = self.pop_queues.count_left(request, pop.message_filter)
+            answer = answer_of(
+                request, broker.config.broker_name, stamped_ms, results, bodies, remaining
+            )
+            self._count_popped(pop, results, len(answer.body))
             pop.deferred.answer(answer)
 
         broker.cold_reads.read(read, found, pop.deferred.refuse)
 
-    def _count_popped(self, pop: _Pop, got: Sequence[PopResponse], size: int) -> None:
-        """Update the statistics."""
+    def _count_popped(self, pop: _Pop, results: Sequence[PopResponse], size: int) -> None:
+        """Update the statistics for a successful pop."""
         broker = self.broker
-        messages = sum(len(each.part.chosen) for each in got)
+        messages = sum(len(result.part.chosen) for result in results)
         broker.rates.pulls_found.total += 1
         broker.rates.handed_out(pop.request.topic, pop.request.consumer_group, messages, size)
-        for each in got:
-            group, topic, queue_id = each.part.key
-            broker.client_table.pulled(group, topic, queue_id, each.part.claim.next_offset)
+        for result in results:
+            group, topic, queue_id = result.part.key
+            broker.client_table.pulled(group, topic, queue_id, result.part.claim.next_offset)
 
     def _answer_empty(self, pop: _Pop, code: ResponseCode, remark: str) -> None:
         self.broker.rates.pulls_missed.total += 1
@@ -426,8 +455,8 @@ class PopHandler:
 
 
 def _no_read() -> None:
-    """Continuing a search needs no data from the disk."""
+    """Do nothing. This placeholder is used because resuming a search needs no disk read."""
 
 
 def _ignore(_error: Exception) -> None:
-    """The next pop proposes the same again."""
+    """Ignore the error, because the next pop will make the same proposal."""

@@ -1,4 +1,4 @@
-"""Checks pops, and lists the queues that they search."""
+"""Validates pop requests and lists the queues that they search."""
 
 import math
 import random
@@ -38,35 +38,44 @@ from dledger_py.remoting.commands.pop import (
 log = structlog.get_logger()
 
 MESSAGES_MAX: Final = 32
-"""Of one pop, as in RocketMQ."""
+"""The maximum number of messages per pop, as in RocketMQ."""
 
 
 COUNTED_MAX: Final = 4_096
-"""Queues whose remaining messages are counted for an answer: a few ms. Topics have up to 65,536."""
+"""The maximum number of queues whose remaining messages are counted for a response. Counting this
+many takes a few milliseconds, and a topic can have 65,536 queues.
+"""
 
 ATTEMPT_ID_MAX: Final = 256
-"""Characters; the id is stored with the queue."""
+"""The maximum length of an attempt id in characters. The id is stored with the queue."""
 
 RETRIES_FIRST: Final = 5
-"""One pop in so many searches the retry topic first, so that neither topic starves the other."""
+"""One in this many pops searches the retry topic first, so that neither topic starves the other."""
 
 WARNED_MAX: Final = 10_000
-"""Pairs of a group and a topic that are remembered as warned. Beyond that, warnings may repeat."""
+"""The maximum number of (consumer group, topic) pairs to remember after logging a warning. Beyond
+this limit, warnings may be repeated.
+"""
 
 
 @define(eq=False)
 class PopQueues:
-    """Knows which queues a group may pop."""
+    """Determines which queues a consumer group can pop from."""
 
     broker: BrokerContext
     selection: PopSelection
     _warned: set[tuple[str, str]] = field(factory=set, init=False)
 
     def admit(self, request: PopMessage) -> MessageFilter:
-        """Check the request in RocketMQ's order. Returns its filter. **Raises** the refusal."""
+        """Validate the request, in the same order as RocketMQ, and return its filter.
+
+        **Raises** `Refused` if the request is invalid.
+        """
         check_invisible_time(request.invisible_time)
         if len(request.attempt_id or "") > ATTEMPT_ID_MAX:
-            raise InvalidParameter(f"an attemptId of more than {ATTEMPT_ID_MAX} characters")
+            raise InvalidParameter(
+                f"attemptId is longer than the limit of {ATTEMPT_ID_MAX} characters"
+            )
         self.check(request, request.max_msg_nums)
         if not request.order:
             self._warn_if_fifo(request.consumer_group, request.topic)
@@ -76,7 +85,7 @@ class PopQueues:
         return filter_of(request.exp_type, request.exp)
 
     def _warn_if_fifo(self, group: str, topic: str) -> None:
-        """Report once that a group pops a FIFO topic without order."""
+        """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""
         if not is_fifo(self.broker.state.topics.get(topic)) or (group, topic) in self._warned:
             return
         if len(self._warned) >= WARNED_MAX:
@@ -94,30 +103,36 @@ class PopQueues:
     def check(
         self, request: PopMessage | PeekMessage | Notification, max_msg_nums: int = 1
     ) -> None:
-        """**Raises** the refusal, if topic, queue or group cannot be popped."""
+        """Validate the topic, queue, consumer group and message count of a request.
+
+        **Raises** `Refused` if any of them cannot be used for a pop.
+        """
         if max_msg_nums > MESSAGES_MAX:
             raise InvalidParameter(
-                f"{max_msg_nums} messages are asked for, at most {MESSAGES_MAX} are given"
+                f"the request is for {max_msg_nums} messages, but the limit is {MESSAGES_MAX}"
             )
         queue_id = None if request.queue_id == ANY_QUEUE else request.queue_id
         check_readable(self.broker.state, request.topic, queue_id, verb="popping")
         group = consuming_group(self.broker.state, request.consumer_group)
         retry_topic = names.pop_retry_topic_name(request.consumer_group, request.topic)
         if not names.is_retry_topic(request.topic) and len(retry_topic) > DERIVED_TOPIC_LENGTH_MAX:
-            # Only a dead-letter topic may have such a long name.
-            raise InvalidParameter(f"{retry_topic!r:.60}…: no topic for retries can have this name")
+            # Only a dead-letter topic can have a name that is long enough to cause this.
+            raise InvalidParameter(
+                "cannot pop this topic because the name of its retry topic would be too long: "
+                f"{retry_topic!r:.60}…"
+            )
         if group is None:
             ensure_group(self.broker, request.consumer_group)
 
     def knows(self, request: PopMessage) -> bool:
-        """Whether this member knows the topic and the group."""
+        """Check whether this member knows both the topic and the consumer group."""
         state = self.broker.state
         return request.topic in state.topics and request.consumer_group in state.groups
 
     def queries(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
     ) -> Iterator[QueueQuery]:
-        """The queues to search, in this order."""
+        """Yield a query for each queue that the request should search, in search order."""
         group, topic = request.consumer_group, request.topic
         ordered = not isinstance(request, PeekMessage) and request.order
         attempt_id = "" if isinstance(request, PeekMessage) else request.attempt_id or ""
@@ -127,11 +142,11 @@ class PopQueues:
             message_filter = own_retries(self.broker.state, group, topic) or message_filter
         else:
             retries = self._retry_queries(group, topic, attempt_id, ordered=ordered)
-        place = random.randrange(RETRIES_FIRST) if retries else -1
-        if place == 0:
+        draw = random.randrange(RETRIES_FIRST) if retries else -1
+        if draw == 0:
             yield from retries
-        one = request.queue_id >= 0
-        for queue_id in (request.queue_id,) if one else self._unfinished(group, topic):
+        is_single_queue = request.queue_id >= 0
+        for queue_id in (request.queue_id,) if is_single_queue else self._unfinished(group, topic):
             yield QueueQuery(
                 key=(group, topic, queue_id),
                 origin=origin,
@@ -140,14 +155,17 @@ class PopQueues:
                 ordered=ordered,
                 attempt_id=attempt_id,
             )
-        if place > 0:
+        if draw > 0:
             yield from retries
 
     def _retry_queries(
         self, group: str, topic: str, attempt_id: str, *, ordered: bool
     ) -> list[QueueQuery]:
-        """The queues with retries. A group that pops in order has some if dead letters were sent
-        again, or if it popped without order before."""
+        """Return the queries for the queues that contain retries.
+
+        A consumer group that pops in order has retries only if dead letters were resent, or if it
+        previously made unordered pops.
+        """
         state = self.broker.state
         name, legacy_name = names.pop_retry_topic_names(group, topic)
         return [
@@ -165,12 +183,11 @@ class PopQueues:
         ]
 
     def available(self, request: PopMessage | Notification) -> bool:
-        """Whether a pop might find a message, whatever its filter is."""
-        return any(self.selection.available(each) for each in self.queries(request, None))
+        """Check whether a pop might find a message, ignoring its filter."""
+        return any(self.selection.available(query) for query in self.queries(request, None))
 
     def blocked_until_ms(self, request: Notification) -> float:
-        """When the first queue that is consumed in order becomes free by itself; infinite if none
-        is blocked."""
+        """Return when the first blocked ordered queue times out, or infinity if none is blocked."""
         queries = self.queries(request, None) if request.order else ()
         queues = (self.broker.state.pops.get(query.key) for query in queries)
         return min(
@@ -179,14 +196,14 @@ class PopQueues:
         )
 
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
-        """How many messages the group was not given yet, in the first `COUNTED_MAX` queues."""
+        """Count the messages not yet delivered to the group, in the first `COUNTED_MAX` queues."""
         queues = islice(self.queries(request, message_filter), COUNTED_MAX)
-        return sum(self.selection.count_left(each) for each in queues)
+        return sum(self.selection.count_left(query) for query in queues)
 
     def _unfinished(self, group: str, topic: str) -> Iterator[int]:
-        """The queues in which the group has not reached the end, starting with a random one.
+        """Yield the queues that the consumer group has not finished, starting at a random one.
 
-        A group with messages in flight counts as standing at the first of them.
+        If a queue has messages in flight, the group's offset is that of the first such message.
         """
         broker = self.broker
         config = broker.state.topics.get(topic)
@@ -197,9 +214,11 @@ class PopQueues:
             broker.state.offsets.of_topic(group, topic),
         )
         unfinished = [
-            number for number, queue in queues.items() if offsets.get(number) != queue.next_offset
+            queue_id
+            for queue_id, queue in queues.items()
+            if offsets.get(queue_id) != queue.next_offset
         ]
-        if not offsets.keys() <= queues.keys():  # a place in a queue that never had a message
+        if not offsets.keys() <= queues.keys():  # There is an offset for a never-used queue.
             unfinished += offsets.keys() - queues.keys()
         first = random.randrange(len(unfinished)) if unfinished else 0
         for queue_id in chain(islice(unfinished, first, None), islice(unfinished, first)):

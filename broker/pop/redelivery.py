@@ -1,15 +1,18 @@
-"""Delivers popped messages again that were not acknowledged within their invisible time.
+"""Redelivers popped messages that were not acknowledged within their invisible time.
 
-The leader reads such messages and proposes to move them to the group's retry topic for their topic
-(`%RETRY%<group>+<topic>`), or to its dead-letter topic if they came back too often. The messages of
-a queue that are due together go into one entry, and one entry of a queue is in flight at a time.
+The leader reads these messages and proposes to move them to the consumer group's retry topic for
+their topic (`%RETRY%<group>+<topic>`). Messages that have been retried too often go to the group's
+dead-letter topic instead. Messages from one queue that are due at the same time share a log entry,
+and each queue has at most one entry in flight.
 
-Invariants: this task remembers nothing; a new leader derives everything from the replicated state.
-If a message is acknowledged while its redelivery is in flight, the state declines the entry, and
-the task proposes the others again.
+Invariants:
 
-See also: why a message is either acknowledged or redelivered (`state.pops`); why the log is kept
-for messages in flight (`retention`, which asks `first_needed_position`).
+- This task keeps no essential state, so a new leader derives everything from the replicated state.
+- If a message is acknowledged while its redelivery is in flight, the state machine declines the
+  entry, and the task proposes the remaining messages again.
+
+See also: `state.pops` explains why a message is never both acknowledged and redelivered.
+`retention` calls `first_needed_position` to keep messages that are in flight in the log.
 
 Source: PopReviveService.java.
 """
@@ -52,21 +55,25 @@ from dledger_py.remoting.wire.message import (
 log = structlog.get_logger()
 
 MESSAGES_MAX: Final = 256
-"""Of one entry; a single pop may have more."""
+"""The maximum number of messages per log entry, unless a single pop has more."""
 
 BYTES_MAX: Final = 256 * 1024
-"""Likewise. A pop takes so much at most, or one larger message."""
+"""The maximum size of the messages in one log entry. A single pop never exceeds this size unless it
+consists of one larger message.
+"""
 
 PAUSE_MS: Final = 100
-"""How long to wait before checking a queue again whose entry was declined."""
+"""How long to wait before checking a queue again after its entry was declined."""
 
 LONG_PAUSE_MS: Final = 5_000
-"""Likewise, if an operator has to act first: declined entries take room in the log."""
+"""How long to wait instead if the problem needs an operator, because declined entries use up space
+in the log.
+"""
 
 
 @frozen(kw_only=True)
 class RedeliveryStatistics:
-    """For metrics; counted since this process began."""
+    """Redelivery metrics, counted since this process started."""
 
     retried: int
     given_up: int
@@ -75,7 +82,7 @@ class RedeliveryStatistics:
 
 @frozen(kw_only=True)
 class _Delivery:
-    """How a message that is due was delivered."""
+    """Describes the last delivery of a message that is due for redelivery."""
 
     pop_ms: int
     was_attempted: bool
@@ -83,18 +90,18 @@ class _Delivery:
 
 @frozen(kw_only=True)
 class _Due:
-    """What is due of one queue."""
+    """The messages of one queue that are due for redelivery."""
 
     key: PopKey
     checkpoints: tuple[DueCheckpoint, ...]
     units: bytes
     deliveries: Sequence[_Delivery]
-    """One for each unit."""
+    """The last delivery of each message in `units`."""
 
 
 @define(eq=False)
 class Redelivery(Scheduler[PopKey]):
-    """Schedules each queue of a group that has messages in flight."""
+    """Schedules redelivery for each queue in which a consumer group has messages in flight."""
 
     retried: int = field(default=0, init=False)
     given_up: int = field(default=0, init=False)
@@ -107,7 +114,7 @@ class Redelivery(Scheduler[PopKey]):
         return queue.due_ms if queue is not None else None
 
     def first_needed_position(self) -> int | None:
-        """The log position of the first message in flight; None if there is none."""
+        """Return the log position of the oldest message in flight, or None if there is none."""
         broker = self.broker
         now_ms = broker.now_ms()
         positions = []
@@ -119,25 +126,25 @@ class Redelivery(Scheduler[PopKey]):
         return min(positions, default=None)
 
     def statistics(self) -> RedeliveryStatistics:
-        """Counts."""
+        """Return the counters that are exported as metrics."""
         return RedeliveryStatistics(
             retried=self.retried, given_up=self.given_up, waiting_queues=len(self.due)
         )
 
     def begin(self, key: PopKey, now_ms: int) -> None:
-        """Read the messages of a queue that are due, then propose to move them."""
-        part = self._due(key, now_ms)
-        if part is None:
-            self.finish(key)  # the messages were acknowledged, or the clock was set back
+        """Read the due messages of a queue, and then propose to move them."""
+        due = self._due(key, now_ms)
+        if due is None:
+            self.finish(key)  # The messages were acknowledged, or the clock went back.
             return
         self.broker.cold_reads.read(
-            partial(self._read, part),
-            partial(self._propose, part),
+            partial(self._read, due),
+            partial(self._propose, due),
             lambda _error: self._finish(key, pause_ms=PAUSE_MS),
         )
 
     def _due(self, key: PopKey, now_ms: int) -> _Due | None:
-        """The first pops whose invisible time is over, with their messages in flight."""
+        """Return the oldest pops whose invisible time has expired, with their pending messages."""
         queue = self.broker.state.pops.get(key)
         if queue is None:
             return None
@@ -149,7 +156,8 @@ class Redelivery(Scheduler[PopKey]):
         size = 0
         for handle, checkpoint in queue.due(now_ms):
             found = [
-                self.broker.queues.range(topic, queue_id, o, 1) for o in checkpoint.in_flight()
+                self.broker.queues.range(topic, queue_id, offset, 1)
+                for offset in checkpoint.in_flight()
             ]
             found = [unit for unit in found if unit]
             size += sum(UNIT_PLACE.unpack(unit)[1] for unit in found)
@@ -166,37 +174,44 @@ class Redelivery(Scheduler[PopKey]):
             key=key, checkpoints=tuple(checkpoints), units=b"".join(units), deliveries=deliveries
         )
 
-    def _read(self, part: _Due, *, nowait: bool) -> list[Record]:
-        """**Blocks** unless `nowait`; may run in any thread. **Raises** `FailStop`,
-        `MessagesGone`."""
-        chosen = range(len(part.deliveries))
+    def _read(self, due: _Due, *, nowait: bool) -> list[Record]:
+        """Read the records of the due messages.
+
+        This method blocks unless `nowait` is set, and it can run in any thread.
+
+        **Raises** `FailStop` if the log is corrupt or cannot be read, or `MessagesGone` if the
+        messages have been trimmed.
+        """
+        chosen = range(len(due.deliveries))
         fetched = self.broker.reader.read(
-            part.units, 0, chosen, messages_max=len(chosen), bytes_max=1 << 62, nowait=nowait
+            due.units, 0, chosen, messages_max=len(chosen), bytes_max=1 << 62, nowait=nowait
         )
         return decode_records(fetched.body)
 
-    def _propose(self, part: _Due, found: Sequence[Record]) -> None:
+    def _propose(self, due: _Due, records: Sequence[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
-            self._finish(part.key)
+            self._finish(due.key)
             return
-        group, topic, queue_id = part.key
+        group, topic, queue_id = due.key
         now_ms = broker.now_ms()
         settings = broker.state.groups.get(group) or GroupConfig(name=group)
         consumed = names.popped_topic(group, topic)
         retries = pop_retry_topic(group, consumed, broker.state.feature_level).name
-        if names.is_retry_topic(consumed):  # the group pops a retry topic by its name
+        if names.is_retry_topic(consumed):  # The group pops a retry topic directly.
             retries = consumed
-        own = own_retries(broker.state, group, topic)
+        retry_filter = own_retries(broker.state, group, topic)
         messages: list[Message] = []
         given_up = 0
-        for record, delivery in zip(found, part.deliveries, strict=True):
-            if own is not None and not own.matches(props.decode(record.properties)):
-                continue  # an earlier release gave it to the wrong group; its owner still gets it
+        for record, delivery in zip(records, due.deliveries, strict=True):
+            if retry_filter is not None and not retry_filter.matches(
+                props.decode(record.properties)
+            ):
+                continue  # An older release popped it for the wrong group. Its owner still gets it.
             pop_ms = delivery.pop_ms
             if not delivery.was_attempted:
                 uncounted = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
-                messages.append(self._copy(uncounted, retries, pop_ms, now_ms))  # which adds one
+                messages.append(self._copy(uncounted, retries, pop_ms, now_ms))  # This adds 1 back.
             elif record.reconsume_times >= settings.retry_max_times:
                 dead_letters = names.dead_letter_topic_name(group)
                 given_up += 1
@@ -206,40 +221,44 @@ class Redelivery(Scheduler[PopKey]):
             else:
                 messages.append(self._copy(record, retries, pop_ms, now_ms))
         if not self._ensure({target for target, *_ in messages}, group, now_ms):
-            self._finish(part.key, pause_ms=LONG_PAUSE_MS)
+            self._finish(due.key, pause_ms=LONG_PAUSE_MS)
             return
         due_messages = DueMessages(
             stamped_ms=now_ms,
             group=group,
             topic=topic,
             queue_id=queue_id,
-            checkpoints=part.checkpoints,
+            checkpoints=due.checkpoints,
         )
 
         def complete(outcome: object) -> None:
             if isinstance(outcome, Declined):
-                log.debug("redelivery.declined", queue=part.key, reason=outcome.detail)
-                self._finish(part.key, pause_ms=PAUSE_MS)
+                log.debug("redelivery.declined", queue=due.key, reason=outcome.detail)
+                self._finish(due.key, pause_ms=PAUSE_MS)
             else:
                 self.given_up += given_up
                 if given_up:
                     broker.rates.dead_letters_by_group.of((consumed, group)).total += given_up
                 self.retried += len(messages) - given_up
-                self._finish(part.key)
+                self._finish(due.key)
 
         def failed(_error: Exception) -> None:
-            self._finish(part.key, pause_ms=PAUSE_MS)
+            self._finish(due.key, pause_ms=PAUSE_MS)
 
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, failed)
 
     def _ensure(self, topics: set[str], group: str, now_ms: int) -> bool:
-        """Create the topics that are missing, in an entry before the messages. False if that is
-        impossible."""
+        """Propose any missing topics, so that they are created before the messages are stored.
+
+        Return False if a topic cannot be created or has no queues.
+        """
         broker = self.broker
         for name in topics:
             config = broker.state.topics.get(name)
-            there = len(broker.state.topics) < TOPICS_MAX if config is None else config.queues > 0
-            if not there:
+            is_usable = (
+                len(broker.state.topics) < TOPICS_MAX if config is None else config.queues > 0
+            )
+            if not is_usable:
                 log.warning("redelivery.no_queue", topic=name, group=group)
                 return False
         missing = tuple(
@@ -254,13 +273,13 @@ class Redelivery(Scheduler[PopKey]):
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
-        """A queue with more to redeliver goes behind the queues that are due already."""
+        """Finish the queue. If it has more to redeliver, it goes after the queues already due."""
         self.finish(key, not_before_ms=self.broker.now_ms() + pause_ms)
 
     def _copy(
         self, record: Record, topic: str, pop_ms: int, now_ms: int, *, is_dead_letter: bool = False
     ) -> Message:
-        """The message as it is stored once more."""
+        """Return the copy of the message to store in `topic`."""
         parsed = props.decode(record.properties)
         tag = parsed.get(props.TAGS)
         if is_dead_letter:

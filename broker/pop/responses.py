@@ -1,10 +1,14 @@
-"""Encodes the answers to pops: the messages, and the fields that clients make handles from.
+"""Encodes pop responses, which contain the messages and the fields that clients build handles from.
 
 Invariants:
-- Every answer has all four numbers, as Java's clients unbox them unchecked.
-- The offsets of each queue are listed once, ascending, one for each of its messages in the body.
-- Retries carry the topic that the client asked for, and their handle as a property, so clients need
-  not know the retry topic. Their offsets and ids are those of the record in the retry topic.
+
+- Every response has all four numeric fields, because the Java clients unbox them without a null
+  check.
+- Each queue's offsets are listed once, in ascending order, with one offset for each of its messages
+  in the body.
+- A retry carries the topic that the client requested and has its handle in a property, so clients
+  do not need to know about the retry topic. Its offset and id are those of the record in the retry
+  topic.
 
 Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java.
 """
@@ -34,21 +38,21 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
-_EVERYTHING = 1 << 62  # the limits were applied when the messages were selected
+_EVERYTHING = 1 << 62  # The limits were applied when the messages were selected.
 
 _NEEDED_BY_CLIENTS: Final = (props.POP_CK, props.UNIQ_KEY)
 
 
 @frozen(kw_only=True)
 class PopResponse:
-    """The messages taken from one queue."""
+    """The messages that a pop claimed from one queue."""
 
     part: Selected
     counts: tuple[int, ...]
-    """How many attempts of each message have failed, if the pop was in order."""
+    """For an ordered pop, the number of failed attempts for each message."""
 
     def read(self, reader: MessageReader, *, nowait: bool) -> bytes:
-        """The encoded records. **Blocks**, **raises** as `MessageReader.read`."""
+        """Return the encoded records. This blocks and raises like `MessageReader.read`."""
         part = self.part
         if part.fetched is not None:
             return part.fetched.body
@@ -67,25 +71,25 @@ def answer_of(
     request: PopMessage,
     broker_name: str,
     stamped_ms: int,
-    got: Sequence[PopResponse],
+    results: Sequence[PopResponse],
     bodies: Sequence[bytes],
-    left: int,
+    remaining: int,
 ) -> Answer[PopReply]:
-    """The answer with these messages and their records."""
+    """Build the response from the claimed messages and their encoded records."""
     revive_qid = IN_ORDER if request.order else 0
-    queues = list(map(_queue, got))
+    queues = list(map(_popped_queue, results))
 
-    def made(each: PopResponse, body: bytes) -> bytes:
-        if each.part.origin is Origin.TOPIC or each.part.key[1] == request.topic:
+    def client_records(result: PopResponse, body: bytes) -> bytes:
+        if result.part.origin is Origin.TOPIC or result.part.key[1] == request.topic:
             return body
-        again = []
-        for number, record in enumerate(decode_records(body)):
+        encoded = []
+        for index, record in enumerate(decode_records(body)):
             handle = Handle(
-                first_offset=each.part.offsets[0],
+                first_offset=result.part.offsets[0],
                 pop_ms=stamped_ms,
                 invisible_ms=request.invisible_time,
                 revive_qid=revive_qid,
-                origin=each.part.origin,
+                origin=result.part.origin,
                 broker_name=broker_name,
                 queue_id=record.queue_id,
                 offset=record.queue_offset,
@@ -94,40 +98,42 @@ def answer_of(
             if len(text.encode()) > props.PROPERTIES_SIZE_MAX:
                 fitted = fit_properties(props.decode(text), required=_NEEDED_BY_CLIENTS)
                 if fitted is None:
-                    return body  # the client makes the handle from the offsets
+                    return body  # The client builds the handle from the offsets instead.
                 text = fitted.decode()
-            # Clients do not look at the counts of a pop in order if a message has its handle.
-            times = each.counts[number] if each.counts else record.reconsume_times
-            shown = evolve(record, topic=request.topic, properties=text, reconsume_times=times)
-            again.append(encode_for_client(shown))
-        return b"".join(again)
+            # If a message has a handle, clients ignore the attempt counts in the header.
+            times = result.counts[index] if result.counts else record.reconsume_times
+            rewritten = evolve(record, topic=request.topic, properties=text, reconsume_times=times)
+            encoded.append(encode_for_client(rewritten))
+        return b"".join(encoded)
 
     header = PopReply(
         pop_time=stamped_ms,
         invisible_time=request.invisible_time,
         revive_qid=revive_qid,
-        rest_num=left,
+        rest_num=remaining,
         start_offset_info=start_offsets(queues),
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,
     )
     return Answer(
-        header, body=b"".join(starmap(made, zip(got, bodies, strict=True))), remark="FOUND"
+        header,
+        body=b"".join(starmap(client_records, zip(results, bodies, strict=True))),
+        remark="FOUND",
     )
 
 
 def empty_answer(request: PopMessage, code: ResponseCode, remark: str) -> Answer[PopReply]:
-    """An answer without messages."""
+    """Build a response that contains no messages."""
     header = PopReply(invisible_time=request.invisible_time)
     return Answer(header, code=code, remark=remark)
 
 
-def _queue(each: PopResponse) -> PoppedQueue:
-    part = each.part
+def _popped_queue(result: PopResponse) -> PoppedQueue:
+    part = result.part
     return PoppedQueue(
         origin=part.origin,
         queue_id=part.key[2],
         first_offset=part.offsets[0],
         offsets=part.offsets,
-        counts=each.counts,
+        counts=result.counts,
     )

@@ -1,17 +1,18 @@
-"""Selects the messages that a pop takes next; the replicated state decides whether the pop gets
-them.
+"""Selects the messages for a pop. The replicated state then decides whether the pop gets them.
 
-The next offset of a group advances when a pop is applied. The next pop need not wait for that: a
-*cursor* says what the next offset will be once everything proposed is applied. If that turns out
-wrong, because another leader came first or an operator has reset the group, the state declines the
-pop, the cursor is dropped, and the pop selects again. So cursors may be lost or wrong at any time;
-that costs time, never a message.
+A consumer group's next offset advances when a pop is applied, but the following pop does not have
+to wait for that. A *cursor* predicts what the next offset will be once all proposals are applied.
+The prediction can be wrong, for example because another leader wrote to the log first or an
+operator reset the group. In that case the state machine declines the pop, the cursor is dropped,
+and the pop selects again. A lost or incorrect cursor therefore costs time, but never loses a
+message.
 
-Messages that the filter does not match are skipped. That advances the group like any pop, but is
-proposed only with the next match, after a long range, or when a held pop ends.
+Messages that do not match the filter are skipped. Skipping advances the consumer group just as a
+pop does, but it is proposed only with the next match, after a long run of skipped messages, or when
+a suspended pop finishes.
 
-See also: which messages may be taken (`state.pops`); waiting, reading and answering
-(`pop_handler`).
+See also: `state.pops` defines which messages can be claimed. `pop_handler` does the waiting,
+reading and responding.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,25 +33,26 @@ from dledger_py.remoting.wire.message import decode_records
 MessageFilter = frozenset[int] | SqlFilter | None
 
 SCANNED_MAX: Final = 4_000
-"""Index entries read for one queue at a time: a third of a millisecond. Pulls read fewer, as they
-do not record how far they read."""
+"""The number of index entries to read from a queue at a time, which takes about 0.3 ms. Pulls read
+fewer, because they do not record how far they have read.
+"""
 
 SKIPPED_MAX: Final = 2_000
-"""A range without a match is proposed once it has so many messages."""
+"""The number of consecutive non-matching messages after which the skip is proposed."""
 
 FILTERING_MS_MAX: Final = 5
-"""Evaluation of an SQL92 expression, per queue on the event loop."""
+"""The maximum time per queue to spend evaluating an SQL92 expression on the event loop."""
 
 RECHECK_MS: Final = 200
-"""When to look again at a queue that has proposals in flight."""
+"""How long to wait before rechecking a queue that has proposals in flight."""
 
 CURSORS_MAX: Final = 100_000
-"""Beyond this, cursors without proposals in flight are dropped."""
+"""The number of cursors at which those without proposals in flight are dropped."""
 
 
 @frozen(kw_only=True)
 class QueueQuery:
-    """What a pop asks of one queue."""
+    """The parameters of a pop's search in one queue."""
 
     key: PopKey
     origin: Origin
@@ -62,45 +64,45 @@ class QueueQuery:
 
 @frozen(kw_only=True)
 class Selected:
-    """The messages selected from one queue, and where they are."""
+    """The messages selected from one queue, with their locations in the log."""
 
     key: PopKey
     origin: Origin
     claim: Claim
     units: bytes
     units_at: int
-    """The offset of the first unit."""
+    """The queue offset of the first unit."""
     chosen: Sequence[int]
-    """Indexes of the selected units."""
+    """The indexes of the selected units."""
     size: int
     fetched: Fetched | None = None
     """The records, if the filter had to read them."""
     follows_failure: bool = False
-    """Whether these are messages in order that were popped before and not acknowledged."""
+    """Whether these are ordered messages that were popped before but not acknowledged."""
 
     @property
     def offsets(self) -> list[int]:
         """The queue offsets of the selected messages."""
-        return [self.units_at + number for number in self.chosen]
+        return [self.units_at + index for index in self.chosen]
 
 
 @frozen
 class Blocked:
-    """The queue is consumed in order and has messages in flight, so nothing can be taken."""
+    """Indicates that an ordered queue cannot be popped because it has messages in flight."""
 
     until_ms: int
 
 
 class Full(Exception):
-    """So many messages are in flight that no more can be taken."""
+    """Raised when no more messages can be popped because too many are in flight."""
 
 
 @define(eq=False)
 class Cursor:
-    """The expected progress of a group in a queue."""
+    """The expected progress of a consumer group in a queue."""
 
     next_offset: int
-    """The offset that the group will go on from; valid while proposals are in flight."""
+    """The offset from which the group will continue. It is valid while proposals are in flight."""
     in_flight: int = 0
     scanned_to: int = 0
     """No message before this offset matches `message_filter`."""
@@ -109,16 +111,19 @@ class Cursor:
 
 @define(eq=False)
 class PopSelection:
-    """Searches queues for messages that a pop may take."""
+    """Searches queues for messages that a pop can claim."""
 
     broker: BrokerContext
     _cursors: dict[PopKey, Cursor] = field(factory=dict, init=False)
 
     def select(self, query: QueueQuery, limit: int, bytes_max: int) -> Selected | Blocked | None:
-        """Up to `limit` messages of a queue, with `bytes_max` altogether; the first may be larger.
-        None if there are none. The result may have no messages and only advance the group.
+        """Select up to `limit` messages from a queue, or return None if there are none.
 
-        **Raises** `Full`; `BlockingIOError` if records have to be read from the disk first.
+        The total size is at most `bytes_max`, unless the first message alone is larger. The result
+        may contain no messages and only advance the consumer group's offset.
+
+        **Raises** `Full` if too many messages are in flight, or `BlockingIOError` if records must
+        be read from disk first.
         """
         broker = self.broker
         queue = broker.state.pops.get(query.key)
@@ -128,24 +133,24 @@ class PopSelection:
             raise Full
         limit = min(limit, pops.IN_FLIGHT_MAX - (queue.in_flight if queue is not None else 0))
         if queue is not None and query.ordered and queue.checkpoints:
-            # Messages popped without order are in flight; order begins when they are acknowledged
-            # or moved.
+            # Messages from unordered pops are in flight. Ordered consumption starts once they have
+            # been acknowledged or redelivered.
             return Blocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
         if queue is not None and queue.order.held:
             return self._select_released(query, queue, limit, bytes_max)
-        at = self._next_offset(query.key, query.init_mode)
+        offset = self._next_offset(query.key, query.init_mode)
         _group, topic, queue_id = query.key
         end = broker.queues.next_offset(topic, queue_id)
-        if at > end:
+        if offset > end:
             return self._skip_to(query, end, end)
-        if at == end:
+        if offset == end:
             return None
         if query.ordered and self._is_in_flight(query.key):
             return Blocked(broker.now_ms() + RECHECK_MS)
-        return self._select_next(query, at, end, limit, bytes_max)
+        return self._select_next(query, offset, end, limit, bytes_max)
 
     def available(self, query: QueueQuery) -> bool:
-        """Whether a pop might find a message, whatever its filter is."""
+        """Check whether a pop might find a message, ignoring its filter."""
         broker = self.broker
         queue = broker.state.pops.get(query.key)
         if queue is not None and query.ordered and queue.checkpoints:
@@ -157,34 +162,38 @@ class PopSelection:
         return self._next_offset(query.key, query.init_mode) != end
 
     def reader_for(self, query: QueueQuery) -> Callable[[], object]:
-        """What a thread has to run before `select` is called again, if that raised
-        `BlockingIOError`."""
+        """Return a function that reads the records for which `select` raised `BlockingIOError`.
+
+        Run it in a worker thread before calling `select` again.
+        """
         _group, topic, queue_id = query.key
-        at = self._next_offset(query.key, query.init_mode)
+        offset = self._next_offset(query.key, query.init_mode)
         cursor = self._cursors.get(query.key)
         if cursor is not None and cursor.message_filter == query.message_filter:
-            at = max(at, cursor.scanned_to)
-        units = self.broker.queues.range(topic, queue_id, at, SCANNED_MAX)
+            offset = max(offset, cursor.scanned_to)
+        units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
         message_filter = query.message_filter
         assert isinstance(message_filter, SqlFilter)
-        return lambda: self.broker.reader.select(units, at, message_filter.matches)
+        return lambda: self.broker.reader.select(units, offset, message_filter.matches)
 
     def count_left(self, query: QueueQuery) -> int:
-        """How many messages of a queue the group was not given yet."""
+        """Count the messages in a queue that have not been delivered to the consumer group yet."""
         _group, topic, queue_id = query.key
         end = self.broker.queues.next_offset(topic, queue_id)
         return max(0, end - self._next_offset(query.key, query.init_mode))
 
     def skipped(self, query: QueueQuery) -> Selected | None:
-        """The range that was scanned without a match and is not proposed yet."""
+        """Return the range that was scanned without a match and is not yet proposed, if any."""
         cursor = self._cursors.get(query.key)
         if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
             return None
-        at = self._next_offset(query.key, query.init_mode)
-        return self._skip_to(query, at, cursor.scanned_to) if at < cursor.scanned_to else None
+        offset = self._next_offset(query.key, query.init_mode)
+        return (
+            self._skip_to(query, offset, cursor.scanned_to) if offset < cursor.scanned_to else None
+        )
 
     def mark_proposed(self, part: Selected) -> Cursor:
-        """Note that these messages are proposed. Returns the cursor for `mark_completed`."""
+        """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
         cursor = self._cursor(part.key)
         cursor.next_offset = part.claim.next_offset
         cursor.in_flight += 1
@@ -192,34 +201,36 @@ class PopSelection:
         return cursor
 
     def mark_completed(self, part: Selected, cursor: Cursor, *, taken: bool) -> None:
-        """Note that the proposal was applied. If it was declined or lost, the cursor is dropped."""
+        """Record that a proposal has finished, and drop the cursor if it was declined or lost."""
         cursor.in_flight -= 1
-        over = not taken or (cursor.in_flight <= 0 and not cursor.scanned_to)
-        if over and self._cursors.get(part.key) is cursor:
+        is_obsolete = not taken or (cursor.in_flight <= 0 and not cursor.scanned_to)
+        if is_obsolete and self._cursors.get(part.key) is cursor:
             del self._cursors[part.key]
 
     def forget(self) -> None:
-        """Drop all cursors, as another member leads or has led."""
+        """Drop all cursors, because another member is or has been the leader."""
         self._cursors.clear()
 
     def _next_offset(self, key: PopKey, init_mode: int) -> int:
-        """The offset that the next pop begins at. It is beyond the end if the queue was created
-        anew."""
+        """Return the offset at which the next pop starts.
+
+        The offset can be past the end of the queue if the queue was re-created.
+        """
         broker = self.broker
         _group, topic, queue_id = key
         first = broker.queues.min_offset(topic, queue_id)
         cursor = self._cursors.get(key)
         if cursor is not None and cursor.in_flight > 0:
             return max(cursor.next_offset, first)
-        stands = next_pop_offset(broker.state, key)
-        if stands is None:
-            # As for pulls, a group begins with the first message of a queue that still has all its
-            # messages.
-            begins_at = broker.state.deletions.first_offset(topic, queue_id)
-            if init_mode == FROM_FIRST or first == begins_at:
+        offset = next_pop_offset(broker.state, key)
+        if offset is None:
+            # As with pulls, a new consumer group starts at the first message if the queue has never
+            # been trimmed.
+            initial_offset = broker.state.deletions.first_offset(topic, queue_id)
+            if init_mode == FROM_FIRST or first == initial_offset:
                 return first
             return max(first, broker.queues.next_offset(topic, queue_id) - 1)
-        return max(stands, first)
+        return max(offset, first)
 
     def _is_in_flight(self, key: PopKey) -> bool:
         cursor = self._cursors.get(key)
@@ -233,10 +244,10 @@ class PopSelection:
             cursor = self._cursors[key] = Cursor(0)
         return cursor
 
-    def _skip_to(self, query: QueueQuery, first: int, following: int) -> Selected:
+    def _skip_to(self, query: QueueQuery, first: int, next_offset: int) -> Selected:
         _group, topic, queue_id = query.key
         claim = Claim(
-            topic=topic, queue_id=queue_id, first_offset=first, next_offset=following, runs=()
+            topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
         )
         return Selected(
             key=query.key,
@@ -249,38 +260,38 @@ class PopSelection:
         )
 
     def _select_next(
-        self, query: QueueQuery, at: int, end: int, limit: int, bytes_max: int
+        self, query: QueueQuery, offset: int, end: int, limit: int, bytes_max: int
     ) -> Selected | None:
-        """Select messages that the group was not given yet."""
+        """Select messages that have not been delivered to the consumer group yet."""
         _group, topic, queue_id = query.key
         cursor = self._cursors.get(query.key)
-        scanned_to = at
+        scanned_to = offset
         if (
             cursor is not None
             and cursor.message_filter == query.message_filter
-            and at <= cursor.scanned_to <= end
+            and offset <= cursor.scanned_to <= end
         ):
             scanned_to = cursor.scanned_to
         if scanned_to == end:
             return None
-        some = limit if query.message_filter is None else SCANNED_MAX
-        units = self.broker.queues.range(topic, queue_id, scanned_to, some)
-        chosen, following, fetched = self._matching(
+        scan_count = limit if query.message_filter is None else SCANNED_MAX
+        units = self.broker.queues.range(topic, queue_id, scanned_to, scan_count)
+        chosen, next_offset, fetched = self._matching(
             query.message_filter, units, scanned_to, limit, bytes_max
         )
         if not chosen:
-            is_retry = query.origin is not Origin.TOPIC  # the end of a wait does not skip these
-            if following < end or following - at >= SKIPPED_MAX or is_retry:
-                return self._skip_to(query, at, following)
+            is_retry = query.origin is not Origin.TOPIC  # These are not skipped when a wait ends.
+            if next_offset < end or next_offset - offset >= SKIPPED_MAX or is_retry:
+                return self._skip_to(query, offset, next_offset)
             cursor = self._cursor(query.key)
-            cursor.scanned_to, cursor.message_filter = following, query.message_filter
+            cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
             return None
-        offsets = [scanned_to + number for number in chosen]
+        offsets = [scanned_to + index for index in chosen]
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
-            first_offset=at,
-            next_offset=following,
+            first_offset=offset,
+            next_offset=next_offset,
             runs=runs_of(offsets),
         )
         return Selected(
@@ -295,34 +306,37 @@ class PopSelection:
         )
 
     def _matching(
-        self, message_filter: MessageFilter, units: bytes, at: int, limit: int, bytes_max: int
+        self, message_filter: MessageFilter, units: bytes, offset: int, limit: int, bytes_max: int
     ) -> tuple[Sequence[int], int, Fetched | None]:
-        """The indexes of the units that match, within the limits; the offset to go on from; the
-        records, if they were read."""
+        """Apply the filter and the limits to the units.
+
+        Return the indexes of the matching units, the offset to continue from, and the records if
+        they had to be read.
+        """
         broker = self.broker
         if isinstance(message_filter, SqlFilter):
             until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
             fetched = broker.reader.select(
                 units,
-                at,
+                offset,
                 message_filter.matches,
                 messages_max=limit,
                 bytes_max=bytes_max,
                 is_enough=lambda: broker.monotonic_ms() >= until_ms,
                 nowait=True,
             )
-            numbers = [record.queue_offset - at for record in decode_records(fetched.body)]
-            return numbers, fetched.next_offset, fetched
-        numbers = list(matching(units, message_filter))
-        chosen = _within(units, numbers, limit, bytes_max)
-        if len(chosen) < len(numbers):
-            return chosen, at + chosen[-1] + 1, None
-        return chosen, at + len(units) // UNIT.size, None
+            indexes = [record.queue_offset - offset for record in decode_records(fetched.body)]
+            return indexes, fetched.next_offset, fetched
+        indexes = list(matching(units, message_filter))
+        chosen = _within_limits(units, indexes, limit, bytes_max)
+        if len(chosen) < len(indexes):
+            return chosen, offset + chosen[-1] + 1, None
+        return chosen, offset + len(units) // UNIT.size, None
 
     def _select_released(
         self, query: QueueQuery, queue: PopQueue, limit: int, bytes_max: int
     ) -> Selected | Blocked | None:
-        """Select messages that were popped in order and may be popped again."""
+        """Select messages from an earlier ordered pop that can be popped again."""
         broker = self.broker
         until_ms = self._blocked_until_ms(query, queue)
         if self._is_in_flight(query.key):
@@ -333,8 +347,8 @@ class PopSelection:
         held = tuple(queue.order.held)[:limit]
         first = held[0]
         units = broker.queues.range(topic, queue_id, first, held[-1] - first + 1)
-        chosen = _within(units, [offset - first for offset in held], limit, bytes_max)
-        taken = [first + number for number in chosen]
+        chosen = _within_limits(units, [offset - first for offset in held], limit, bytes_max)
+        taken = [first + index for index in chosen]
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
@@ -350,7 +364,7 @@ class PopSelection:
             units_at=first,
             chosen=chosen,
             size=_size(units, chosen),
-            follows_failure=until_ms > 0,  # 0 if the pop is repeated with the same attempt id
+            follows_failure=until_ms > 0,  # It is 0 if the pop reuses the attempt id.
         )
 
     def _blocked_until_ms(self, query: QueueQuery, queue: PopQueue) -> int:
@@ -359,17 +373,19 @@ class PopSelection:
         return queue.order.blocked_until_ms()
 
 
-def _within(units: bytes, numbers: Sequence[int], limit: int, bytes_max: int) -> Sequence[int]:
-    """The first units that fit the limits, at least one."""
+def _within_limits(
+    units: bytes, indexes: Sequence[int], limit: int, bytes_max: int
+) -> Sequence[int]:
+    """Return the leading indexes whose messages fit the limits. The first is always included."""
     chosen: list[int] = []
     total = 0
-    for number in numbers[:limit]:
-        total += UNIT_PLACE.unpack_from(units, number * UNIT.size)[1]
+    for index in indexes[:limit]:
+        total += UNIT_PLACE.unpack_from(units, index * UNIT.size)[1]
         if chosen and total > bytes_max:
             break
-        chosen.append(number)
+        chosen.append(index)
     return chosen
 
 
 def _size(units: bytes, chosen: Sequence[int]) -> int:
-    return sum(UNIT_PLACE.unpack_from(units, number * UNIT.size)[1] for number in chosen)
+    return sum(UNIT_PLACE.unpack_from(units, index * UNIT.size)[1] for index in chosen)
