@@ -1,1 +1,1 @@
-"""Delayed messages: the requested delay, the delivery when it is over, and the recall."""
+"""Delayed messages: parsing the requested delay, delivering due messages, and recalling them."""

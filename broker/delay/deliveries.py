@@ -1,23 +1,26 @@
-"""Delivers delayed messages: the leader moves them to their topics when they are due.
+"""The leader's task that moves delayed messages to their destination topics when they are due.
 
-Waiting messages are stored in the queues of the waiting topics, like all messages; memory holds
-only the due time of the first message of each such queue. When that is due, the first messages of
-the queue are read, encoded for their own topics, and proposed as one `MoveMessages`. One entry of a
-queue is in flight at a time. Millions of waiting messages take no memory, a queue some hundred
-bytes.
+Delayed messages are stored like any other message, in the queues of the waiting topics. Only the
+due time of the first message in each of these queues is kept in memory. When that time arrives, the
+task reads the first messages of the queue, encodes them for their destination topics, and proposes
+them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue uses a few
+hundred bytes of memory, even if millions of messages are waiting in it.
 
-A message that has further to wait moves on to its next waiting queue (`state.timer_wheel`). A
-message is dropped if it was recalled, if its topic was deleted since, even if a topic of that name
-exists again, or if it names no topic.
+A message that has to wait longer moves to its next waiting queue (see `state.timer_wheel`). A
+message is dropped if it was recalled, if it has no destination topic, or if that topic was deleted
+after the message was sent (even if the topic has since been re-created).
 
 Invariants:
-- This task remembers nothing; a new leader derives everything from the replicated state. A move
-  that was declined, or whose outcome is unknown, is derived again, not repeated.
-- Messages with a delivery time of their own are delivered in the order of those times, however slow
-  log and disk are: a queue waits while an earlier one is being read or has more to move.
 
-See also: why no message is moved twice (`state.moves`); why the log is kept for waiting messages
-(`retention`, which asks `first_needed_position`).
+- This task keeps no essential state, so a new leader derives everything from the replicated state.
+  If a move is declined or its outcome is unknown, the task computes a new move instead of repeating
+  the old one.
+- Messages with an explicit delivery time are delivered in the order of those times, however slow
+  the log or the disk is. A queue waits while a queue with earlier messages is being read or has
+  more to move.
+
+See also: `state.moves` explains why no message is moved twice. `retention` calls
+`first_needed_position` to keep waiting messages in the log.
 """
 
 from collections.abc import Iterable
@@ -44,19 +47,21 @@ from dledger_py.remoting.wire.message import Record, decode_records, tags_code
 log = structlog.get_logger()
 
 MESSAGES_MAX: Final = 512
-"""Of one entry; as many as the put batch has."""
+"""The maximum number of messages per log entry. The put batch has the same limit."""
 
 BYTES_MAX: Final = 256 * 1024
 
 PAUSE_MS: Final = 100
-"""Before anything is moved after a move was refused, as the same reason refuses all moves."""
+"""How long all moves are paused after one is rejected, because the others would be rejected for the
+same reason.
+"""
 
 Queue = tuple[str, int]
 
 
 @frozen(kw_only=True)
 class DeliveryStatistics:
-    """For metrics; counted since this process began."""
+    """Delivery metrics, counted since this process started."""
 
     delivered: int
     moved_on: int
@@ -76,18 +81,20 @@ class _Due:
 
 @define(eq=False)
 class Deliveries(Scheduler[Queue]):
-    """Schedules each waiting queue for the time of its first message."""
+    """Schedules each waiting queue for the due time of its first message."""
 
     delivered: int = field(default=0, init=False)
     moved_on: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
     _unproposed: dict[Queue, int] = field(factory=dict, init=False)
-    """By queue with a move in flight: the first offset that is not proposed yet."""
+    """For each queue with a move in flight, the first offset that has not been proposed yet."""
     _paused_until_ms: int = field(default=0, init=False)
 
     def all_keys(self) -> Iterable[Queue]:
         written = self.broker.state.queues.written
-        return [(topic, each) for topic in sorted(WAITING_TOPICS) for each in written(topic)]
+        return [
+            (topic, queue_id) for topic in sorted(WAITING_TOPICS) for queue_id in written(topic)
+        ]
 
     def due_ms(self, key: Queue) -> int | None:
         return self._due_ms_at(key, self.broker.state.moves.cursor(*key))
@@ -97,12 +104,12 @@ class Deliveries(Scheduler[Queue]):
         super().role_changed()
 
     def indexed(self, topic: str, queue_id: int) -> None:
-        """A message was added to a waiting queue, behind those that it has."""
+        """Schedule a waiting queue that has received a message, unless it is already scheduled."""
         if (topic, queue_id) not in self.due:
             self.schedule((topic, queue_id))
 
     def first_needed_position(self) -> int | None:
-        """The log position of the first waiting message; None if there is none."""
+        """Return the log position of the oldest waiting message, or None if there is none."""
         broker = self.broker
         positions = []
         for topic in WAITING_TOPICS:
@@ -114,7 +121,7 @@ class Deliveries(Scheduler[Queue]):
         return min(positions, default=None)
 
     def statistics(self) -> DeliveryStatistics:
-        """Counts."""
+        """Return the counters that are exported as metrics."""
         return DeliveryStatistics(
             delivered=self.delivered,
             moved_on=self.moved_on,
@@ -123,7 +130,11 @@ class Deliveries(Scheduler[Queue]):
         )
 
     def may_start(self) -> bool:
-        """Not in a pause, and not before an earlier message of a queue in flight."""
+        """Check whether the next queue can start.
+
+        It cannot start during a pause, or while a queue with a move in flight has an earlier
+        message.
+        """
         if not super().may_start() or self._pause_left_ms():
             return False
         due_ms, queue = self.due.first()
@@ -132,17 +143,20 @@ class Deliveries(Scheduler[Queue]):
             for other, offset in self._unproposed.items()
             if is_exact(*other)
         )
-        return not is_exact(*queue) or all(each is None or each >= due_ms for each in others_ms)
+        return not is_exact(*queue) or all(
+            other_ms is None or other_ms >= due_ms for other_ms in others_ms
+        )
 
     def sleep_s(self) -> float:
         return self._pause_left_ms() / 1000 or super().sleep_s()
 
     def _pause_left_ms(self) -> int:
         left_ms = self._paused_until_ms - self.broker.now_ms()
-        return left_ms if 0 < left_ms <= PAUSE_MS else 0  # more: the clock was set back
+        # A larger value means the clock went back.
+        return left_ms if 0 < left_ms <= PAUSE_MS else 0
 
     def _due_ms_at(self, queue: Queue, offset: int) -> int | None:
-        """When the message at this offset is due; None if there is none."""
+        """Return the due time of the message at this offset, or None if it does not exist."""
         unit = self.broker.queues.range(*queue, offset, 1)
         if not unit:
             return None
@@ -150,83 +164,88 @@ class Deliveries(Scheduler[Queue]):
         return self._corrected(queue, due_ms)
 
     def _corrected(self, queue: Queue, due_ms: int) -> int:
-        """A due time, brought forward if a clock that was ahead has computed it."""
+        """Return the due time, moved earlier if it was computed by a clock that was ahead."""
         wait_ms = longest_wait_ms(*queue)
         return self.broker.clock.not_in_future(due_ms - wait_ms) + wait_ms
 
     def begin(self, queue: Queue, now_ms: int) -> None:
-        """Read the messages of a queue that are due, then propose to move them."""
+        """Read the due messages of a queue, and then propose to move them."""
         broker = self.broker
         first = broker.state.moves.cursor(*queue)
         units = broker.queues.range(*queue, first, MESSAGES_MAX)
         count = size = 0
-        for _position, bytes_, due_ms in UNIT.iter_unpack(units):
-            size += bytes_
+        for _position, record_size, due_ms in UNIT.iter_unpack(units):
+            size += record_size
             is_due = due_ms <= now_ms or self._corrected(queue, due_ms) <= now_ms
             if not is_due or (count and size > BYTES_MAX):
                 break
             count += 1
-        if not count:  # the clock was set back, or this member moved them when it led before
+        if not count:  # The clock went back, or this member moved them in an earlier term.
             self.finish(queue)
             return
-        part = _Due(queue, first, units[: count * UNIT.size], first + count)
+        due = _Due(queue, first, units[: count * UNIT.size], first + count)
         self._unproposed[queue] = first
         broker.cold_reads.read(
-            partial(self._read, part),
-            partial(self._propose, part),
+            partial(self._read, due),
+            partial(self._propose, due),
             lambda _error: self._finish(queue, pause=True),
         )
 
-    def _read(self, part: _Due, *, nowait: bool) -> list[Record]:
-        """**Blocks** unless `nowait`; may run in any thread. **Raises** `FailStop`."""
-        chosen = range(len(part.units) // UNIT.size)
+    def _read(self, due: _Due, *, nowait: bool) -> list[Record]:
+        """Read the records of the due messages.
+
+        This method blocks unless `nowait` is set, and it can run in any thread.
+
+        **Raises** `FailStop` if the log is corrupt or cannot be read.
+        """
+        chosen = range(len(due.units) // UNIT.size)
         try:
             fetched = self.broker.reader.read(
-                part.units,
-                part.first_offset,
+                due.units,
+                due.first_offset,
                 chosen,
                 messages_max=len(chosen),
                 bytes_max=1 << 62,
                 nowait=nowait,
             )
         except MessagesGone:
-            log.exception("deliveries.gone", queue=part.queue, offset=part.first_offset)
+            log.exception("deliveries.gone", queue=due.queue, offset=due.first_offset)
             return []
         return decode_records(fetched.body)
 
-    def _propose(self, part: _Due, found: list[Record]) -> None:
+    def _propose(self, due: _Due, records: list[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
-            self._finish(part.queue)
+            self._finish(due.queue)
             return
         now_ms = broker.now_ms()
         copies = _Copies(machine=broker.state, now_ms=now_ms)
-        for record in found:
+        for record in records:
             copies.add(record)
-        topic, queue_id = part.queue
+        topic, queue_id = due.queue
         move = Move(
             stamped_ms=now_ms,
             topic=topic,
             queue_id=queue_id,
-            first_offset=part.first_offset,
-            next_offset=part.next_offset,
+            first_offset=due.first_offset,
+            next_offset=due.next_offset,
             soonest_ms=min(copies.times_ms, default=0),
             latest_ms=max(copies.times_ms, default=0),
             recalls_seen=broker.state.moves.recalls_count,
         )
-        put, moved_on = len(copies.messages), copies.moved_on
+        copied, moved_on = len(copies.messages), copies.moved_on
 
         def complete(outcome: object) -> None:
             if not isinstance(outcome, Declined):
-                self.delivered += put - moved_on
+                self.delivered += copied - moved_on
                 self.moved_on += moved_on
-                self.dropped += part.next_offset - part.first_offset - put
-            self._finish(part.queue)
+                self.dropped += due.next_offset - due.first_offset - copied
+            self._finish(due.queue)
 
         def failed(_error: Exception) -> None:
-            self._finish(part.queue, pause=True)
+            self._finish(due.queue, pause=True)
 
-        self._unproposed[part.queue] = part.next_offset
+        self._unproposed[due.queue] = due.next_offset
         broker.proposer.submit(encode_move(move, copies.messages), complete, failed)
 
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
@@ -238,17 +257,17 @@ class Deliveries(Scheduler[Queue]):
 
 @define(eq=False, kw_only=True)
 class _Copies:
-    """The messages of one move, as they are stored once more."""
+    """Builds the message copies that one move will store."""
 
     machine: ReplicatedState
     now_ms: int
     messages: list[Message] = field(factory=list)
     moved_on: int = 0
     times_ms: list[int] = field(factory=list)
-    """The delivery times of those that are delivered and had one of their own."""
+    """The explicit delivery times of the messages that this move delivers."""
 
     def add(self, record: Record) -> None:
-        """Add a message, unless it is dropped."""
+        """Add a copy of the message, unless the message has to be dropped."""
         parsed = props.decode(record.properties)
         topic = self.machine.topics.get(parsed.get(props.REAL_TOPIC, ""))
         queue_id = parsed.get(props.REAL_QUEUE_ID, "")
@@ -282,7 +301,7 @@ class _Copies:
             self.times_ms.append(int(deliver_ms))
             properties = self._with_times(record)
         tag = record.property(props.TAGS)
-        # The topic may have fewer queues by now.
+        # The topic's queue count may have been reduced since the message was sent.
         self._put(
             record,
             topic.name,
@@ -292,7 +311,7 @@ class _Copies:
         )
 
     def _with_times(self, record: Record) -> str:
-        """Its properties, with the begin and end of its last wait, which consumers may read."""
+        """Return the properties plus the start and end times of the last wait, for consumers."""
         text = props.append(
             record.properties, props.TIMER_ENQUEUE_MS, str(record.store_timestamp_ms)
         )

@@ -1,9 +1,9 @@
-"""Recalling: a producer takes a timed message back before it is delivered.
+"""The recall handler, which lets a producer cancel a timed message before it is delivered.
 
-The answer comes when the recall is in the log: whichever member leads then does not deliver the
-message. As in RocketMQ, the broker does not check that the message exists; it checks that no
-message of its delivery time has been delivered. RocketMQ switches recalls off by default; here they
-are on.
+The broker responds once the recall is in the log, so no later leader will deliver the message. Like
+RocketMQ, the broker does not check that the message exists. It only checks that no message with
+that delivery time has been delivered. Recalls are enabled here, whereas RocketMQ disables them by
+default.
 
 Source: docs/development/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
 """
@@ -25,13 +25,13 @@ from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext,
 
 @define(eq=False)
 class RecallHandler:
-    """Code 370."""
+    """Handles requests to recall a timed message (code 370)."""
 
     broker: BrokerContext
 
     @handles(RecallMessage)
     def recall(self, request: RecallMessage, context: RequestContext) -> DeferredResponse[Any]:
-        """Keep a timed message from being delivered."""
+        """Prevent a timed message from being delivered."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -55,13 +55,19 @@ class RecallHandler:
 
     def _admit(self, handle: RecallHandle, topic: str) -> None:
         broker = self.broker
-        if names.is_retry_topic(topic):  # delayed by a retry policy, and owed to its group
-            raise IllegalOperation("the retry of a consumer group cannot be recalled")
+        if names.is_retry_topic(topic):  # A delayed retry must still reach its consumer group.
+            raise IllegalOperation("a message in a retry topic cannot be recalled")
         if handle.topic != topic:
-            raise IllegalOperation(f"the recall handle is of topic {handle.topic[:127]!r}")
+            raise IllegalOperation(
+                f"the recall handle belongs to a different topic, {handle.topic[:127]!r}"
+            )
         if handle.broker_name != broker.config.broker_name:
-            raise IllegalOperation(f"the recall handle is of broker {handle.broker_name[:127]!r}")
+            raise IllegalOperation(
+                f"the recall handle belongs to a different broker, {handle.broker_name[:127]!r}"
+            )
         if handle.deliver_ms <= broker.now_ms():
-            raise IllegalOperation("too late: its time has come")
-        if handle.deliver_ms - broker.now_ms() > FURTHEST_MS:  # the recall would be stored for ever
-            raise IllegalOperation(f"no message can be for as late as {handle.deliver_ms}")
+            raise IllegalOperation("too late: the message's delivery time has passed")
+        if handle.deliver_ms - broker.now_ms() > FURTHEST_MS:  # It would be stored forever.
+            raise IllegalOperation(
+                f"the recall handle's delivery time {handle.deliver_ms} is too far in the future"
+            )

@@ -1,13 +1,16 @@
-"""The delay that a message asks for: a delay level, a span of time, or a delivery time.
+"""Parses the delay that a message requests as a delay level, a duration or a delivery time.
 
-The first of these properties with a value decides: `DELAY`, a level; `TIMER_DELAY_SEC`,
-`TIMER_DELAY_MS`, a span from now on; `TIMER_DELIVER_MS`, a time in ms since 1970. A message whose
-time has passed is delivered at once.
+The first of these properties that is set determines the delay:
 
-Unlike RocketMQ, times are exact to the millisecond (there: to the second), and may be a century
-ahead (there: three days).
+- `DELAY` is a delay level.
+- `TIMER_DELAY_SEC` and `TIMER_DELAY_MS` are durations from the current time.
+- `TIMER_DELIVER_MS` is a time in milliseconds since the Unix epoch.
 
-**Source**: docs/development/protocol/transactions-delays-pop.md; RocketMQ's `HookUtils.java`,
+A message whose delivery time has passed is delivered immediately. Times have millisecond precision
+and can be up to a century ahead, whereas RocketMQ has one-second precision and a limit of three
+days.
+
+Source: docs/development/protocol/transactions-delays-pop.md; RocketMQ's `HookUtils.java`,
 `RecallMessageHandle.java`.
 """
 
@@ -35,7 +38,7 @@ DELAYS: Final = (
     (props.TIMER_DELAY_MS, 1, False),
     (props.TIMER_DELIVER_MS, 1, True),
 )
-"""(property, milliseconds of its unit, whether it is a time rather than a span)."""
+"""Each row has a property name, its unit in milliseconds, and whether it is an absolute time."""
 
 NUMBER = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _LEVEL = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)
@@ -46,28 +49,32 @@ HANDLE_CHARACTERS_MAX: Final = 2048
 
 @frozen(kw_only=True)
 class Delay:
-    """How a delayed message waits."""
+    """Describes where and how long a delayed message waits."""
 
     waiting: WaitingQueue
     added: Mapping[str, str]
-    """Properties that record what it asked for."""
+    """The properties to add to the message to record the requested delay."""
     deliver_ms: int | None
-    """Its delivery time, if it has one of its own; such a message can be recalled."""
+    """The explicit delivery time, if any. Only a message that has one can be recalled."""
 
 
 def delay_of(
     properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
 ) -> Delay | None:
-    """None for a message that is delivered at once. `levels_ms` says how long each level waits.
-    **Raises** `IllegalMessage`."""
+    """Return the delay that the properties request, or None for immediate delivery.
+
+    `levels_ms` contains the duration of each delay level.
+
+    **Raises** `IllegalMessage` if a timer property is not an integer or is too far in the future.
+    """
     level = level_of(properties)
     if level:
         added = {props.DELAY: str(len(levels_ms))} if level > len(levels_ms) else {}
         level = min(level, len(levels_ms))
-        own_ms = pause_of_its_own(level, levels_ms)
-        if not own_ms:
+        custom_ms = pause_of_its_own(level, levels_ms)
+        if not custom_ms:
             return Delay(waiting=at_level(level, now_ms), added=added, deliver_ms=None)
-        deliver_ms = now_ms + own_ms
+        deliver_ms = now_ms + custom_ms
         added[props.TIMER_OUT_MS] = str(deliver_ms)
         return Delay(waiting=until(deliver_ms, now_ms), added=added, deliver_ms=deliver_ms)
     for key, unit_ms, is_time in DELAYS:
@@ -75,11 +82,12 @@ def delay_of(
         if text is None:
             continue
         if not NUMBER.fullmatch(text):
-            raise IllegalMessage(f"property {key} is {text[:40]!r}, a whole number is expected")
+            raise IllegalMessage(f"property {key} must be an integer, not {text[:40]!r}")
         deliver_ms = int(text) * unit_ms + (0 if is_time else now_ms)
         if deliver_ms - now_ms > FURTHEST_MS:
             raise IllegalMessage(
-                f"property {key} is {text}: at most {FURTHEST_MS} ms ahead are possible"
+                f"property {key} is {text}, but a message can be delayed by at most "
+                f"{FURTHEST_MS} ms"
             )
         if deliver_ms <= now_ms:
             return None
@@ -92,10 +100,10 @@ def delay_of(
 
 
 def pause_of_its_own(level: int, levels_ms: Sequence[int]) -> int:
-    """How long a level waits, in ms, if an operator has changed it; 0 if it waits as in RocketMQ.
+    """Return a level's delay in milliseconds if it differs from RocketMQ's default, or else 0.
 
-    All messages in the queue of a level wait equally long, on every member and after every restart.
-    So a message of a changed level waits in the timer wheel instead.
+    All messages in a level's queue must have the same delay, on every member and across restarts. A
+    message whose level has been changed by an operator therefore waits in the timer wheel instead.
     """
     pause_ms = levels_ms[level - 1]
     return 0 if pause_ms in LEVELS_MS[level - 1 : level] else pause_ms
@@ -104,19 +112,26 @@ def pause_of_its_own(level: int, levels_ms: Sequence[int]) -> int:
 def delay_for(
     topic: str, properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
 ) -> Delay | None:
-    """As `delay_of`, for a message to this topic: dead letters are not delayed, and retries only by
-    levels. **Raises** `IllegalMessage`."""
+    """Return the delay like `delay_of`, taking the destination topic into account.
+
+    Dead letters are never delayed, and retries are delayed only by delay levels.
+
+    **Raises** `IllegalMessage` if the requested delay is invalid.
+    """
     if names.is_dead_letter_topic(topic):
         return None
     if names.is_retry_topic(topic):
-        # Its own delivery time passed before the first delivery; a retry is delayed by its level
-        # alone.
+        # The message's original delivery time passed before it was first delivered, so only the
+        # delay level applies to a retry.
         properties = {k: v for k, v in properties.items() if not k.startswith("TIMER_")}
     return delay_of(properties, now_ms, levels_ms)
 
 
 def adopt_start_time(properties: dict[str, str]) -> bool:
-    """Turn the delivery time of Alibaba Cloud's clients into RocketMQ's; whether there was one."""
+    """Convert the delivery time property of Alibaba Cloud's clients to RocketMQ's property.
+
+    Return whether the properties were changed.
+    """
     time_text = properties.get(props.START_DELIVER_TIME, "0")
     if time_text == "0" or props.TIMER_DELIVER_MS in properties:
         return False
@@ -125,14 +140,14 @@ def adopt_start_time(properties: dict[str, str]) -> bool:
 
 
 def level_of(properties: Mapping[str, str]) -> int:
-    """The delay level that a message asks for; 0 for none, or if the property is no number."""
+    """Return the requested delay level, or 0 if the property is missing or is not a number."""
     text = properties.get(props.DELAY, "")
     return int(text) if _LEVEL.fullmatch(text) else 0
 
 
 @frozen(kw_only=True)
 class RecallHandle:
-    """What the producer of a timed message gets to recall it by."""
+    """The token that the producer of a timed message receives and can use to recall it."""
 
     topic: str
     broker_name: str
@@ -140,7 +155,7 @@ class RecallHandle:
     unique_id: str
 
     def encode(self) -> str:
-        """Five words in Base64."""
+        """Encode the handle as five space-separated fields in Base64."""
         words = (
             HANDLE_VERSION,
             self.topic,
@@ -152,16 +167,23 @@ class RecallHandle:
 
 
 def decode_handle(text: str) -> RecallHandle:
-    """The inverse of `encode`; ignores what follows the fifth word. **Raises**
-    `IllegalOperation`."""
+    """Decode the output of `RecallHandle.encode`, ignoring anything after the fifth field.
+
+    **Raises** `IllegalOperation` if the text is not a valid handle.
+    """
     if len(text) > HANDLE_CHARACTERS_MAX:
-        raise IllegalOperation(f"a recall handle of {len(text)} characters is none of ours")
+        raise IllegalOperation(
+            f"invalid recall handle: it has {len(text)} characters, but the limit is "
+            f"{HANDLE_CHARACTERS_MAX}"
+        )
     try:
         words = base64.b64decode(text.encode(), altchars=b"-_", validate=True).decode().split(" ")
     except (binascii.Error, ValueError) as error:
-        raise IllegalOperation(f"recall handle {text[:60]!r}: {error}") from error
+        raise IllegalOperation(f"invalid recall handle {text[:60]!r}: {error}") from error
     if len(words) < 5 or words[0] != HANDLE_VERSION or not NUMBER.fullmatch(words[3]):
-        raise IllegalOperation(f"recall handle {text[:60]!r} is none of ours")
+        raise IllegalOperation(
+            f"invalid recall handle {text[:60]!r}; use the handle that the send returned"
+        )
     return RecallHandle(
         topic=words[1], broker_name=words[2], deliver_ms=int(words[3]), unique_id=words[4]
     )

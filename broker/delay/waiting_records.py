@@ -1,12 +1,12 @@
-"""Fits a message and its destination into the record that waits for its delivery time.
+"""Fits a delayed message and its destination into the record that is stored while it waits.
 
 A waiting record names its destination in its properties, but the properties of a stored message may
-already be as large as a record allows. Such a message is *packed*: its properties wait at the
-beginning of the body, and the record's own properties name only the destination.
+already be at the size limit. Such a message is *packed*: its properties are moved to the start of
+the body, and the record's properties contain only the destination.
 
-Invariant: a record is packed only once every member can unpack it.
+Invariant: Records are not packed until every member is able to unpack them.
 
-See also: which properties are left out first (`record_copies`).
+See also: `record_copies` defines which properties are dropped first.
 """
 
 from collections.abc import Mapping
@@ -20,11 +20,12 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
 PACKED: Final = "__PACKED_PROPERTIES_BYTES"
-"""The number of bytes at the beginning of the body that are the message's properties."""
+"""The property that gives the size in bytes of the packed properties at the start of the body."""
 
 DESTINATION: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TIMER_OUT_MS})
-"""Properties that say where a delayed message goes, and when. The broker sets them, so those that
-the message came with are removed."""
+"""The properties that specify where and when a delayed message is delivered. The broker sets them,
+and removes any values that the message arrived with.
+"""
 
 _FOR_DELIVERY: Final = DESTINATION | {props.RETRY_TOPIC}
 _NEEDED: Final = _FOR_DELIVERY | {props.UNIQ_KEY, props.CLUSTER}
@@ -40,9 +41,10 @@ class Content(NamedTuple):
 def waiting_content(
     properties: Mapping[str, str], body: bytes, level: FeatureLevel
 ) -> Content | None:
-    """The content of the waiting record for a message whose `properties` include its destination.
+    """Return the content of the waiting record for a message.
 
-    None if it has to be packed and the feature level does not allow that yet.
+    `properties` must include the destination. Return None if the message needs to be packed but the
+    feature level does not allow that yet.
     """
     properties = {key: value for key, value in properties.items() if key != PACKED}
     plain = fit_properties(properties, required=_NEEDED)
@@ -55,13 +57,13 @@ def waiting_content(
         return None
     destination = {key: value for key, value in properties.items() if key in _FOR_DELIVERY}
     outer = fit_properties({**destination, PACKED: str(len(inner))}, required=DESTINATION)
-    assert outer is not None  # the broker has written the destination, and it is short
+    assert outer is not None  # The broker wrote the destination, so it is known to be short.
     return Content(outer, inner + body)
 
 
 def unpacked(record: Record, properties: Mapping[str, str]) -> Record:
-    """The message of a waiting record, whose decoded `properties` are given."""
-    # A producer may use the name, too, but then the broker has added further properties.
+    """Return the original message of a waiting record, given the record's decoded properties."""
+    # A producer could also set this property, but the broker would then have added others too.
     if PACKED not in properties or properties.keys() - _FOR_DELIVERY != {PACKED}:
         return record
     size = int(properties[PACKED])
