@@ -1,1 +1,1 @@
-"""Transactions: half messages, their commit or rollback, and the check with their producers."""
+"""Transactional messages: committing or rolling back half messages, and checking with producers."""

@@ -1,26 +1,28 @@
-"""Asks producers for the outcome of transactions that they have not ended.
+"""The check-back task, which asks producers for the outcome of their unfinished transactions.
 
-While this member leads, it looks once a second for half messages that are due. A half message is
-due when it is older than `timeout_ms` or than its producer asked for
-(CHECK_IMMUNITY_TIME_IN_SECONDS), and again after pauses that grow. The request goes to one
-connected client of the producer's group, each time to another; if none is connected, the check
-waits and does not count.
+While this member is the leader, it scans for due half messages once per second. A half message
+first becomes due when it is older than both `timeout_ms` and any immunity time that its producer
+requested (CHECK_IMMUNITY_TIME_IN_SECONDS). After that, it becomes due at increasing intervals. Each
+check goes to one connected client in the producer group, rotating among the clients. If no client
+is connected, the check is postponed and does not count.
 
-A half message that was checked too often, or is too old, expires: a copy goes to the topic of
-expired half messages, and the original is no longer pending. A half message whose topic was deleted
-since is rolled back.
+A half message expires if it has been checked too often or is too old. It is then copied to the
+topic for expired half messages and stops being pending. A half message is rolled back if its topic
+has been deleted.
 
 Invariants:
-- Each check is counted by a log entry before it is sent. So however often leaders change, a
-  producer is asked at most `checks_max` times.
-- A check does not store the half message again, as RocketMQ does: all checks name the same log
-  position.
-- While the disk is nearly full no producer is asked, as its answer would be refused.
 
-This task remembers only what it can derive again: when to look at which half message, and whose it
-is.
+- Each check is recorded in the log before it is sent, so a half message is checked at most
+  `checks_max` times, however often the leader changes.
+- Unlike in RocketMQ, a check does not store the half message again, so all checks refer to the same
+  log position.
+- No checks are sent while the disk is nearly full, because the producer's response would be
+  rejected.
+- This task keeps only state that it can rebuild: when each half message is due, and which producer
+  group it belongs to.
 
-See also: the answer, which is an ordinary END_TRANSACTION (`end_handler`).
+See also: `end_handler` handles the producer's response, which is an ordinary END_TRANSACTION
+request.
 
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
 """
@@ -56,18 +58,20 @@ from dledger_py.remoting.wire.message import Record, offset_message_id
 log = structlog.get_logger()
 
 LOOK_S: Final = 1.0
-LOOKED_AT_MAX: Final = 5_000  # half messages per look: some 10 ms of the event loop
-FOUND_MAX: Final = 500  # half messages to ask about, or to end, per look
-READ_BYTES_MAX: Final = 4 * 1024 * 1024  # records held in memory per look, plus one
+LOOKED_AT_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
+FOUND_MAX: Final = 500  # half messages to check or end per scan
+READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
 
 EVEN_PAUSES: Final = 5
-"""So many checks have the same pause behind them; then each pause is twice the one before."""
+"""The number of checks that are followed by the base interval. After that, the interval doubles
+with each check.
+"""
 PAUSE_GROWTH_MAX: Final = 10
 
 
 @frozen(kw_only=True)
 class CheckTimes:
-    """When producers are asked, counted from when the half message was stored."""
+    """The schedule of checks, measured from the time at which the half message was stored."""
 
     timeout_ms: int = 6_000
     interval_ms: int = 30_000
@@ -76,7 +80,7 @@ class CheckTimes:
 
     @classmethod
     def of(cls, config: BrokerConfig) -> "CheckTimes":
-        """As the settings say."""
+        """Return the schedule that the broker's settings specify."""
         return cls(
             timeout_ms=config.transaction_timeout_ms,
             interval_ms=config.transaction_check_interval_ms,
@@ -85,25 +89,25 @@ class CheckTimes:
         )
 
     def pause_ms(self, checks: int) -> int:
-        """How long to wait for an answer after this many checks."""
+        """Return how long to wait for a response after this many checks."""
         growth: int = 2 ** max(0, checks - EVEN_PAUSES)
         return self.interval_ms * min(growth, PAUSE_GROWTH_MAX)
 
     def due_ms(self, half: Half, immunity_ms: int) -> int:
-        """When to look at the half message again, on the clock that stamped it."""
+        """Return when the half message is next due, on the clock that timestamped it."""
         due_ms = half.stamped_ms + immunity_ms
         if half.checks:
             due_ms = half.checked_ms + self.pause_ms(half.checks)
         return min(due_ms, half.stamped_ms + self.age_max_ms)
 
     def is_over(self, half: Half, now_ms: int) -> bool:
-        """Whether the half message expires instead of being checked again."""
+        """Check whether the half message should expire instead of being checked again."""
         return half.checks >= self.checks_max or now_ms - half.stamped_ms >= self.age_max_ms
 
 
 @frozen
-class _Known:
-    """What the record of a half message says, to read it only once."""
+class _HalfDetails:
+    """Fields cached from a half message's record, so that it does not have to be read again."""
 
     group: str
     topic: str
@@ -112,25 +116,27 @@ class _Known:
 
 @define(eq=False)
 class CheckBack(SupervisedTask):
-    """Supervised task: checks the half messages that are due while this member leads."""
+    """A supervised task that checks due half messages while this member is the leader."""
 
     broker: BrokerContext
     _due: DueList[int] = field(factory=DueList, init=False)
-    """The log position of each pending half message that was seen."""
+    """The log positions of the pending half messages seen so far, by due time."""
     _newest_seen: int = field(default=-1, init=False)
-    """The log position of the newest half message that was seen."""
-    _known: dict[int, _Known] = field(factory=dict, init=False)
-    _looking: trio.Lock = field(factory=trio.Lock, init=False)
+    """The log position of the newest half message seen so far."""
+    _known: dict[int, _HalfDetails] = field(factory=dict, init=False)
+    _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _checks_sent: int = field(default=0, init=False)
 
     @property
     def times(self) -> CheckTimes:
-        """As the settings in force say. Only an age that the group confirms ends a transaction."""
+        """The current schedule. A transaction expires only at an age that the broker group
+        confirms.
+        """
         times = CheckTimes.of(self.broker.config)
         return evolve(times, age_max_ms=self.broker.clock.age_limit_ms(times.age_max_ms))
 
     def clock_stepped(self) -> None:
-        """Compute all due times again in the next look."""
+        """Recompute all due times in the next scan."""
         self._newest_seen = -1
 
     def _due_ms(self, half: Half, immunity_ms: int) -> int:
@@ -140,15 +146,18 @@ class CheckBack(SupervisedTask):
         return self.times.due_ms(corrected, immunity_ms)
 
     async def work(self) -> None:
-        """**Raises** FailStop if the log cannot be read."""
-        self._forget()  # after a crash, half messages may be missing from the list
+        """Scan for due half messages once per second, until cancelled.
+
+        **Raises** `FailStop` if the log cannot be read.
+        """
+        self._forget()  # After a crash, half messages may be missing from the list.
         while True:
             await trio.sleep(LOOK_S)
             await self.look_if_leading()
 
     async def look_if_leading(self) -> None:
-        """One look, after the one that is under way."""
-        async with self._looking:
+        """Wait for any scan in progress, and then scan if this member is the leader."""
+        async with self._scan_lock:
             if not self.broker.leadership.leads:
                 self._forget()
             elif not self.broker.disk.refusing:
@@ -160,10 +169,10 @@ class CheckBack(SupervisedTask):
         self._newest_seen = -1
 
     async def look(self) -> None:
-        """Check the half messages that are due, within the limits of one look."""
-        self._see_new()
+        """Check the half messages that are due, up to the limits for one scan."""
+        self._schedule_new()
         now_ms = self.broker.now_ms()
-        asked: list[tuple[int, Record]] = []
+        to_check: list[tuple[int, Record]] = []
         found = read_bytes = 0
         for _ in range(LOOKED_AT_MAX):
             if found >= FOUND_MAX or read_bytes >= READ_BYTES_MAX:
@@ -176,30 +185,30 @@ class CheckBack(SupervisedTask):
                 self._known.pop(position, None)
                 continue
             record = None
-            known = self._known.get(position)
-            if known is None:
+            details = self._known.get(position)
+            if details is None:
                 record = await self._read(position, half)
-                known = self._learn(position, record)
-            due_ms = self._due_ms(half, known.immunity_ms)
-            over = self.times.is_over(half, now_ms)
+                details = self._cache_details(position, record)
+            due_ms = self._due_ms(half, details.immunity_ms)
+            is_expired = self.times.is_over(half, now_ms)
             if due_ms > now_ms:
                 self._due.add(position, due_ms)
-            elif not over and not self._producers(known):
+            elif not is_expired and not self._producers(details):
                 self._due.add(position, now_ms + self.times.interval_ms)
             else:
                 record = record or await self._read(position, half)
                 found += 1
                 read_bytes += half.size
-                if self._is_void(position, record):
+                if self._topic_was_deleted(position, record):
                     self._roll_back(position)
-                elif over:
+                elif is_expired:
                     self._expire(position, record)
                 else:
-                    asked.append((position, record))
-        if asked:
-            await self._ask(asked)
+                    to_check.append((position, record))
+        if to_check:
+            await self._send_checks(to_check)
 
-    def _see_new(self) -> None:
+    def _schedule_new(self) -> None:
         newest = self._newest_seen
         for position, half in self.broker.state.transactions.newest_first():
             if position <= self._newest_seen:
@@ -217,22 +226,22 @@ class CheckBack(SupervisedTask):
             )
             return record
 
-    def _learn(self, position: int, record: Record) -> _Known:
+    def _cache_details(self, position: int, record: Record) -> _HalfDetails:
         properties = props.decode(record.properties)
-        known = self._known[position] = _Known(
+        details = self._known[position] = _HalfDetails(
             group=properties.get(props.PRODUCER_GROUP, ""),
             topic=real_queue(properties)[0],
             immunity_ms=immunity_ms(properties, self.times.timeout_ms),
         )
-        return known
+        return details
 
-    # --- asking ----------------------------------------------------------------------------------
+    # --- checking --------------------------------------------------------------------------------
 
-    async def _ask(self, asked: list[tuple[int, Record]]) -> None:
-        """Count the checks in the log, then send them."""
+    async def _send_checks(self, to_check: list[tuple[int, Record]]) -> None:
+        """Record the checks in the log, and then send them."""
         broker = self.broker
         stamped_ms = broker.now_ms()
-        positions = tuple(position for position, _record in asked)
+        positions = tuple(position for position, _record in to_check)
         try:
             await broker.proposer.commit(
                 CheckedTransactions(stamped_ms=stamped_ms, halves=positions)
@@ -242,14 +251,14 @@ class CheckBack(SupervisedTask):
             for position in positions:
                 self._due.add(position, stamped_ms + self.times.interval_ms)
             return
-        for position, record in asked:
+        for position, record in to_check:
             half = broker.state.transactions.get(position)
-            known = self._known.get(position)
-            if half is None or known is None:  # it has just ended, or this member stepped down
+            details = self._known.get(position)
+            if half is None or details is None:  # It just ended, or this member stepped down.
                 self._known.pop(position, None)
                 continue
-            self._due.add(position, self._due_ms(half, known.immunity_ms))
-            client = self._one_of(self._producers(known))
+            self._due.add(position, self._due_ms(half, details.immunity_ms))
+            client = self._next_client(self._producers(details))
             if client is not None:
                 broker.rates.transaction_checks.total += 1
                 client.connection.request(
@@ -257,18 +266,22 @@ class CheckBack(SupervisedTask):
                 )
         broker.flush()
 
-    def _producers(self, known: _Known) -> tuple[ConnectedClient, ...]:
-        """Any client can claim a producer group, and a check shows it the message."""
-        clients = self.broker.client_table.producers(known.group)
+    def _producers(self, details: _HalfDetails) -> tuple[ConnectedClient, ...]:
+        """Return the connected clients in the producer group that may publish to the topic.
+
+        Permissions matter because any client can claim a producer group, and a check reveals the
+        message.
+        """
+        clients = self.broker.client_table.producers(details.group)
         return tuple(
             client
             for client in clients
             if not client.connection.closed
-            and self.broker.guard.may_publish(client.connection, known.topic)
+            and self.broker.guard.may_publish(client.connection, details.topic)
         )
 
-    def _one_of(self, clients: tuple[ConnectedClient, ...]) -> ConnectedClient | None:
-        """Another client each time, as the last one may be the one that does not answer."""
+    def _next_client(self, clients: tuple[ConnectedClient, ...]) -> ConnectedClient | None:
+        """Pick the next client in rotation, in case the previous one is not responding."""
         self._checks_sent += 1
         return clients[self._checks_sent % len(clients)] if clients else None
 
@@ -285,15 +298,15 @@ class CheckBack(SupervisedTask):
             broker_name=self.broker.config.broker_name,
         )
 
-    # --- halves of deleted topics ----------------------------------------------------------------
+    # --- half messages of deleted topics ---------------------------------------------------------
 
-    def _is_void(self, position: int, record: Record) -> bool:
-        """Whether the topic that the message is meant for was deleted."""
+    def _topic_was_deleted(self, position: int, record: Record) -> bool:
+        """Check whether the message's destination topic was deleted."""
         topic, _queue_id = real_queue(props.decode(record.properties))
         return self.broker.state.deletions.is_void(topic, position)
 
     def _roll_back(self, position: int) -> None:
-        """Roll the half message back, as its topic is gone."""
+        """Roll back a half message whose topic was deleted."""
         broker = self.broker
         if broker.state.transactions.get(position) is None:
             self._known.pop(position, None)
@@ -306,20 +319,20 @@ class CheckBack(SupervisedTask):
     # --- expiry ----------------------------------------------------------------------------------
 
     def _expire(self, position: int, record: Record) -> None:
-        """Store a copy where operators find it, and end the half message."""
+        """Expire the half message, and store a copy where operators can find it."""
         broker = self.broker
         now_ms = broker.now_ms()
         half = broker.state.transactions.get(position)
-        if half is None:  # the transaction ended while its record was read
+        if half is None:  # The transaction ended while its record was being read.
             self._known.pop(position, None)
             return
         if broker.half_messages.ending(position) is not None:
             self._due.add(position, now_ms + self.times.interval_ms)
             return
         if EXPIRED_TOPIC.name not in broker.state.topics:
-            topics = EnsureTopics(stamped_ms=now_ms, topics=(EXPIRED_TOPIC,))
+            command = EnsureTopics(stamped_ms=now_ms, topics=(EXPIRED_TOPIC,))
             # If this fails, ending the half message fails too, and both are retried.
-            broker.proposer.submit(encode_command(topics))
+            broker.proposer.submit(encode_command(command))
 
         def done(error: Exception | None) -> None:
             if error is not None:

@@ -1,7 +1,8 @@
-"""Ends transactions: a producer commits or rolls back its half message.
+"""The handler with which a producer commits or rolls back a half message.
 
-The verdict counts once it is in the log; the same entry stores the committed message in its topic.
-Producers do not wait for the answer: if their verdict is lost, they are asked again (`check_back`).
+The producer's verdict takes effect once it is in the log. For a commit, the same entry stores the
+message in its topic. Producers do not wait for the response. If a verdict is lost, the broker asks
+for it again (see `check_back`).
 
 Source: docs/development/protocol/transactions-delays-pop.md; EndTransactionProcessor.java.
 """
@@ -49,7 +50,7 @@ VERDICTS: Final[Mapping[int, Verdict]] = {
 
 @define(eq=False)
 class EndTransactionHandler:
-    """Code 37."""
+    """Handles requests to end a transaction (code 37)."""
 
     broker: BrokerContext
 
@@ -57,16 +58,19 @@ class EndTransactionHandler:
     def end(
         self, request: EndTransaction, context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Answered once the half message has ended. Repeating the same verdict succeeds; another
-        verdict, or one for an end that this member does not remember, is refused with code 1."""
+        """Commit or roll back a half message, and respond once that has been applied.
+
+        Repeating the same verdict succeeds. The request is rejected with code 1 if the transaction
+        ended with a different verdict, or if this member does not remember how it ended.
+        """
         broker = self.broker
         if request.commit_or_rollback == UNKNOWN:
-            return Answer()  # the producer does not know yet, and is asked again
+            return Answer()  # The producer does not know yet and will be asked again.
         verdict = VERDICTS.get(request.commit_or_rollback)
         if verdict is None:
             raise InvalidParameter(
-                f"commitOrRollback {request.commit_or_rollback}: {UNKNOWN}, {COMMIT} and {ROLLBACK}"
-                " are possible"
+                f"commitOrRollback {request.commit_or_rollback} is invalid; it must be {UNKNOWN} "
+                f"(unknown), {COMMIT} (commit) or {ROLLBACK} (rollback)"
             )
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -98,8 +102,8 @@ class EndTransactionHandler:
         ended = self.broker.half_messages.ended(position)
         if ended is verdict:
             return Answer()
-        how = "" if ended is None else f": it is {ended.name.lower().replace('_', ' ')}"
-        raise Refused(f"{NOT_PENDING} {position}{how}")
+        detail = "" if ended is None else f": it is {ended.name.lower().replace('_', ' ')}"
+        raise Refused(f"{NOT_PENDING} {position}{detail}")
 
     def _end(
         self,
@@ -108,10 +112,14 @@ class EndTransactionHandler:
         record: Record,
         deferred: DeferredResponse[Any],
     ) -> None:
-        """Propose the end. **Raises** the refusal."""
+        """Propose the verdict.
+
+        **Raises** `Refused` if the verdict cannot be accepted, or `NoLeader` if this member is no
+        longer the leader.
+        """
         broker = self.broker
         position = request.commit_log_offset
-        # Reading may have waited for the disk, so check again.
+        # The state may have changed while the record was read from disk, so check again.
         if not broker.leadership.leads:
             raise NoLeader
         half = self._pending(request)
@@ -122,10 +130,10 @@ class EndTransactionHandler:
         group = properties.get(props.PRODUCER_GROUP, "")
         if group != request.producer_group:
             raise Refused(
-                f"the producer group wrong: the half message is of {group!r},"
-                f" not of {request.producer_group!r}"
+                f"the producer group wrong: the half message belongs to {group!r}, not "
+                f"{request.producer_group!r}"
             )
-        self._admit_late(request, record, properties)
+        self._reject_if_late(request, record, properties)
 
         def done(error: Exception | None) -> None:
             if error is None:
@@ -137,41 +145,51 @@ class EndTransactionHandler:
         if in_flight is verdict:
             broker.half_messages.join(position, done)
         elif in_flight is not None:
-            raise Refused(f"another verdict is in flight: {in_flight.name.lower()}")
+            raise Refused(
+                "the transaction is already being ended with a different verdict: "
+                f"{in_flight.name.lower()}"
+            )
         else:
             message = None
             if verdict is Verdict.COMMITTED:
-                message = self._final(record, half, position, properties)
+                message = self._committed_message(record, half, position, properties)
             broker.half_messages.end(position, verdict, message, done, destination_of(record))
 
-    def _admit_late(
+    def _reject_if_late(
         self, request: EndTransaction, record: Record, properties: Mapping[str, str]
     ) -> None:
-        """A producer that asked for a time without checks has to end the transaction within that
-        time, or wait for the check, as in RocketMQ. **Raises** Refused."""
+        """Reject a verdict that arrives after the check immunity time that the producer requested.
+
+        As in RocketMQ, the producer must end the transaction within that time or wait to be
+        checked.
+
+        **Raises** `Refused` if the verdict is too late.
+        """
         if request.from_transaction_check or props.CHECK_IMMUNITY_TIME_S not in properties:
             return
-        late_ms = self.broker.now_ms() - record.store_timestamp_ms
-        if late_ms > immunity_ms(properties, self.broker.config.transaction_timeout_ms):
+        age_ms = self.broker.now_ms() - record.store_timestamp_ms
+        if age_ms > immunity_ms(properties, self.broker.config.transaction_timeout_ms):
             raise Refused(
-                f"the transaction is {late_ms} ms old, more than"
-                f" {props.CHECK_IMMUNITY_TIME_S} allows: its check will come",
+                f"the transaction is {age_ms} ms old, which exceeds its "
+                f"{props.CHECK_IMMUNITY_TIME_S}; wait for the broker to check the transaction",
                 code=ResponseCode.ILLEGAL_OPERATION,
             )
 
-    def _final(
+    def _committed_message(
         self, record: Record, half: Half, position: int, properties: Mapping[str, str]
     ) -> Message:
-        """The message that is stored in the topic, or waits there if it is delayed. **Raises** the
-        refusal."""
+        """Return the committed message, addressed to its topic or, if delayed, to a waiting queue.
+
+        **Raises** `Refused` if the topic was deleted or has no writable queues.
+        """
         broker = self.broker
         name, queue_id = real_queue(properties)
         topic = broker.state.topics.get(name)
         if topic is None or broker.state.deletions.is_void(name, position):
             raise TopicNotFound(name)
-        if queue_id >= topic.queues:  # the topic has fewer queues by now
+        if queue_id >= topic.queues:  # The topic's queue count has been reduced.
             if not topic.write_queues:
-                raise NotPermitted(f"the topic[{name}] has no queue that may be written")
+                raise NotPermitted(f"the topic[{name}] has no writable queues")
             queue_id %= topic.write_queues
         sys_flag = record.sys_flag & ~(records.TRANSACTION_MASK | records.MULTI_TAGS)
         sys_flag |= records.TRANSACTION_COMMIT
@@ -179,24 +197,27 @@ class EndTransactionHandler:
             sys_flag |= records.MULTI_TAGS
         now_ms = broker.now_ms()
         tag = properties.get(props.TAGS)
-        at, code, text = (name, queue_id), records.tags_code(tag) if tag else 0, record.properties
-        delay = delay_for(
-            name, properties, now_ms, broker.config.delay_levels_ms
-        )  # the delay begins with the commit
+        queue, code, text = (
+            (name, queue_id),
+            records.tags_code(tag) if tag else 0,
+            record.properties,
+        )
+        # The delay starts at the commit.
+        delay = delay_for(name, properties, now_ms, broker.config.delay_levels_ms)
         if delay is not None:
-            at, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
+            queue, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
             real = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
             kept = {k: v for k, v in properties.items() if k not in DESTINATION}
             encoded = fit_properties({**kept, **real, **delay.added}, required=DESTINATION)
-            assert encoded is not None  # a half message has more bookkeeping than a delay adds
+            assert encoded is not None  # The half message had more bookkeeping than a delay adds.
             text = encoded.decode()
         final = copy_record(
             record,
-            *at,
+            *queue,
             with_checks(text, half).encode(),
             now_ms=now_ms,
             store_host=broker.store_host,
             sys_flag=sys_flag,
             prepared_offset=position,
         )
-        return *at, code, final
+        return *queue, code, final

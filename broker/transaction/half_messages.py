@@ -1,14 +1,15 @@
-"""Half messages on the leader: limits how many are pending, and proposes their ends.
+"""Limits the number of pending half messages on the leader, and proposes their verdicts.
 
 Invariants:
-- One proposal at a time ends a half message, and only a pending one. A verdict that comes meanwhile
-  gets the same answer, or a refusal.
+
+- A verdict is proposed only for a pending half message, and only one is in flight at a time. A
+  verdict that arrives in the meantime either shares the response or is rejected.
 - At most `HALVES_MAX` half messages are pending or about to be stored.
 
-What is remembered here is not needed after a change of leader: a new leader has applied whatever
-came before.
+This state is not needed after a leader change, because a new leader has applied all earlier
+entries.
 
-See also: the pending half messages (`state.transactions`).
+See also: `state.transactions` contains the pending half messages.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,15 +30,16 @@ from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import decode_record
 
 ENDED_MAX: Final = 10_000
-"""How many ends are remembered, to answer a repeated verdict."""
+"""The number of ended transactions to remember, so that a repeated verdict can succeed."""
 
 Done = Callable[[Exception | None], None]
-"""Called with None once a half message has ended, or with what to tell the client instead."""
+"""A callback that receives None once a half message has ended, or the error to send to the client.
+"""
 
 
 @define(eq=False, kw_only=True)
 class HalfMessages:
-    """One instance serves the whole member."""
+    """Tracks half messages that are being stored or ended. Each member has a single instance."""
 
     pending: Transactions
     proposer: Proposer
@@ -47,17 +49,23 @@ class HalfMessages:
     _beginning: int = 0
     _ending: dict[int, tuple[Verdict, list[Done]]] = field(factory=dict, init=False)
     _ended: dict[int, Verdict] = field(factory=dict, init=False)
-    """By log position, the oldest first."""
+    """The verdicts of ended transactions, keyed by log position, oldest first."""
 
-    # --- beginning -------------------------------------------------------------------------------
+    # --- storing ---------------------------------------------------------------------------------
 
     def admit(self) -> None:
-        """**Raises** TooManyHalves if there is no room for another."""
+        """Check that there is room for another half message.
+
+        **Raises** `TooManyHalfMessages` if the limit has been reached.
+        """
         if len(self.pending) + self._beginning >= self.halves_max:
             raise TooManyHalfMessages(self.halves_max)
 
     def counted(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
-        """The same two callbacks, counting the half message until one of them is called."""
+        """Count a new half message towards the limit until one of the returned callbacks is called.
+
+        The returned callbacks wrap `completed` and `failed`.
+        """
         self._beginning += 1
 
         def count_and_complete(replies: Sequence[MessageReply]) -> None:
@@ -73,24 +81,25 @@ class HalfMessages:
     # --- ending ----------------------------------------------------------------------------------
 
     def ending(self, position: int) -> Verdict | None:
-        """The verdict that is in flight for the half message at this position, if there is one."""
+        """Return the verdict in flight for the half message at this log position, if any."""
         found = self._ending.get(position)
         return None if found is None else found[0]
 
     def ended(self, position: int) -> Verdict | None:
-        """How the half message at this position has ended, if that is remembered."""
+        """Return the verdict that ended the half message at this log position, if it is known."""
         return self._ended.get(position)
 
     def join(self, position: int, done: Done) -> None:
-        """Be called, too, when the verdict in flight is applied."""
+        """Register another callback for the verdict that is in flight."""
         self._ending[position][1].append(done)
 
     def end(
         self, position: int, verdict: Verdict, message: Message | None, done: Done, topic: str = ""
     ) -> None:
-        """End the pending half message at this position, and store the message by the same entry.
+        """End the pending half message at this log position, storing `message` in the same entry.
 
-        `done` is called once, later. A producer's verdict is counted for `topic`.
+        `done` is called exactly once, after this method returns. If the verdict came from a
+        producer, it is counted in the statistics for `topic`.
         """
         assert self.pending.get(position) is not None
         assert position not in self._ending
@@ -108,8 +117,8 @@ class HalfMessages:
             if error is None:
                 self._count(verdict, message, topic)
                 self._remember(position, verdict)
-            for each in waiting:
-                each(error)
+            for callback in waiting:
+                callback(error)
 
         def applied(reply: object) -> None:
             complete(Refused(reply.detail) if isinstance(reply, Declined) else None)

@@ -1,7 +1,8 @@
-"""Resumes expired half messages, on request of an operator (RESUME_CHECK_HALF_MESSAGE).
+"""The handler with which an operator resumes an expired half message (RESUME_CHECK_HALF_MESSAGE).
 
-The copy in the topic of expired half messages is stored as a half message once more, and its
-producer is asked about it. The copy stays, so resuming twice makes two half messages.
+The copy in the topic for expired half messages is stored as a new half message, and the broker
+checks it with its producer. The copy is not removed, so resuming it twice creates two half
+messages.
 
 Source: docs/development/protocol/requests.md; AdminBrokerProcessor.java.
 """
@@ -35,7 +36,7 @@ from dledger_py.remoting.wire.message import (
 
 @define(eq=False)
 class ResumeHandler:
-    """Code 323."""
+    """Handles requests to resume an expired half message (code 323)."""
 
     broker: BrokerContext
 
@@ -43,7 +44,7 @@ class ResumeHandler:
     def resume(
         self, request: ResumeCheck, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Answered once it is a half message again."""
+        """Store the message as a half message again, and respond once that has been applied."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -54,22 +55,26 @@ class ResumeHandler:
         deferred = context.deferred()
         broker.cold_reads.read(
             partial(candidate_at, broker.log_reader, position),
-            partial(self._begin, context, position, deferred=deferred),
+            partial(self._store_half, context, position, deferred=deferred),
             deferred.refuse,
         )
         return deferred
 
-    def _begin(
+    def _store_half(
         self,
         context: RequestContext,
         position: int,
         candidate: bytearray | None,
         deferred: DeferredResponse[Any],
     ) -> None:
-        """**Raises** the refusal."""
+        """Add the new half message to the put batch.
+
+        **Raises** `Refused` if the message cannot be resumed, or `NoLeader` if this member is no
+        longer the leader.
+        """
         broker = self.broker
         if not broker.leadership.leads:
-            raise NoLeader  # reading may have waited for the disk
+            raise NoLeader  # The leader may have changed during the disk read.
         broker.disk.admit()
         broker.half_messages.admit()
         message = self._as_half(context, position, candidate)
@@ -87,17 +92,17 @@ class ResumeHandler:
     ) -> Message:
         stored = confirmed(self.broker.queues, position, candidate) if candidate else None
         if stored is None:
-            raise Refused(f"no message is at log position {position}")
+            raise Refused(f"there is no message at log position {position}")
         record = decode_record(stored)
         self.broker.guard.require(context, on_topic(destination_of(record), UPDATE))
         properties = props.decode(record.properties)
         if record.topic != EXPIRED_TOPIC.name or not claims_half(properties):
             raise InvalidParameter(
-                f"the message at log position {position} is of topic '{record.topic}':"
-                f" what is to be resumed is in {EXPIRED_TOPIC.name}"
+                f"the message at log position {position} is in topic '{record.topic}'; only "
+                f"expired half messages in {EXPIRED_TOPIC.name} can be resumed"
             )
         tag = properties.get(props.TAGS)
-        properties.pop(props.TRANSACTION_CHECK_TIMES, None)  # checks are counted from 0 again
+        properties.pop(props.TRANSACTION_CHECK_TIMES, None)  # Reset the check count.
         half = copy_record(
             record,
             HALF_TOPIC.name,
