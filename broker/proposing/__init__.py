@@ -1,1 +1,1 @@
-"""Adding entries to the replicated log."""
+"""The code that proposes entries for the replicated log."""

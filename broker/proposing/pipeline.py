@@ -1,12 +1,13 @@
-"""Log entries in flight, each made of what many requests asked for in one event-loop iteration.
+"""Limits the number of batched log entries that are in flight.
 
-There is no linger timer. While `ENTRIES_IN_FLIGHT_MAX` entries are in flight, further requests wait
-for one of them and become one larger entry: the disk is the timer. An entry costs every member the
-same whether it holds one message or sixty, so a busy broker gets its rate from large entries, and
-an idle one never waits.
+Each entry combines the requests from one event-loop iteration. There is no linger timer. Instead,
+while `ENTRIES_IN_FLIGHT_MAX` entries are in flight, new requests wait for one of them to finish and
+are then combined into one larger entry, so the speed of the disk determines the batch size. An
+entry costs each member the same whether it contains one message or sixty. A busy broker therefore
+gets its throughput from large entries, and an idle broker never waits.
 
-See also: what is gathered: messages (`produce.put_batch`), pops and acknowledgements (`pop.batch`),
-consumer offsets (`consume.offset_commits`).
+See also: the batches of messages (`produce.put_batch`), of pops and acknowledgements (`pop.batch`),
+and of consumer offsets (`consume.offset_commits`).
 """
 
 from collections.abc import Callable
@@ -17,19 +18,21 @@ from attrs import define
 from dledger_py.broker.proposing.proposer import Proposer
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""One at the leader, one at the followers, one on its way back, one to spare."""
+"""This allows for one entry at the leader, one at the followers, one whose acknowledgement is in
+transit, and one spare.
+"""
 
 
 @define(eq=False)
 class Pipeline:
-    """Proposes entries and counts those in flight."""
+    """Proposes entries and counts how many are in flight."""
 
     _proposer: Proposer
     in_flight: int = 0
 
     @property
     def is_full(self) -> bool:
-        """Whether requests have to wait for an entry that is in flight."""
+        """Whether new requests must wait for an entry in flight to finish."""
         return self.in_flight >= ENTRIES_IN_FLIGHT_MAX
 
     def propose(
@@ -37,8 +40,8 @@ class Pipeline:
     ) -> None:
         """Propose an entry, even if the pipeline is full.
 
-        Calls `applied` with the reply once the entry is durable at a quorum and applied, or
-        `failed` with what to tell the clients.
+        Call `applied` with the reply once the entry is durable on a quorum and applied. Otherwise,
+        call `failed` with the error to send to the clients.
         """
         self.in_flight += 1
 

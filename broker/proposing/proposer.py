@@ -153,7 +153,7 @@ def _client_error(error: LedgerError) -> Exception:
 def _declined(reply: Declined) -> Exception:
     match reply.reason:
         case Reason.TABLE_FULL | Reason.INVALID_ATTRIBUTE | Reason.EXISTS:
-            return Refused(reply.detail)  # RocketMQ has no code of its own for these
+            return Refused(reply.detail)  # RocketMQ has no specific codes for these.
         case Reason.OUTDATED:
             return IllegalOperation(f"too late: {reply.detail}")
         case Reason.UNKNOWN_TOPIC:
