@@ -1,11 +1,12 @@
-"""Takes heartbeats of clients, tells consumers of changes in their group, and lists its members.
+"""Handles client heartbeats, notifies consumers of changes in their group, and lists consumers.
 
-Consumers send heartbeats to every member, or the members share them (`sharing`), so each member
-answers from its own table. The leader also
-creates the groups that they consume in, with their retry topics: clients look for those at once.
+Either consumers send heartbeats to every member, or the members share the heartbeats (see
+`sharing`), so each member can respond from its own client table. The leader also creates the
+consumer groups named in a heartbeat, along with their retry topics, because clients look up those
+topics immediately.
 
-A client with the id of another client is kept in the table, and gets an error for each of its
-heartbeats: clients write that to their logs and go on.
+A client that uses the same id as another client stays in the table, but each of its heartbeats gets
+an error response. Clients log this error and continue.
 
 Source: docs/development/protocol/consuming.md; ClientManageProcessor.java.
 """
@@ -58,12 +59,12 @@ from dledger_py.remoting.wire.message import unpack_host
 
 log = structlog.get_logger()
 
-SHOWN_MAX: Final = 10  # client ids per expression in a line of the log
+SHOWN_MAX: Final = 10  # client ids logged per expression
 
 
 @define(eq=False)
 class HeartbeatHandler:
-    """Codes 34, 35, 38 and 46; sends 40 to the clients."""
+    """Handles heartbeats and related requests (codes 34, 35, 38 and 46), and sends code 40."""
 
     broker: BrokerContext
     pop_owners: PopOwners
@@ -73,20 +74,23 @@ class HeartbeatHandler:
     def beat(
         self, request: Heartbeat, context: RequestContext
     ) -> Answer[HeartbeatReply] | DeferredResponse[HeartbeatReply]:
-        """Record the client, with its groups and subscriptions.
+        """Register the client with its groups and subscriptions.
 
-        A leader answers once the groups exist, with their retry topics, and the name servers know
-        them: clients ask for those at once. Groups with illegal names are left out, and so are
-        those that only an operator may create, as by RocketMQ; the error comes when the consumer
-        pulls. Groups that need an unsupported feature are left out, and the response says why.
+        The leader responds once the consumer groups and their retry topics exist and the name
+        servers know about them, because clients request those routes immediately.
 
-        Raises: Refused, if anything is too long; then nothing is recorded.
+        As in RocketMQ, a consumer group is ignored if its name is invalid or only an operator may
+        create it. The consumer then gets an error when it pulls. A consumer group that needs an
+        unsupported feature is also ignored, and the response gives the reason.
+
+        **Raises** `Refused` if the heartbeat exceeds a size limit. Nothing is recorded in that
+        case.
         """
         broker = self.broker
         if error := body_size_error(len(context.frame.body)):
             raise Refused(error)
         sent = decode_heartbeat(context.frame.body)
-        data = self._admitted(sent)
+        data = self._without_rejected_groups(sent)
         if error := heartbeat_error(data):
             raise Refused(error)
         connection = context.connection
@@ -104,24 +108,28 @@ class HeartbeatHandler:
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
             broker.guard.note_producer(connection, data.client_id, user)
-        if data.without_sub:  # this broker does not offer it, but a client may know it from another
+        if data.without_sub:  # The client may have learnt this form from another broker.
             complete = broker.client_table.refresh(data, client, beat_ms)
-            complete = complete and not broker.config.stable_address  # only full ones are shared
+            # Only full ones can be shared.
+            complete = complete and not broker.config.stable_address
             return Answer(HeartbeatReply(subscription_changed=not complete))
-        heard = broker.client_table.beat(data, client, beat_ms)
-        if not is_proxied:  # a proxy's connection also carries the requests of other consumers
-            self._end_unsubscribed(connection, data, heard)
-            if not heard.left_out:
+        changes = broker.client_table.beat(data, client, beat_ms)
+        if not is_proxied:  # A proxy's connection also carries other consumers' requests.
+            self._end_unsubscribed(connection, data, changes)
+            if not changes.left_out:
                 self.sharing.heard(client, data, user)
-        notify_consumers(self.broker, heard.changed)
-        _log(heard)
-        for group in heard.changed:
-            for item in group.subscriptions.values():
+        notify_consumers(self.broker, changes.changed)
+        _log(changes)
+        for group in changes.changed:
+            for subscription in group.subscriptions.values():
                 broker.filter_warnings.check(
-                    group.name, item.topic, item.expression_type, item.sub_string
+                    group.name,
+                    subscription.topic,
+                    subscription.expression_type,
+                    subscription.sub_string,
                 )
-        answer = Answer(HeartbeatReply(subscription_changed=bool(heard.changed)))
-        if remark := heard.left_out or next((each.remark for each in heard.taken), ""):
+        answer = Answer(HeartbeatReply(subscription_changed=bool(changes.changed)))
+        if remark := changes.left_out or next((conflict.remark for conflict in changes.taken), ""):
             answer.code, answer.remark = ResponseCode.SYSTEM_ERROR, remark
         elif unsupported := next(filter(None, map(_unsupported, sent.consumer_data_set)), None):
             answer.code, answer.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, unsupported
@@ -131,13 +139,14 @@ class HeartbeatHandler:
         if not missing and not (data.consumer_data_set and broker.leadership.leads):
             return answer
         deferred = context.deferred()
-        if not missing:  # another consumer may have created the group just before
+        if not missing:  # Another consumer may have created the group a moment ago.
             broker.registrar.once_known(lambda: deferred.answer(answer))
             return deferred
         *before, last = missing
         for command in before:
             broker.proposer.propose(command)
-        # Even if a proposal failed: the client is in the table, and sends further heartbeats.
+        # Send the normal response even if a proposal failed. The client is already in the table,
+        # and it will send more heartbeats.
 
         def respond(_outcome: object) -> None:
             deferred.answer(answer)
@@ -147,7 +156,7 @@ class HeartbeatHandler:
 
     @handles(UnregisterClient)
     def unregister(self, request: UnregisterClient, context: RequestContext) -> Answer[Any]:
-        """Remove the client from these groups."""
+        """Remove the client from the consumer group and producer group named in the request."""
         if request.consumer_group:
             self._end_waits(context.connection, request.consumer_group)
             self.pop_owners.left(context.connection, request.consumer_group)
@@ -170,8 +179,10 @@ class HeartbeatHandler:
 
     @handles(CheckClientConfig)
     def check(self, request: CheckClientConfig, context: RequestContext) -> Answer[Any]:
-        """Check the filter expression of a subscription. As in RocketMQ, every tag expression is
-        correct."""
+        """Validate the filter expression of a subscription.
+
+        As in RocketMQ, any tag expression is valid.
+        """
         body = context.frame.body
         data = decode_body(CheckClientRequestBody, body).subscription_data if body else None
         if data is not None and not is_by_tag(data.expression_type):
@@ -180,7 +191,7 @@ class HeartbeatHandler:
 
     @handles(GetConsumerIds)
     def consumer_ids(self, request: GetConsumerIds, context: RequestContext) -> Answer[Any]:
-        """The ids of the consumers of the group; clients share its queues out by this list."""
+        """Return the ids of a group's consumers, which clients use to divide up the queues."""
         if self.broker.lost_pulls.is_left_out(context.connection, request.consumer_group):
             return Answer(body=encode_body(ConsumerIds(consumer_id_list=(OTHER_CONSUMER,))))
         group = self.broker.client_table.consumer_group(request.consumer_group)
@@ -188,19 +199,21 @@ class HeartbeatHandler:
             raise Refused(f"no consumer for this group, {request.consumer_group}")
         return Answer(body=encode_body(ConsumerIds(consumer_id_list=tuple(sorted(group.clients)))))
 
-    # --- called by other parts -------------------------------------------------------------------
+    # --- called by other components ---------------------------------------------------------------
 
     def role_changed(self) -> None:
-        """A new leader creates the groups of the heartbeats that came while it followed."""
+        """On a new leader, create the consumer groups from heartbeats that it received as a
+        follower.
+        """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))
 
     def expire(self) -> None:
-        """Remove clients that have been silent for too long."""
+        """Remove clients that have not sent a heartbeat for too long."""
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.look()
 
-    def _admitted(self, heartbeat: HeartbeatData) -> HeartbeatData:
+    def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set
         kept = tuple(
             data
@@ -214,9 +227,9 @@ class HeartbeatHandler:
         return evolve(heartbeat, consumer_data_set=kept)
 
     def _end_unsubscribed(
-        self, connection: Connection, data: HeartbeatData, heard: HeartbeatChanges
+        self, connection: Connection, data: HeartbeatData, changes: HeartbeatChanges
     ) -> None:
-        changed = {group.name for group in heard.changed}
+        changed = {group.name for group in changes.changed}
         for consumer in data.consumer_data_set:
             if consumer.group_name in changed:
                 topics = {subscription.topic for subscription in consumer.subscription_data_set}
@@ -225,7 +238,7 @@ class HeartbeatHandler:
     def _end_waits(
         self, connection: Connection, group: str, kept_topics: Collection[str] = ()
     ) -> None:
-        """Respond to the waiting pops, notifications and pulls of a consumer that has left."""
+        """Respond to the suspended pops, notifications and pulls of a consumer that has left."""
         broker = self.broker
         if group in broker.state.groups or broker.client_table.consumer_group(group) is not None:
             broker.held_pops.left(connection, group, kept_topics)
@@ -242,7 +255,7 @@ class HeartbeatHandler:
 
 
 def _unsupported(consumer: ConsumerData) -> str | None:
-    """The error for a consumer whose selection of messages the broker cannot apply, or None."""
+    """Return an error message if the consumer needs an unsupported kind of filtering, or None."""
     if consumer.message_model is MessageModel.LITE_SELECTIVE:
         reason = "lite topics are not supported; use CLUSTERING or BROADCASTING"
     elif any(subscription.class_filter_mode for subscription in consumer.subscription_data_set):
@@ -252,18 +265,18 @@ def _unsupported(consumer: ConsumerData) -> str | None:
     return f"group {consumer.group_name[: names.GROUP_LENGTH_MAX]!r}: {reason}"
 
 
-def _log(heard: HeartbeatChanges) -> None:
-    """Log what an operator may have to correct."""
-    for taken in heard.taken:
-        if taken.is_new:
+def _log(changes: HeartbeatChanges) -> None:
+    """Log the problems that an operator may need to fix."""
+    for conflict in changes.taken:
+        if conflict.is_new:
             log.warning(
                 "client.id_taken",
-                group=taken.group,
-                client_id=taken.client.client_id,
-                addresses=[taken.client.address, taken.other.address],
-                advice="both get every message: give each client an id of its own",
+                group=conflict.group,
+                client_id=conflict.client.client_id,
+                addresses=[conflict.client.address, conflict.other.address],
+                advice="both clients receive every message; give each client a unique id",
             )
-    for disagreement in heard.disagreements:
+    for disagreement in changes.disagreements:
         log.warning(
             "group.subscriptions_differ",
             group=disagreement.group,
@@ -272,5 +285,6 @@ def _log(heard: HeartbeatChanges) -> None:
                 expression or "(not subscribed)": [*ids[:SHOWN_MAX]]
                 for expression, ids in disagreement.expressions.items()
             },
-            advice="the group loses messages: let all its consumers subscribe alike",
+            advice="the consumer group will miss messages; give all its consumers the same "
+            "subscriptions",
         )

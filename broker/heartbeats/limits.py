@@ -1,8 +1,8 @@
-"""Limits the size of heartbeats; checked before anything of one is recorded.
+"""Size limits for heartbeats, which are checked before any part of a heartbeat is recorded.
 
-What a client says about itself stays in the memory of every member while it is connected.
-RocketMQ's clients check lengths before they send (`Validators.java`), its brokers check none; a
-client without checks would fill the memory of all members.
+Every member keeps the data from a client's heartbeat in memory while the client is connected.
+RocketMQ's clients validate lengths before sending (`Validators.java`), but its brokers do not.
+Without these limits, a client that skips validation could exhaust the memory of all members.
 """
 
 from typing import Final
@@ -11,26 +11,31 @@ from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.remoting.commands.heartbeats import HeartbeatData, SubscriptionData
 
 BODY_BYTES_MAX: Final = 1024 * 1024
-"""A subscription takes some 250 bytes: room for 4,000 topics. Decoding this much takes 10 ms."""
+"""The maximum size of a heartbeat body. A subscription uses about 250 bytes, so this is enough for
+4,000 topics. Decoding a body of this size takes 10 ms.
+"""
 
-CLIENT_ID_LENGTH_MAX: Final = 255  # as RocketMQ's names; Java's ids have some 40 characters
-GROUP_LENGTH_MAX: Final = 255  # of producers, `Validators.CHARACTER_MAX_LENGTH`
-EXPRESSION_LENGTH_MAX: Final = 32_767  # a message's properties, and so its tag, are no longer
-SUBSCRIPTIONS_MAX: Final = 1_000  # topics per group
+CLIENT_ID_LENGTH_MAX: Final = 255  # As for RocketMQ's names. Java ids have about 40 characters.
+GROUP_LENGTH_MAX: Final = 255  # for producer groups; `Validators.CHARACTER_MAX_LENGTH`
+EXPRESSION_LENGTH_MAX: Final = 32_767  # The limit for properties, so no tag can be longer.
+SUBSCRIPTIONS_MAX: Final = 1_000  # topics per consumer group
 
-SHOWN_MAX: Final = 32  # characters of a name that is too long, in the remark
+SHOWN_MAX: Final = 32  # characters of an overlong name to quote in the error
 
 
 def body_size_error(size: int) -> str | None:
-    """The error for a heartbeat that is too large to be decoded, or None."""
+    """Return an error message if the heartbeat is too large to decode, or None."""
     if size > BODY_BYTES_MAX:
-        return f"a heartbeat of {size} bytes, at most {BODY_BYTES_MAX} are possible"
+        return f"the heartbeat is {size} bytes, but the limit is {BODY_BYTES_MAX}"
     return None
 
 
 def heartbeat_error(data: HeartbeatData) -> str | None:
-    """The error for a heartbeat with something too long or too much, or None. Names of consumer
-    groups are checked by `names.group_name_error`: such groups are left out."""
+    """Return an error message if any part of the heartbeat exceeds a limit, or None.
+
+    Consumer group names are checked separately by `names.group_name_error`, and groups with invalid
+    names are ignored.
+    """
     if error := _length_error("client id", data.client_id, CLIENT_ID_LENGTH_MAX):
         return error
     for producer in data.producer_data_set:
@@ -40,8 +45,8 @@ def heartbeat_error(data: HeartbeatData) -> str | None:
         subscriptions = consumer.subscription_data_set
         if len(subscriptions) > SUBSCRIPTIONS_MAX:
             return (
-                f"group {consumer.group_name!r} subscribes to {len(subscriptions)} topics,"
-                f" at most {SUBSCRIPTIONS_MAX} are possible"
+                f"group {consumer.group_name!r} subscribes to {len(subscriptions)} topics, but "
+                f"the limit is {SUBSCRIPTIONS_MAX}"
             )
         for subscription in subscriptions:
             if error := _subscription_error(subscription):
@@ -56,8 +61,8 @@ def _subscription_error(subscription: SubscriptionData) -> str | None:
     length = max(len(subscription.sub_string), sum(map(len, subscription.tags_set)))
     if length > EXPRESSION_LENGTH_MAX:
         return (
-            f"the expression for topic {topic!r} has {length} characters,"
-            f" at most {EXPRESSION_LENGTH_MAX} are possible"
+            f"the expression for topic {topic!r} has {length} characters, but the limit is "
+            f"{EXPRESSION_LENGTH_MAX}"
         )
     return None
 
@@ -66,6 +71,5 @@ def _length_error(kind: str, name: str, length_max: int) -> str | None:
     if len(name) <= length_max:
         return None
     return (
-        f"{kind} {name[:SHOWN_MAX]!r}... has {len(name)} characters,"
-        f" at most {length_max} are possible"
+        f"{kind} {name[:SHOWN_MAX]!r}... has {len(name)} characters, but the limit is {length_max}"
     )
