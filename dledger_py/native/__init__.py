@@ -1,12 +1,17 @@
-"""The compiled hot path: C functions for the loops that run once for each message.
+"""The compiled hot path, which consists of C functions for the loops that run once per message.
 
 `compiled` is the extension module, or None if it was not built or `DLEDGER_PURE=1` is set.
 
-Invariants: each function stands in for Python code that gives the same result, and that code is the
-reference. A function declines what is unusual or wrong before it has changed anything; the Python
-code then handles it, and words the error. The C code keeps no state and does no I/O.
+Invariants:
 
-See also: the functions (`interface`), the reasons (`docs/decisions/compiled-hot-path.md`).
+- Each C function replaces Python code that gives the same result, and the Python code is the
+  reference implementation.
+- A C function declines unusual or invalid input before it changes anything. The Python code then
+  handles the input and reports any error.
+- The C code keeps no state and does no I/O.
+
+See also: `interface` describes the functions, and `docs/decisions/compiled-hot-path.md` gives the
+rationale.
 """
 
 import os

@@ -1,12 +1,13 @@
-/* The answers to the fast sends of one entry, joined for each run of one connection, and the
- * counts for each run of one topic. Declines an entry in which a message was refused. */
+/* Renders the responses to the fast-path sends of one entry. Consecutive responses to the same
+ * connection are joined, and consecutive messages for the same topic are counted together. The
+ * entry is declined if any of its messages was rejected. */
 
 #include "native.h"
 
 enum {
-    TEMPLATE_PARTS = 6, /* around position, queue id, queue offset, unique id and opaque */
-    NUMBERS_BYTES_MAX = 8 + 16 + 3 * 20, /* the frame's two lengths, and the four numbers */
-    HOST_DIGITS = 16,                    /* a message id: these, then 16 of the position */
+    TEMPLATE_PARTS = 6, /* the text around position, queue id, offset, unique id and opaque */
+    NUMBERS_BYTES_MAX = 8 + 16 + 3 * 20, /* the frame's two lengths and the four numbers */
+    HOST_DIGITS = 16,                    /* An id is these plus 16 digits of log position. */
 };
 
 /* A `FastSend` and its reply. */
@@ -17,7 +18,7 @@ typedef struct {
     Span unique_id;
 } Send;
 
-/* Of the send's message of this number. */
+/* Unpack the reply for the message at index `number` of the send. */
 static Outcome unpack_reply(const Send *send, Py_ssize_t number, long long *offset,
                             long long *position) {
     PyObject *reply = PyList_GetItem(send->replies, send->place + number);
@@ -33,7 +34,7 @@ static Outcome unpack_send(PyObject *tuple, PyObject *replies, Send *send) {
         return FAILED;
     send->replies = replies;
     Outcome outcome = send->messages > 0 ? DONE : DECLINED;
-    for (Py_ssize_t i = send->messages - 1; outcome == DONE && i >= 0; i--) /* the first stays */
+    for (Py_ssize_t i = send->messages - 1; outcome == DONE && i >= 0; i--) /* End on the first. */
         outcome = unpack_reply(send, i, &send->offset, &send->position);
     return outcome;
 }
@@ -61,7 +62,7 @@ static char *put_answer(char *frame, const Send *send, const Span *template) {
     Span host = {template[0].at + template[0].size - HOST_DIGITS, HOST_DIGITS};
     for (Py_ssize_t i = 1; i < send->messages; i++) {
         long long offset, position = 0;
-        unpack_reply(send, i, &offset, &position); /* `unpack_send` has checked it */
+        unpack_reply(send, i, &offset, &position); /* `unpack_send` has validated it. */
         to = put_hexadecimal(put_span(put_span(to, LITERAL(",")), host), position);
     }
     to = put_decimal(put_span(to, template[1]), send->queue_id);
@@ -73,7 +74,7 @@ static char *put_answer(char *frame, const Send *send, const Span *template) {
     return to;
 }
 
-/* (connection, requests, their bytes, the answers) for each run. */
+/* Return (connection, request count, request bytes, responses) for each run of sends. */
 static PyObject *by_connection(const Send *sends, Py_ssize_t count, const Span *template) {
     Py_ssize_t size = count * NUMBERS_BYTES_MAX;
     for (int part = 0; part < TEMPLATE_PARTS; part++)
@@ -97,7 +98,7 @@ static PyObject *by_connection(const Send *sends, Py_ssize_t count, const Span *
     return runs;
 }
 
-/* (topic, messages, the bytes of their bodies) for each run. */
+/* Return (topic, message count, body bytes) for each run of sends. */
 static PyObject *by_topic(const Send *sends, Py_ssize_t count) {
     PyObject *runs = PyList_New(0);
     for (Py_ssize_t first = 0, i = 0; runs && first < count; first = i) {

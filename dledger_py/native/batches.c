@@ -1,11 +1,12 @@
-/* The records of a client's batch. Its items come from the network:
+/* Encodes the records of a client's batch. The items are untrusted network input with this layout:
  * size u32, magic u32, CRC u32, flag i32, body size u32, body, properties size u16, properties. */
 
 #include "native.h"
 
 enum { ITEM_HEAD_BYTES = 20, ITEM_OVERHEAD = ITEM_HEAD_BYTES + 2 };
 
-/* False unless the three sizes agree with each other and with what is left of the batch. */
+/* Read one item. Return false if its three sizes are inconsistent with each other or with the
+ * remaining length of the batch. */
 static bool take_item(Span *rest, Record *record) {
     if (rest->size < ITEM_OVERHEAD)
         return false;

@@ -1,16 +1,18 @@
-/* Verifies log entries: a follower's check of what its leader sent, and every read of the log.
- * storage/formats.py has the layout, and words what is wrong with the entry at which this stops. */
+/* Verifies log entries, both when a follower receives them and whenever the log is read.
+ * storage/formats.py defines the layout, and reports the error for the entry at which this code
+ * stops. */
 
 #include "native.h"
 
 enum { HEADER_BYTES = 40, CRC_AT = 36, MAGIC = 0xD1ED, KIND_MAX = 2, PAYLOAD_MAX = 32 << 20 };
 
-/* `formats.End` */
+/* The C equivalent of `formats.End`. */
 typedef struct {
     unsigned long long index, term, position, crc;
 } End;
 
-/* The size of the entry that `rest` begins with, if it is whole and continues `end`; else 0. */
+/* Return the size of the first entry in `rest`, or 0 if it is incomplete or does not follow
+ * `end`. */
 static Py_ssize_t size_of_next(Span rest, const End *end) {
     if (rest.size < HEADER_BYTES || end->index > POSITION_MAX || end->position > POSITION_MAX)
         return 0;

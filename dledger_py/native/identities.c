@@ -11,7 +11,8 @@ PyObject *add_identities(PyObject *Py_UNUSED(module), PyObject *arguments) {
     for (Py_ssize_t i = 0; i < PyList_Size(identities); i++) {
         PyObject *identity = PyList_GetItem(identities, i);
         if (!PyLong_CheckExact(identity) || !PyByteArray_Size(slots))
-            return PyErr_Format(PyExc_ValueError, "an identity is an integer, and needs a slot");
+            return PyErr_Format(PyExc_ValueError,
+                                "identities must be integers, and slots must not be empty");
         size_t slot = PyLong_AsUnsignedLongLongMask(identity) & (PyByteArray_Size(slots) - 1);
         PyByteArray_AsString(slots)[slot] = (char)generation;
         if (PyDict_SetItem(table, identity, place) < 0)

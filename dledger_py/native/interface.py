@@ -1,4 +1,4 @@
-"""The functions of the extension module, each with the Python code that it stands in for."""
+"""The interface of the extension module. Each docstring names the equivalent Python code."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
@@ -8,7 +8,11 @@ Run = tuple[int, int, Sequence[int]]
 
 
 class HotPath(Protocol):
-    """A result of None means: declined, ask the Python code."""
+    """The functions of the extension module.
+
+    A result of None means that the function declined its input, and the caller must fall back to
+    the Python code.
+    """
 
     def read_sends(
         self,
@@ -23,16 +27,18 @@ class HotPath(Protocol):
         publisher_secret: Callable[[Any, str, str], bytes | None] | None,
         /,
     ) -> tuple[int, int, int]:
-        """`Framer.feed`, then `FastSends.try_handle` or, for a batch, `SendMessageHandler.send`, up
-        to the first frame that it declines. Returns the number of frames, their bytes, and the
-        bytes of their records. With `publisher_secret`, it declines what is not signed with the
-        secret that this gives. (sends.c, signatures.c)
+        """Parse send requests and add them to the put batch, stopping at the first declined frame.
+
+        This is equivalent to `Framer.feed` followed by `FastSends.try_handle`, or by
+        `SendHandler.send` for a batch. Return the number of frames handled, their total size, and
+        the total size of their records. If `publisher_secret` is given, a request is declined
+        unless it is signed with the secret that this function returns. (sends.c, signatures.c)
         """
 
     def render_answers(
         self, sends: Sequence[Any], replies: Sequence[Any], template: tuple[bytes, ...], /
     ) -> tuple[list[tuple[Any, int, int, bytes]], list[tuple[Any, int, int]]] | None:
-        """`FastResponses._render`. (answers.c)"""
+        """Render the responses to fast-path sends, like `FastResponses._render`. (answers.c)"""
 
     def add_identities(
         self,
@@ -43,7 +49,7 @@ class HotPath(Protocol):
         place: int,
         /,
     ) -> None:
-        """`DeduplicationCache._add`, for identities that share a place. (identities.c)"""
+        """Add identities that share a place, like `DeduplicationCache._add`. (identities.c)"""
 
     def encode_batch(
         self,
@@ -54,10 +60,10 @@ class HotPath(Protocol):
         bytes_max: int,
         /,
     ) -> list[Message] | None:
-        """`fast_batches.fast_batch`. (batches.c)"""
+        """Encode the messages of a batch, like `fast_batches.fast_batch`. (batches.c)"""
 
     def encode_put_messages(self, stamped_ms: int, messages: Sequence[Message], /) -> bytes | None:
-        """`put_messages.encode_put_messages`. (puts.c)"""
+        """Encode a `PutMessages` command, like `put_messages.encode_put_messages`. (puts.c)"""
 
     def apply_put_messages(
         self,
@@ -69,14 +75,20 @@ class HotPath(Protocol):
         effect: Callable[[str, int, int, bytes], object],
         /,
     ) -> tuple[list[Any], list[Any], int] | None:
-        """`decode_put_messages` and `Queues.put`, for queues that had messages before. Returns the
-        replies, the effects, and the bytes stored; the caller adds to the totals. (offsets.c)"""
+        """Apply a `PutMessages` command, like `decode_put_messages` followed by `Queues.put`.
+
+        This handles only queues that have received messages before. Return the replies, the
+        effects, and the number of bytes stored. The caller must update the totals. (offsets.c)
+        """
 
     def append_units(
         self, effects: Sequence[Any], queues: dict[str, dict[int, Any]], full_bytes: int, /
     ) -> tuple[list[Any], int]:
-        """`ConsumeQueues._append`, for tails that neither begin nor get full. Returns the effects
-        that it declined, and the bytes that it appended. (tails.c)"""
+        """Append units to the tails of consume queues, like `ConsumeQueues._append`.
+
+        An effect is declined if it would start a new tail or fill an existing one. Return the
+        declined effects and the number of bytes appended. (tails.c)
+        """
 
     def plan_reads(
         self,
@@ -88,18 +100,18 @@ class HotPath(Protocol):
         read_bytes_max: int,
         /,
     ) -> list[Run] | None:
-        """`message_reader._runs`. (pulls.c)"""
+        """Group the units into ranges of the log to read, like `message_reader._runs`. (pulls.c)"""
 
     def extract_records(
         self, buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int, /
     ) -> int | None:
-        """`message_reader._extract_records`. (pulls.c)"""
+        """Extract the records from a buffer, like `message_reader._extract_records`. (pulls.c)"""
 
     def encode_integers(self, values: Sequence[object], body_length: int, /) -> bytes | None:
-        """`peer_frames.encode_array`, for integers. (peer_headers.c)"""
+        """Encode an array of integers, like `peer_frames.encode_array`. (peer_headers.c)"""
 
     def decode_integers(self, header: bytes, /) -> list[int] | None:
-        """`peer_frames._decode_integers`. (peer_headers.c)"""
+        """Decode an array of integers, like `peer_frames._decode_integers`. (peer_headers.c)"""
 
     def walk_entries(
         self,
@@ -113,5 +125,8 @@ class HotPath(Protocol):
         crc32c: object,
         /,
     ) -> tuple[int, int, int, int, int]:
-        """`formats.walk`, up to the first entry that is not intact. Appends to `entries`, and
-        returns the five numbers as they are behind those. (entries.c)"""
+        """Verify log entries like `formats.walk`, stopping at the first one that is not intact.
+
+        The intact entries are appended to `entries`. Return the values of `at`, `index`, `term`,
+        `position` and `crc` after those entries. (entries.c)
+        """

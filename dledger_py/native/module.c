@@ -1,4 +1,4 @@
-/* The extension module: its list of functions. interface.py describes them. */
+/* The function table of the extension module. interface.py describes the functions. */
 
 #include "native.h"
 

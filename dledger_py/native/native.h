@@ -1,8 +1,8 @@
-/* What the C files share: spans of bytes, big-endian integers, and each other's functions. */
+/* Declarations shared by the C files: byte spans, big-endian integers and function prototypes. */
 
 #pragma once
 
-#define Py_LIMITED_API 0x030B0000 /* one binary for Python 3.11 and all later ones */
+#define Py_LIMITED_API 0x030B0000 /* one binary for Python 3.11 and later */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
@@ -21,7 +21,7 @@ PyAPI_FUNC(PyObject *) Py_BuildValue(const char *format, ...);
 #include <stdint.h>
 #include <string.h>
 
-/* Bytes that a Python object or the stack owns. */
+/* A range of bytes that is owned by a Python object or by the stack. */
 typedef struct {
     const char *at;
     Py_ssize_t size;
@@ -29,19 +29,19 @@ typedef struct {
 
 #define LITERAL(text) ((Span){text, sizeof(text) - 1})
 
-/* FAILED comes with a Python exception; DECLINED leaves the work to the Python code. */
+/* FAILED means that a Python exception is set. DECLINED leaves the work to the Python code. */
 typedef enum { FAILED = -1, DECLINED = 0, DONE = 1 } Outcome;
 
 enum {
     UNIT_BYTES = 20,        /* broker/formats.py */
-    RECORD_HEAD_BYTES = 88, /* remoting/wire/message.py, between IPv4 hosts */
+    RECORD_HEAD_BYTES = 88, /* remoting/wire/message.py, with IPv4 hosts */
     RECORD_OVERHEAD = 91,
     HOST_BYTES = 8,
     TOPIC_BYTES_MAX = 127,
     PROPERTIES_BYTES_MAX = 32767,
 };
 
-/* Positions and offsets beyond this are declined, so that adding sizes to them cannot overflow. */
+/* Larger positions and offsets are declined, so that adding a size to them cannot overflow. */
 #define POSITION_MAX (1LL << 62)
 
 static inline bool equals(Span one, Span other) {
@@ -55,7 +55,7 @@ static inline uint64_t get_number(const char *at, int bytes) {
     return value;
 }
 
-/* The put functions return the byte behind what they wrote. */
+/* The put functions return a pointer to the first byte after the data that they wrote. */
 static inline char *put_number(char *to, uint64_t value, int bytes) {
     for (int i = 0; i < bytes; i++)
         to[i] = (char)(value >> 8 * (bytes - 1 - i));
@@ -66,14 +66,16 @@ static inline char *put_span(char *to, Span span) {
     return (char *)memcpy(to, span.at, span.size) + span.size;
 }
 
-/* Appends a new reference and releases it. False if it is NULL, or with an exception. */
+/* Append a new reference to the list and release it. Return false if the item is NULL or an
+ * exception was raised. */
 static inline bool append_new(PyObject *list, PyObject *item) {
     bool appended = item && PyList_Append(list, item) == 0;
     Py_XDECREF(item);
     return appended;
 }
 
-/* The return value of a function that has built `result` so far: it, None, or NULL. */
+/* Convert an outcome to a Python return value: `result` for DONE, None for DECLINED, or NULL for
+ * FAILED. */
 static inline PyObject *result_of(Outcome outcome, PyObject *result) {
     if (outcome == DONE)
         return result;
@@ -84,16 +86,17 @@ static inline PyObject *result_of(Outcome outcome, PyObject *result) {
 /* send_header.c */
 enum { LETTERS = 'z' - 'a' + 1, ACCESS_KEY = LETTERS, SIGNATURE, FIELD_COUNT };
 
-/* First those that code 310 names by a letter. With JSON's escapes; `at` is NULL if missing. */
+/* The header fields, starting with those that code 310 names with a single letter. Values are still
+ * JSON-escaped, and `at` is NULL for a missing field. */
 typedef Span Fields[FIELD_COUNT];
 
 typedef struct {
-    Py_ssize_t size; /* of the JSON */
+    Py_ssize_t size; /* the size of the JSON header */
     Fields fields;
     int64_t code, opaque, queue_id, sys_flag, flag, reconsume_times, born_ms;
     bool is_batch;
     Span topic;
-    Span properties; /* with JSON's escapes */
+    Span properties; /* still JSON-escaped */
 } SendHeader;
 
 bool read_send_header(Span json, SendHeader *header);
@@ -102,10 +105,10 @@ Py_ssize_t write_signed_values(const SendHeader *header, char *to);
 
 /* signatures.c */
 typedef struct {
-    PyObject *publisher_secret; /* the guard's, or None if nothing is checked */
+    PyObject *publisher_secret; /* the guard's callback, or None if access control is off */
     PyObject *hmac_states;
-    PyObject *asked; /* NULL, or an owned dict: the states for each (access key, topic) */
-    /* Of the last send; `asked` owns the states */
+    PyObject *asked; /* NULL, or an owned dict of HMAC states by (access key, topic) */
+    /* These fields describe the last send. `asked` owns the HMAC states. */
     Span access_key, topic;
     PyObject *inner, *outer;
 } Verifier;
@@ -130,8 +133,8 @@ enum { PUT_TAG = 1, PUT_VERSION = 1, PUT_HEAD_BYTES = 16, PUT_QUEUE_BYTES = 5, P
 
 /* queues.c */
 
-/* Attributes of `TopicConfig`, `Queue`, `ConsumeQueue` and `IndexMessages`. Python caches the
- * look-up of interned names only. */
+/* The attribute names of `TopicConfig`, `QueueRange`, `ConsumeQueue` and `IndexMessages`. They are
+ * interned because Python caches attribute lookups only for interned names. */
 typedef struct {
     PyObject *read_queues, *write_queues, *next_offset, *last_stored_ms, *tail;
     PyObject *topic, *queue_id, *first_offset, *units;
@@ -151,7 +154,7 @@ bool contains_any(Span properties, PyObject *words);
 bool find_property(Span properties, Span key, Span *value);
 bool find_tags_code(Span properties, int *code);
 
-/* The module's functions: interface.py */
+/* The module's functions, which interface.py describes. */
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
     append_units, plan_reads, extract_records, encode_integers, decode_integers, walk_entries,

@@ -1,8 +1,9 @@
-/* Applies `PutMessages`: checks the whole command, then gives each message its offset. */
+/* Applies `PutMessages` by validating the whole command and then assigning each message an
+ * offset. */
 
 #include "native.h"
 
-enum { TARGETS_MAX = 1024 }; /* twice the messages that a leader gathers for an entry */
+enum { TARGETS_MAX = 1024 }; /* twice the number of messages that a leader batches per entry */
 
 /* A queue in the command's table. */
 typedef struct {
@@ -15,14 +16,14 @@ typedef struct {
 typedef struct {
     PyObject *configs, *queues, *effect;
     Span declined_topic;
-    Span rest; /* of the payload, which may come from another member; at last, the records */
+    Span rest; /* The unread payload, which ends with the records. It may come from a peer. */
     Span rows;
     long long stamped_ms, end_position;
     Py_ssize_t message_count, target_count;
     Target *targets;
 } Put;
 
-/* The next `size` bytes; NULL if the payload ends before. */
+/* Consume the next `size` bytes. Return NULL if the payload is too short. */
 static const char *take(Put *put, Py_ssize_t size) {
     if (size > put->rest.size)
         return NULL;
@@ -85,8 +86,8 @@ static Outcome read_rows(Put *put) {
     return record_bytes == put->rest.size ? DONE : DECLINED;
 }
 
-/* Declines a queue that gets no message, or is in the table twice. An entry has some hundred queues
- * at most, so comparing all pairs is cheap. */
+/* Decline the command if a queue receives no messages or appears in the table twice. An entry has
+ * at most a few hundred queues, so comparing all pairs is cheap. */
 static Outcome check_targets(const Put *put) {
     if (put->target_count > TARGETS_MAX)
         return DECLINED;
@@ -100,7 +101,7 @@ static Outcome check_targets(const Put *put) {
     return DONE;
 }
 
-/* The effect of a queue, with units that `assign_offsets` fills. */
+/* Create the effect for a queue. `assign_offsets` fills in its units later. */
 static PyObject *new_effect(const Put *put, Target *target) {
     PyObject *units = PyBytes_FromStringAndSize(NULL, target->messages * UNIT_BYTES);
     if (!units)
@@ -110,7 +111,7 @@ static PyObject *new_effect(const Put *put, Target *target) {
                                  target->next_offset, units);
 }
 
-/* Moves the end of each queue, and returns the effects. */
+/* Advance the end of each queue, and return the effects. */
 static PyObject *advance_queues(const Put *put) {
     PyObject *stamp = PyLong_FromLongLong(put->stamped_ms);
     PyObject *effects = stamp ? PyList_New(0) : NULL;
@@ -123,7 +124,7 @@ static PyObject *advance_queues(const Put *put) {
     return effects;
 }
 
-/* Writes the units, and returns the replies. */
+/* Write the units, and return the replies. */
 static PyObject *assign_offsets(const Put *put) {
     PyObject *replies = PyList_New(0);
     long long position = put->end_position - put->rest.size;
@@ -139,7 +140,7 @@ static PyObject *assign_offsets(const Put *put) {
     return replies;
 }
 
-/* Reads and checks the whole command; changes no queue. */
+/* Read and validate the whole command without changing any queue. */
 static Outcome read_put(Put *put, Span payload, long long position) {
     if (position < 0 || position > POSITION_MAX || payload.size > INT32_MAX)
         return DECLINED;

@@ -1,9 +1,10 @@
-/* The header of a Raft message: a short CBOR array of unsigned integers, each in its shortest form
- * (RFC 8949, sections 3 and 4.2.1). ledger/peer_frames.py has the frame. */
+/* Encodes and decodes the header of a Raft message, which is a short CBOR array of unsigned
+ * integers in their shortest form (RFC 8949, sections 3 and 4.2.1). ledger/peer_frames.py defines
+ * the frame. */
 
 #include "native.h"
 
-enum { ARRAY = 0x80, DIRECT_MAX = 23 /* a value or length up to this stands in its first byte */ };
+enum { ARRAY = 0x80, DIRECT_MAX = 23 /* the largest value or length stored in the first byte */ };
 
 static char *put_integer(char *to, uint64_t value) {
     if (value <= DIRECT_MAX)

@@ -1,8 +1,9 @@
-/* Searches the ASCII properties of a message: key, byte 1, value, byte 2, and so on. */
+/* Searches the ASCII properties of a message. Each property is encoded as the key, byte 0x01, the
+ * value, and byte 0x02. */
 
 #include "native.h"
 
-/* The last occurrence of a word that is not empty, or NULL. For texts this short, memchr is faster
+/* Return the last occurrence of a non-empty word, or NULL. For strings this short, memchr is faster
  * than memmem, which builds a table first. */
 static const char *find_last(Span text, Span word) {
     const char *found = NULL, *end = text.at + text.size;
@@ -12,7 +13,8 @@ static const char *find_last(Span text, Span word) {
     return found;
 }
 
-/* `words` is a tuple of bytes; anything else in it counts as found. */
+/* Check whether the properties contain any of `words`, a tuple of bytes objects. An element of any
+ * other type counts as a match. */
 bool contains_any(Span properties, PyObject *words) {
     for (Py_ssize_t i = 0, count = PyTuple_Size(words); i < count; i++) {
         PyObject *word = PyTuple_GetItem(words, i);
@@ -23,8 +25,8 @@ bool contains_any(Span properties, PyObject *words) {
     return false;
 }
 
-/* `key` ends with its separator. The value is empty if the key is missing. False if the key is the
- * end of a longer word, or has no value. */
+/* Find the value of a property. `key` must end with its separator. The value is empty if the key is
+ * missing. Return false if the key matches the end of a longer word or has no value. */
 bool find_property(Span properties, Span key, Span *value) {
     const char *at = find_last(properties, key), *end = properties.at + properties.size;
     *value = LITERAL("");
@@ -35,7 +37,7 @@ bool find_property(Span properties, Span key, Span *value) {
     return value->size && (at == properties.at || at[-1] == '\2');
 }
 
-/* Java's String.hashCode of the tag; 0 without one. */
+/* Compute Java's String.hashCode of the tag, or 0 if there is no tag. */
 bool find_tags_code(Span properties, int *code) {
     Span tag;
     if (!find_property(properties, LITERAL("TAGS\1"), &tag))

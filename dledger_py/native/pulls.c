@@ -1,5 +1,5 @@
-/* The body of the answer to a pull: which ranges of the log to read, and the records in them.
- * Units and records come from a disk, which may have damaged them. */
+/* Builds the body of a pull response by planning which ranges of the log to read and extracting
+ * their records. Units and records come from disk, so they may be corrupt. */
 
 #include "native.h"
 
@@ -9,7 +9,7 @@ typedef struct {
     long long number, position, size;
 } Wanted;
 
-/* The unit whose number the iterator gives next. */
+/* Read the unit at the next index from the iterator. */
 static Outcome next_unit(Span units, PyObject *numbers, Wanted *wanted) {
     PyObject *item = PyIter_Next(numbers);
     long long number = item ? PyLong_AsLongLong(item) : -1;
@@ -23,7 +23,7 @@ static Outcome next_unit(Span units, PyObject *numbers, Wanted *wanted) {
     return is_plausible ? DONE : DECLINED;
 }
 
-/* The units with these numbers. The caller frees `*all`, whatever the outcome. */
+/* Read the units at these indexes. The caller must free `*all`, whatever the outcome. */
 static Outcome read_units(Span units, PyObject *numbers, Wanted **all, Py_ssize_t *count) {
     *all = NULL;
     if ((*count = PySequence_Size(numbers)) < 0)
@@ -39,7 +39,7 @@ static Outcome read_units(Span units, PyObject *numbers, Wanted **all, Py_ssize_
 
 static long long end_of(Wanted wanted) { return wanted.position + wanted.size; }
 
-/* How many fit the limits; the first one always does. */
+/* Return how many messages fit the limits. The first message is always included. */
 static Py_ssize_t count_within(const Wanted *all, Py_ssize_t count, long long messages_max,
                                long long bytes_max) {
     long long total = 0;
@@ -80,7 +80,7 @@ PyObject *plan_reads(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return result_of(outcome, runs);
 }
 
-/* As `is_intact`, for a record between IPv4 hosts of at least RECORD_OVERHEAD bytes. */
+/* Check a record like `is_intact`. It must have IPv4 hosts and at least RECORD_OVERHEAD bytes. */
 static Outcome check_record(Span record) {
     int64_t body_size = get_number(record.at + RECORD_HEAD_BYTES - 4, 4);
     if ((int64_t)get_number(record.at, 4) != record.size ||
@@ -91,7 +91,7 @@ static Outcome check_record(Span record) {
     return crc < 0 ? FAILED : crc == (int64_t)get_number(record.at + CRC_AT, 4) ? DONE : DECLINED;
 }
 
-/* Declines a run unless its records lie in the buffer, one behind the other, and are intact. */
+/* Decline a run unless its records are inside the buffer, in order, and intact. */
 static Outcome check_run(Span buffer, const Wanted *all, Py_ssize_t count) {
     Outcome outcome = DONE;
     for (Py_ssize_t i = 0; outcome == DONE && i < count; i++) {
@@ -114,7 +114,7 @@ PyObject *extract_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Wanted *all;
     Py_ssize_t count, total = 0;
     Outcome outcome = read_units(units, numbers, &all, &count);
-    if (outcome == DONE) /* before the first change: Python gets a declined buffer as it was */
+    if (outcome == DONE) /* Check first, so that a declined buffer is unchanged. */
         outcome = check_run((Span){buffer.buf, buffer.len}, all, count);
     for (Py_ssize_t i = 0; outcome == DONE && i < count; total += all[i++].size) {
         char *from = (char *)buffer.buf + (all[i].position - all[0].position);

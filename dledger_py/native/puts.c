@@ -1,4 +1,4 @@
-/* Encodes the command `PutMessages`. broker/state/put_messages.py has the layout. */
+/* Encodes the `PutMessages` command. broker/state/put_messages.py defines the layout. */
 
 #include "native.h"
 
@@ -10,7 +10,7 @@ typedef struct {
     bool first_of_queue;
 } Message;
 
-/* `numbers` maps (topic, queue id) to the number of the queue in the command's table. */
+/* `numbers` maps (topic, queue id) to the queue's index in the command's table. */
 static Outcome unpack_message(PyObject *tuple, PyObject *numbers, Message *message) {
     if (!PyArg_ParseTuple(tuple, "s#iLy#", &message->topic.at, &message->topic.size,
                           &message->queue_id, &message->tags_code, &message->record.at,

@@ -1,4 +1,4 @@
-/* Finds, reads and changes the Python objects of queues, for offsets.c and tails.c. */
+/* Helpers with which offsets.c and tails.c find, read and update Python queue objects. */
 
 #include "native.h"
 
@@ -12,7 +12,8 @@ bool intern_queue_attributes(void) {
            INTERN(first_offset) && INTERN(units);
 }
 
-/* Negative unless the attribute is an integer from 0 to POSITION_MAX. */
+/* Return an integer attribute, or a negative value if it is not an integer from 0 to
+ * POSITION_MAX. */
 long long get_int_attr(PyObject *object, PyObject *name) {
     PyObject *attribute = PyObject_GetAttr(object, name);
     long long value = attribute ? PyLong_AsLongLong(attribute) : -1;
@@ -29,7 +30,7 @@ bool set_int_attr(PyObject *object, PyObject *name, long long value) {
     return set;
 }
 
-/* `queues[topic][queue_id]`, borrowed; NULL if there is none. */
+/* Return a borrowed reference to `queues[topic][queue_id]`, or NULL if it does not exist. */
 PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id) {
     PyObject *of_topic = PyDict_GetItem(queues, topic);
     return of_topic ? PyDict_GetItem(of_topic, queue_id) : NULL;

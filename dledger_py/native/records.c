@@ -1,11 +1,12 @@
-/* The stored record of a message, and the checksum of its body (remoting/wire/message.py). */
+/* Encodes a message's stored record and computes its body checksum (see
+ * remoting/wire/message.py). */
 
 #include "native.h"
 
 static const uint32_t MAGIC_V1 = 0xDAA320A7, BODY_CRC_MASK = 0x7FFFFFFF;
 
-/* zlib-ng's, which uses the processor's carry-less multiplication. Calling it through Python costs
- * less than zlib's loop over 1 KiB, and the build needs no library. */
+/* The CRC function from zlib-ng, which uses the processor's carry-less multiplication. Calling it
+ * through Python is cheaper than running zlib's loop over 1 KiB, and avoids a build dependency. */
 static PyObject *crc32;
 
 bool import_crc32(void) {
@@ -15,7 +16,7 @@ bool import_crc32(void) {
     return crc32 != NULL;
 }
 
-/* Calls a library's CRC function. -1 with an exception. */
+/* Call a library's CRC function. Return -1 if an exception was raised. */
 int64_t checksum(PyObject *function, Span bytes, uint32_t so_far) {
     PyObject *view = PyMemoryView_FromMemory((char *)bytes.at, bytes.size, PyBUF_READ);
     PyObject *start = view ? PyLong_FromUnsignedLong(so_far) : NULL;
@@ -27,17 +28,19 @@ int64_t checksum(PyObject *function, Span bytes, uint32_t so_far) {
     return value;
 }
 
-/* -1 with an exception. */
+/* Return the CRC of a message body, or -1 if an exception was raised. */
 int64_t body_crc(Span body) {
     int64_t crc = checksum(crc32, body, 0);
     return crc < 0 ? crc : crc & BODY_CRC_MASK;
 }
 
-/* As `encode_plain_record`. */
+/* Encode a record like `encode_plain_record`. */
 PyObject *encode_record(const Record *record) {
     if (record->born_host.size != HOST_BYTES || record->store_host.size != HOST_BYTES ||
         record->topic.size > TOPIC_BYTES_MAX || record->properties.size > PROPERTIES_BYTES_MAX)
-        return PyErr_Format(PyExc_ValueError, "hosts, topic or properties fit no plain record");
+        return PyErr_Format(PyExc_ValueError,
+                            "a plain record needs IPv4 hosts, and a topic and properties within "
+                            "the size limits");
     Py_ssize_t size =
         RECORD_OVERHEAD + record->body.size + record->topic.size + record->properties.size;
     PyObject *encoded = PyBytes_FromStringAndSize(NULL, size);
@@ -48,13 +51,13 @@ PyObject *encode_record(const Record *record) {
     to = put_number(to, record->body_crc, 4);
     to = put_number(to, record->queue_id, 4);
     to = put_number(to, record->flag, 4);
-    to = put_number(to, 0, 8); /* queue offset and physical offset: a pull fills them in */
+    to = put_number(to, 0, 8); /* the queue offset and physical offset, which a pull fills in */
     to = put_number(to, 0, 8);
     to = put_number(to, record->sys_flag, 4);
     to = put_span(put_number(to, record->born_ms, 8), record->born_host);
     to = put_span(put_number(to, record->stored_ms, 8), record->store_host);
     to = put_number(to, record->reconsume_times, 4);
-    to = put_number(to, 0, 8); /* the position of a half message */
+    to = put_number(to, 0, 8); /* the log position of the half message */
     to = put_span(put_number(to, record->body.size, 4), record->body);
     to = put_span(put_number(to, record->topic.size, 1), record->topic);
     put_span(put_number(to, record->properties.size, 2), record->properties);

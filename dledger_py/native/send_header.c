@@ -1,13 +1,13 @@
-/* Reads the JSON header of a send (codes 10, 310 and 320), as clients write it: ASCII, no white
- * space, only known members, the code before the fields. It declines all other JSON.
+/* Parses the JSON header of a send (codes 10, 310 and 320) in the form that clients write: ASCII
+ * only, no whitespace, only known keys, and the code before the fields. All other JSON is declined.
  *
- * These bytes come from the network. Each `take` function looks at `rest` only within its size, and
- * shortens it by what it has read. */
+ * The input is untrusted network data. Each `take` function stays within the bounds of `rest`, and
+ * advances `rest` past the bytes that it has read. */
 
 #include "native.h"
 
 enum { SEND_MESSAGE = 10, SEND_MESSAGE_V2 = 310, SEND_BATCH_MESSAGE = 320 };
-enum { SMALL_MAX = 255, DIGITS_MAX = 18 /* so many fit 63 bits */ };
+enum { SMALL_MAX = 255, DIGITS_MAX = 18 /* the most digits that always fit in 63 bits */ };
 
 #define FIELD(letter) fields[(letter) - 'a']
 
@@ -23,7 +23,7 @@ static bool take(Span *rest, char wanted) {
     return true;
 }
 
-/* What follows a backslash: a quote, a slash, or one of the two separators of properties. */
+/* Read the escape after a backslash: a quote, a slash, or one of the two property separators. */
 static inline bool take_escape(Span *rest, char *meant) {
     if (rest->size >= 5 && memcmp(rest->at, "u000", 4) == 0) {
         skip(rest, 4);
@@ -35,7 +35,7 @@ static inline bool take_escape(Span *rest, char *meant) {
 }
 
 static inline bool take_string(Span *rest, Span *text) {
-    Span left = *rest; /* a copy can stay in registers */
+    Span left = *rest; /* A local copy can stay in registers. */
     if (!take(&left, '"'))
         return false;
     const char *start = left.at;
@@ -43,7 +43,7 @@ static inline bool take_string(Span *rest, Span *text) {
         uint8_t byte = *left.at;
         char meant;
         skip(&left, 1);
-        if (byte > '"' && byte <= '~' && byte != '\\') /* nearly all */
+        if (byte > '"' && byte <= '~' && byte != '\\') /* the common case */
             continue;
         if (byte == '"') {
             *text = (Span){start, left.at - 1 - start};
@@ -56,7 +56,8 @@ static inline bool take_string(Span *rest, Span *text) {
     return false;
 }
 
-/* Digits without a leading zero. The caller declines what follows too many of them. */
+/* Read a number without leading zeros. If it has too many digits, the caller sees the extra digits
+ * and declines the header. */
 static bool take_natural(Span *rest, int64_t maximum, int64_t *value) {
     int digits = 0;
     *value = 0;
@@ -69,7 +70,7 @@ static bool take_natural(Span *rest, int64_t maximum, int64_t *value) {
     return digits && *value <= maximum;
 }
 
-/* Java's counter of requests wraps around to negative numbers. */
+/* Read a signed integer, because the Java client's request counter wraps to negative numbers. */
 static bool take_int32(Span *rest, int64_t *value) {
     bool negative = take(rest, '-');
     if (!take_natural(rest, INT32_MAX, value))
@@ -78,7 +79,7 @@ static bool take_int32(Span *rest, int64_t *value) {
     return !negative || *value;
 }
 
-/* The letter by which code 310 names this field; 0 for a field that is unknown. */
+/* Return the letter that code 310 uses for this field, or 0 if the field is unknown. */
 static char letter_of(Span name, int64_t code) {
     static const char *const LONG_NAMES[] = {"producerGroup",
                                              "topic",
@@ -103,7 +104,7 @@ static char letter_of(Span name, int64_t code) {
     return 0;
 }
 
-/* NULL for a field that is unknown. */
+/* Return the slot for a field, or NULL if the field is unknown. */
 static Span *find_field(Span name, int64_t code, Fields fields) {
     if (equals(name, LITERAL("AccessKey")))
         return &fields[ACCESS_KEY];
@@ -114,7 +115,7 @@ static Span *find_field(Span name, int64_t code, Fields fields) {
 }
 
 static bool take_fields(Span *rest, int64_t code, Fields fields) {
-    memset(fields, 0, sizeof(Fields)); /* of two members with one name, the last counts */
+    memset(fields, 0, sizeof(Fields)); /* If a key is repeated, the last value wins. */
     if (!take(rest, '{'))
         return false;
     do {
@@ -147,7 +148,7 @@ static bool take_member(Span *rest, int64_t *code, int64_t *opaque, Fields field
     return ignored && take_string(rest, &text);
 }
 
-/* A missing field counts as 0. */
+/* Parse a numeric field. A missing field counts as 0. */
 static bool read_number(Span field, int64_t maximum, int64_t *value) {
     *value = 0;
     return !field.at || (take_natural(&field, maximum, value) && !field.size);
@@ -181,7 +182,8 @@ bool read_send_header(Span json, SendHeader *header) {
            read_number(FIELD('l'), SMALL_MAX, &unused) && (is_single || header->is_batch);
 }
 
-/* Writes the text of a string that was read above: at most `text.size` bytes. Returns how many. */
+/* Unescape a string that was parsed above. Return the number of bytes written, which is at most
+ * `text.size`. */
 Py_ssize_t unescape(Span text, char *to) {
     Py_ssize_t size = 0;
     while (text.size) {
@@ -194,8 +196,8 @@ Py_ssize_t unescape(Span text, char *to) {
     return size;
 }
 
-/* Writes the values that a signature covers, sorted by the names of their fields: at most
- * `header->size` bytes. Returns how many. */
+/* Write the values that a signature covers, sorted by field name. Return the number of bytes
+ * written, which is at most `header->size`. */
 Py_ssize_t write_signed_values(const SendHeader *header, char *to) {
     const char *letters = header->code != SEND_MESSAGE ? "abcdefghijklmnopqrstuvwxyz"
                                                        : "mngcdhlaiejfbk"; /* `LONG_NAMES` */

@@ -1,5 +1,6 @@
-/* Turns received bytes into messages of the put batch: `Framer.feed`, `FastSends.try_handle` and
- * `PutBatch.add_fast` for many frames in one call. Deciding comes first, storing last. */
+/* Parses received bytes into messages for the put batch. One call does the work of `Framer.feed`,
+ * `FastSends.try_handle` and `PutBatch.add_fast` for many frames. Each send is fully checked before
+ * any part of it is stored. */
 
 #include "native.h"
 
@@ -7,19 +8,19 @@ enum { PREFIX_BYTES = 8, JSON_HEADER_MAX = 0xFFFFFF, PROPERTIES_BYTES = 4096 /* 
 
 typedef struct {
     PyObject *connection;
-    Record record; /* hosts and time are set once, the rest for each send */
+    Record record; /* The hosts and time are set once, and the other fields for each send. */
     Verifier verifier;
-    /* `_Rules` */
+    /* These fields come from `_Rules`. */
     Span added_properties;
     Py_ssize_t body_bytes_max;
     PyObject *slow_words, *find_topic, *is_cached;
-    /* `PutBatch.gathered` */
+    /* These fields come from `PutBatch.gathered`. */
     PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
-    /* `DeduplicationCache.filter` */
+    /* These fields come from `DeduplicationCache.filter`. */
     PyObject *slots;
     int generation;
-    /* The `_FastTopic` of the last send, which owns the four below and `record.topic` */
+    /* `topic` is the last send's `_FastTopic`. It owns the next four fields and `record.topic`. */
     PyObject *topic, *topic_config, *topic_name, *topic_hash;
     Py_ssize_t queues;
 } Reader;
@@ -41,7 +42,8 @@ static Outcome look_up_topic(Reader *reader, Span name) {
     return known->at ? DONE : FAILED;
 }
 
-/* Only one of letters and digits: the answer repeats it without escaping it. */
+/* Find the unique id. It must be alphanumeric, because the response includes it without
+ * escaping. */
 static bool find_unique_id(Span properties, Span *id) {
     if (!find_property(properties, LITERAL("UNIQ_KEY\1"), id))
         return false;
@@ -53,14 +55,14 @@ static bool find_unique_id(Span properties, Span *id) {
     return id->size > 0;
 }
 
-/* Of the current record, as `message_identity.identity_of`. */
+/* Compute the identity of the current record, like `message_identity.identity_of`. */
 static PyObject *new_identity(Reader *reader, PyObject *unique_id) {
     long long value =
         PyObject_Hash(unique_id) ^ reader->record.body_crc ^ PyLong_AsLongLong(reader->topic_hash);
     return PyErr_Occurred() ? NULL : PyLong_FromLongLong(value);
 }
 
-/* Declines a possible duplicate. */
+/* Decline a message that may be a duplicate. */
 static Outcome check_is_new(Reader *reader, PyObject *identity) {
     long long value = PyLong_AsLongLong(identity);
     if (!value || PyDict_GetItem(reader->pending, identity))
@@ -74,14 +76,14 @@ static Outcome check_is_new(Reader *reader, PyObject *identity) {
     return outcome;
 }
 
-/* What one send adds to the put batch. It owns the objects, which may be NULL. */
+/* The data that one send adds to the put batch. The struct owns its objects, which may be NULL. */
 typedef struct {
-    PyObject *messages; /* one message, or the list of a batch */
+    PyObject *messages; /* a single message, or a list for a batch */
     PyObject *identity, *other_identities;
     Py_ssize_t count, bytes;
 } Encoded;
 
-/* Makes a message of the current record, unless the entry would be too large with it. */
+/* Encode the current record as a message, unless that would make the entry too large. */
 static Outcome encode_message(Reader *reader, int tags_code, Encoded *encoded, PyObject **message) {
     Record *r = &reader->record;
     encoded->count++;
@@ -134,7 +136,8 @@ static bool extend(PyObject *list, PyObject *more) {
     return PyList_SetSlice(list, PY_SSIZE_T_MAX, PY_SSIZE_T_MAX, more) == 0;
 }
 
-/* Takes over `send`, a `FastSend`; its first element is the place of its first message. */
+/* Add a send to the put batch. This steals the reference to `send`, a `FastSend` whose first
+ * element is the index of its first message. */
 static Outcome gather(Reader *reader, const Encoded *encoded, PyObject *send) {
     if (!append_new(reader->sends, send))
         return FAILED;
@@ -150,7 +153,7 @@ static Outcome gather(Reader *reader, const Encoded *encoded, PyObject *send) {
     return added ? DONE : FAILED;
 }
 
-/* Writes the properties as they are stored, the broker's behind the producer's. */
+/* Write the properties in their stored form, with the broker's after the producer's. */
 static bool read_properties(Reader *reader, Span escaped, char *buffer, Span *id, int *tags_code) {
     if (escaped.size + 1 + reader->added_properties.size > PROPERTIES_BYTES)
         return false;
@@ -213,7 +216,7 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     return outcome;
 }
 
-/* Whether `rest` begins with a whole frame that has a JSON header. */
+/* Split off the first frame of `rest`. Return false if it is incomplete or has no JSON header. */
 static bool split_frame(Span rest, Span *json, Span *body) {
     if (rest.size < PREFIX_BYTES)
         return false;

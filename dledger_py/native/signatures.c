@@ -1,6 +1,7 @@
-/* Checks that a send is signed by a user who may publish to its topic (remoting/wire/signatures.py).
+/* Checks that a send is signed by a user who may publish to its topic (see
+ * remoting/wire/signatures.py).
  *
- * SHA-1 is OpenSSL's, through the objects of `hashlib`, so the build needs no library. */
+ * SHA-1 comes from OpenSSL through `hashlib` objects, which avoids a build dependency. */
 
 #include "native.h"
 
@@ -14,7 +15,8 @@ bool intern_hash_methods(void) {
            (digest_name = PyUnicode_InternFromString("digest"));
 }
 
-/* The inner and the outer state of the user's HMAC, or None; NULL with an exception. */
+/* Return the inner and outer states of the user's HMAC, or None if the guard provides no secret.
+ * Return NULL if an exception was raised. */
 static PyObject *ask_guard(Verifier *verifier, PyObject *connection, PyObject *key_and_topic) {
     PyObject *secret = PyObject_CallFunctionObjArgs(verifier->publisher_secret, connection,
                                                     PyTuple_GetItem(key_and_topic, 0),
@@ -51,7 +53,8 @@ static Outcome look_up_states(Verifier *verifier, PyObject *connection, Span key
                                                                                         : FAILED;
 }
 
-/* The digest of `state` continued with `data`, which is released; NULL with an exception. */
+/* Return the digest of `state` updated with `data`, and release `data`. Return NULL if an exception
+ * was raised. */
 static PyObject *digest_of(PyObject *state, PyObject *data) {
     PyObject *hash = data ? PyObject_CallMethodObjArgs(state, copy_name, NULL) : NULL;
     PyObject *none = hash ? PyObject_CallMethodObjArgs(hash, update_name, data, NULL) : NULL;
@@ -69,8 +72,9 @@ static PyObject *join(Span one, Span other) {
     return joined;
 }
 
-/* Accepts only the one spelling that an encoder gives, as Python compares the texts. Decoding what
- * was sent, and not encoding what is expected, keeps secret bytes out of table look-ups. */
+/* Decode a signature. Only canonical Base64 is accepted, because the Python code compares the
+ * strings. Decoding the received signature, instead of encoding the expected one, keeps secret
+ * bytes out of table lookups. */
 static bool decode_base64(Span text, uint8_t digest[DIGEST_BYTES]) {
     static const char DIGITS[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     if (text.size != SIGNATURE_BYTES || text.at[SIGNATURE_BYTES - 1] != '=')
@@ -84,7 +88,7 @@ static bool decode_base64(Span text, uint8_t digest[DIGEST_BYTES]) {
         if ((count += 6) >= 8)
             *digest++ = (uint8_t)(bits >> (count -= 8));
     }
-    return (bits & 3) == 0; /* the two that are left over */
+    return (bits & 3) == 0; /* The two leftover bits must be zero. */
 }
 
 static bool equals_in_constant_time(const uint8_t *sent, const char *expected) {
