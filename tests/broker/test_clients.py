@@ -441,7 +441,7 @@ LONG = {
             ),
         ),
     ),
-    "a heartbeat of": HeartbeatData(client_id="c" * 1024 * 1024),
+    "the heartbeat is": HeartbeatData(client_id="c" * 1024 * 1024),
 }
 
 

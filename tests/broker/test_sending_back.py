@@ -383,15 +383,33 @@ def test_a_consumer_that_asks_for_a_level_gets_it(harness) -> None:
     [
         ('{"type":"LINEAR"}', "LINEAR"),
         ('"CUSTOMIZED"', "object"),
-        ('{"customizedRetryPolicy":[1]}', "no object"),
+        ('{"customizedRetryPolicy":[1]}', "customizedRetryPolicy must be a JSON object"),
         ('{"customizedRetryPolicy":{}}', "list"),
         ('{"customizedRetryPolicy":{"next":[]}}', "list"),
-        ('{"customizedRetryPolicy":{"next":[-1]}}', "next -1"),
-        ('{"customizedRetryPolicy":{"next":["1"]}}', "next '1'"),
-        ('{"customizedRetryPolicy":{"next":[99999999999]}}', "next 99999999999"),
-        ('{"type":"EXPONENTIAL","exponentialRetryPolicy":{"multiplier":0}}', "multiplier 0"),
-        ('{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":1.5}}', "initial 1.5"),
-        ('{"type":"EXPONENTIAL","exponentialRetryPolicy":{"max":true}}', "max True"),
+        (
+            '{"customizedRetryPolicy":{"next":[-1]}}',
+            "next must be an integer from 0 to 3456000000, not -1",
+        ),
+        (
+            '{"customizedRetryPolicy":{"next":["1"]}}',
+            "next must be an integer from 0 to 3456000000, not '1'",
+        ),
+        (
+            '{"customizedRetryPolicy":{"next":[99999999999]}}',
+            "next must be an integer from 0 to 3456000000, not 99999999999",
+        ),
+        (
+            '{"type":"EXPONENTIAL","exponentialRetryPolicy":{"multiplier":0}}',
+            "multiplier must be an integer from 1 to 1000, not 0",
+        ),
+        (
+            '{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":1.5}}',
+            "initial must be an integer from 0 to 3456000000, not 1.5",
+        ),
+        (
+            '{"type":"EXPONENTIAL","exponentialRetryPolicy":{"max":true}}',
+            "max must be an integer from 0 to 3456000000, not True",
+        ),
     ],
 )
 def test_an_invalid_retry_policy_is_refused(harness, policy: str, remark: str) -> None:

@@ -329,7 +329,7 @@ def test_a_failed_commit_is_not_remembered(harness) -> None:
 @pytest.mark.parametrize(
     "fields, code, remark",
     [
-        ({"producer_group": "others"}, 1, "of 'payers', not of 'others'"),
+        ({"producer_group": "others"}, 1, "belongs to 'payers', not 'others'"),
         ({"tran_state_table_offset": 1}, 1, "has queue offset 0, not 1"),
         ({"commit_log_offset": 99}, 1, "none is pending at log position 99"),
         ({"commit_log_offset": -1}, 1, "none is pending"),

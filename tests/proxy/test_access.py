@@ -82,7 +82,7 @@ async def test_a_user_cannot_use_what_is_anothers_even_with_its_client_id(site):
         assert pb.UNAUTHORIZED == (await shop.telemetry(settings)).answers[0].status.code
 
     recall.topic.name = "orders"
-    assert "is of topic 'wages'" in (await shop.call(recall)).status.message
+    assert "a different topic, 'wages'" in (await shop.call(recall)).status.message
     assert "cannot found" in (await shop.end(half.transaction_id, pb.ROLLBACK)).message
     await shop.telemetry(publishing("orders"))
     await shop.call(rpc.NotifyClientTerminationRequest())
