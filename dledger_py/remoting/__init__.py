@@ -1,6 +1,6 @@
-"""RocketMQ's remoting protocol: its frames and commands, and the server that speaks it.
+"""RocketMQ's remoting protocol: its frames, its commands and a server.
 
-`wire` and `commands` are pure. `router` maps a request class to the method that answers it.
-`server` owns the sockets. This module imports nothing, so that a client loads only the parts that
-it uses.
+`wire` and `commands` do no I/O. `router` maps each request class to the method that handles it, and
+`server` manages the sockets. This module imports nothing, so a client loads only the parts that it
+uses.
 """

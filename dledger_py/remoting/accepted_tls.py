@@ -1,7 +1,8 @@
-"""TLS on an accepted connection, for a server that reads only when epoll reports the socket.
+"""TLS on an accepted connection, for a server that reads only when epoll reports a ready socket.
 
-Invariants: after the first read, nothing waits inside TLS unless the socket is readable too, not
-even the end of the stream. So a connection can be paused and resumed as a plain one.
+Invariants: after the first read, the TLS layer never buffers unread data, or the end of the stream,
+unless the socket is also readable. A TLS connection can therefore be paused and resumed in the same
+way as a plaintext connection.
 """
 
 import socket
@@ -12,11 +13,13 @@ from typing import Final
 from dledger_py.runtime.tls import HANDSHAKE_READ_BYTES, TlsError, TlsSocket
 
 HANDSHAKE_BYTES_MAX: Final = 64 << 10
-"""What a client may send in its handshake; one with a chain of certificates needs a tenth."""
+"""The most bytes that a client may send during its handshake. A handshake with a certificate chain
+needs about a tenth of this.
+"""
 
 
 class AcceptedTls(TlsSocket):
-    """Usable once `try_handshake` has returned True."""
+    """The server side of a TLS connection. It is usable once `try_handshake` has returned True."""
 
     _socket: socket.socket
 
@@ -26,29 +29,34 @@ class AcceptedTls(TlsSocket):
 
     @property
     def has_unread(self) -> bool:
-        """Whether data came in one read with the end of the handshake."""
+        """Whether application data arrived in the same read as the end of the handshake."""
         return self._received.pending > 0
 
     @property
     def unsent_bytes(self) -> int:
-        """Encrypted bytes that are kept until the socket has taken them all."""
+        """The number of encrypted bytes that are buffered until the socket has accepted all of
+        them.
+        """
         return self._ahead + self._encrypted.pending
 
     def receive_handshake(self) -> bool:
-        """Read for `try_handshake`; False at the end of the stream. **Raises** OSError."""
+        """Read input for `try_handshake`, and return False at the end of the stream.
+
+        **Raises** OSError if the read fails or the handshake is too large.
+        """
         content = self._socket.recv(HANDSHAKE_READ_BYTES)
         self._handshake_bytes += self._received.write(content)
         if self._handshake_bytes > HANDSHAKE_BYTES_MAX:
-            raise TlsError(f"a handshake of more than {HANDSHAKE_BYTES_MAX} bytes")
+            raise TlsError(f"the handshake is larger than {HANDSHAKE_BYTES_MAX} bytes")
         return bool(content)
 
     def _stop_reading(self, failure: TlsError | None) -> None:
         super()._stop_reading(failure)
         with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RD)  # makes it readable, so a next read comes
+            self._socket.shutdown(socket.SHUT_RD)  # This triggers another read event.
 
     def close(self) -> None:
-        """Send close_notify if the socket takes it at once; the client's is not awaited."""
+        """Send close_notify if that does not block, and close without waiting for the client's."""
         with suppress(OSError):
             self._tls.unwrap()
         with suppress(OSError):

@@ -1,10 +1,12 @@
-"""The open connections of a server: accepting, watching and closing them.
+"""Accepts, tracks and closes the connections of a server.
 
 Invariants:
-- At most `ServerLimits.connections_max` are open; a further one takes the place of one that is
-  unauthenticated or in its handshake, or else is closed at once.
-- Each also needs a slot in the budget that all client ports of the process share (`descriptors`).
-- While no descriptor is free, no connection is accepted.
+- At most `ServerLimits.connections_max` connections are open. At the limit, a new connection
+  replaces one that is unauthenticated or still in its handshake. If there is none, the new
+  connection is closed immediately.
+- Each connection also needs a slot in the budget that all client ports of the process share (see
+  `descriptors`).
+- No connections are accepted while the process is out of file descriptors.
 """
 
 import errno
@@ -37,7 +39,7 @@ from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 log = structlog.get_logger()
 
 ACCEPTS_MAX: Final = 64  # per listener and event-loop iteration
-UNREAD_MAX: Final = 256  # sockets with unread requests that a stopping server looks for
+UNREAD_MAX: Final = 256  # the most sockets that are checked for unread requests at shutdown
 
 _OUT_OF_RESOURCES: Final = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
 _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
@@ -45,16 +47,17 @@ _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
 STOPPED: Final = "server stopped"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
-"""SO_LINGER. A connection is reset when the server stops or is killed, because Java's client before
-5.x fails the requests that it waits for only then. Otherwise it waits for its timeout."""
+"""The SO_LINGER value that resets a connection when the server stops or is killed. Java clients
+before 5.x fail their outstanding requests only on a reset, and otherwise wait for the timeout.
+"""
 _ORDERLY_CLOSE: Final = struct.pack("ii", 0, 0)
 
 
 class ConnectionTable(ABC):
-    """The sockets of a server.
+    """Manages the sockets of a server.
 
-    It is the base class of `Server`, not a part of it, because the loop reads these attributes for
-    every message.
+    `Server` inherits from this class instead of containing an instance, because its loop reads
+    these attributes for every message.
     """
 
     def __init__(
@@ -73,14 +76,14 @@ class ConnectionTable(ABC):
         self.allowed = Allowed(0, 0, 0)
         self.addresses: tuple[tuple[str, int], ...] = ()
         self.closes_after_responses = False
-        """Whether a connection is closed once it has been sent its last open response."""
+        """Whether to close each connection once its last outstanding response has been sent."""
         self._listen = tuple(listen)
         self._host = host
         self._epoll: Poller | None = None
         self._listeners: dict[int, Socket] = {}
         self._accepting = True
         self._connections: dict[int, InboundConnection] = {}
-        # Those whose frames are read. The others are with `_handshakes`.
+        # The connections whose frames are being read. `_handshakes` manages the others.
         self._established: dict[int, InboundConnection] = {}
         serves_tls = tls is not None and tls.settings.mode != "disabled"
         self._handshakes: Handshakes | None = None
@@ -97,19 +100,19 @@ class ConnectionTable(ABC):
 
     @abstractmethod
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
-        """Look at this connection at the next flush."""
+        """Schedule the connection for the next flush."""
 
     @abstractmethod
     def establish(self, connection: InboundConnection) -> None:
-        """Serve the frames of a connection that `Handshakes` is done with."""
+        """Start serving a connection once `Handshakes` has finished with it."""
 
     def mark_authenticated(self, connection: InboundConnection) -> None:
-        """Lift the limits for unauthenticated connections."""
+        """Exempt the connection from the limits on unauthenticated connections."""
         connection.unauthenticated = False
         self._unauthenticated.discard(connection)
 
     def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None:
-        """Treat the connection as one of the client that a balancer has named."""
+        """Attribute the connection to the client address that a load balancer reported."""
         connection.set_endpoints(endpoints)
         self._unauthenticated.update_address(connection)
 
@@ -124,7 +127,7 @@ class ConnectionTable(ABC):
         log.info("remoting.server_started", addresses=self.addresses)
 
     def watch(self, connection: InboundConnection) -> None:
-        """Tell epoll what this connection waits for."""
+        """Update the events that epoll monitors for the connection."""
         reading = 0 if connection.paused or connection.closed else READABLE
         fd = connection.socket.fileno()
         if fd in self._connections:
@@ -134,7 +137,10 @@ class ConnectionTable(ABC):
     # --- accepting -----------------------------------------------------------------------------
 
     def accept_from(self, listener: Socket) -> bool:
-        """Accept the connections that wait at another listener; False if no descriptor is free."""
+        """Accept the pending connections of another listener.
+
+        Return False if the process is out of file descriptors.
+        """
         self._accept(listener)
         return self._accepting
 
@@ -147,7 +153,7 @@ class ConnectionTable(ABC):
             except OSError as error:
                 if error.errno in _BROKEN_LISTENER:
                     raise
-                # Linux also reports the network errors of the new connection here: see accept(2).
+                # Linux also reports network errors on the new connection here. See accept(2).
                 if error.errno in _OUT_OF_RESOURCES and not self._close_one_pending():
                     self._stop_accepting(error)
                 return
@@ -157,7 +163,7 @@ class ConnectionTable(ABC):
         if len(self._connections) >= self.limits.connections_max and not self._close_one_pending():
             self._turned_away += 1
             sock.close()
-            # One line per hundred: clients that are refused try again at once.
+            # Log only one rejection in a hundred, because rejected clients retry immediately.
             if self._turned_away % 100 == 1:
                 log.warning(
                     "remoting.connection_refused",
@@ -171,7 +177,7 @@ class ConnectionTable(ABC):
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
             connection = InboundConnection(self._accepted + 1, sock, peer, self)
-        except OSError:  # the client has closed it already
+        except OSError:  # The client has already closed the connection.
             sock.close()
             return
         if not self._acquire_slot(connection):
@@ -191,14 +197,14 @@ class ConnectionTable(ABC):
             self._handshakes.admit(connection)
         if self._authenticates:
             if len(self._unauthenticated) >= self.limits.unauthenticated_max:
-                loser = self._unauthenticated.loser_by_count()
-                self.close(loser, "too many unauthenticated connections", broken=True)
+                victim = self._unauthenticated.loser_by_count()
+                self.close(victim, "too many unauthenticated connections", broken=True)
             connection.unauthenticated = True
             deadline_s = self._host.monotonic_s() + self.limits.unauthenticated_timeout_s
             self._unauthenticated.add(connection, deadline_s)
 
     def _acquire_slot(self, connection: InboundConnection) -> bool:
-        reason = "no request yet, and too many connections"
+        reason = "evicted at the connection limit before its first request"
         close = partial(self.close, connection, reason, broken=True)
         slot = connection_budget().acquire("remoting", connection.peer, close)
         if slot is None and self._unauthenticated and self._close_one_pending():
@@ -208,7 +214,7 @@ class ConnectionTable(ABC):
         return slot is not None
 
     def _close_one_pending(self) -> bool:
-        """Make room for a new connection, if one is open that has not proved anything yet."""
+        """Close an unauthenticated or handshaking connection, and return whether there was one."""
         pending = self._unauthenticated or (self._handshakes and self._handshakes.unfinished)
         if not pending:
             return False
@@ -216,8 +222,10 @@ class ConnectionTable(ABC):
         return True
 
     def _stop_accepting(self, error: OSError) -> None:
-        """No descriptor is free: ignore the listeners until one is, since level-triggered readiness
-        would spin."""
+        """Stop polling the listeners until a file descriptor is available.
+
+        Readiness is level-triggered, so the server would otherwise spin.
+        """
         if self._log_limit.allows("", "accept", self._host.monotonic_s()):
             log.warning("remoting.accepting_paused", reason=error.strerror)
         self._accepting = False
@@ -240,7 +248,7 @@ class ConnectionTable(ABC):
             await self._waiting_for_none.park()
 
     def close_idle(self) -> None:
-        """Close the connections that have no open request."""
+        """Close the connections that have no outstanding requests."""
         for connection in list(self._connections.values()):
             self._close_if_idle(connection)
 
@@ -252,7 +260,7 @@ class ConnectionTable(ABC):
             self.close(connection, STOPPED)
 
     def close_listeners(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting connections."""
         assert self._epoll is not None
         while self._listeners:
             fd, listener = self._listeners.popitem()
@@ -260,7 +268,7 @@ class ConnectionTable(ABC):
             listener.close()
 
     def _close_overdue(self) -> None:
-        """Close the connections that are late with their handshake or their first signature."""
+        """Close the connections whose handshake or authentication has timed out."""
         now_s = self._host.monotonic_s()
         self._log_limit.advance(now_s)
         if self._handshakes is not None:
@@ -269,30 +277,29 @@ class ConnectionTable(ABC):
             self.close(connection, "not authenticated in time")
 
     def _count_unauthenticated(self, connection: InboundConnection) -> None:
-        """Keep what unauthenticated connections hold within their part of the budget."""
+        """Keep the memory of unauthenticated connections within their share of the budget."""
         pending = self._unauthenticated
         pending.count(connection)
         limit_bytes = min(self.limits.unauthenticated_bytes_max, self.budget.limit_bytes // 2)
         while pending.held_bytes > limit_bytes:
-            reason = "unauthenticated connections hold too much memory"
+            reason = "unauthenticated connections use too much memory"
             self.close(pending.loser_by_bytes(), reason, broken=True)
 
     def close(self, connection: InboundConnection, reason: str, *, broken: bool = False) -> None:
-        """Close now, and drop what waits to be sent."""
+        """Close the connection immediately and discard its unsent data."""
         connection.out.clear()
         connection.out_bytes = 0
         self._end(connection, reason, broken=broken)
         self._release(connection)
 
     def _end(self, connection: InboundConnection, reason: str, *, broken: bool) -> None:
-        """Take no more requests and answers, and call the callbacks for the end of the
-        connection."""
+        """Stop accepting requests and responses on the connection, and run its close callbacks."""
         if connection.closed:
             return
         if reason != STOPPED:
             with suppress(OSError):
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
-        ordinary = reason.endswith("by peer") and not connection.unanswered  # as health checks end
+        ordinary = reason.endswith("by peer") and not connection.unanswered  # as in a health check
         level = log.warning if broken else log.debug if ordinary else log.info
         limited = broken or (connection.unauthenticated and not ordinary)
         address = connection.remote[0]

@@ -1,18 +1,21 @@
-"""Takes a connection from its first byte to its first frame: the PROXY protocol, then TLS.
+"""Handles a connection from its first byte to its first frame: the PROXY protocol, then TLS.
 
-A trusted balancer may send its header first. After that, the first byte decides: TLS begins with
-0x16, a frame with 0, since it is shorter than 16 MiB.
+A trusted load balancer may send a PROXY protocol header first. The next byte identifies the
+protocol: TLS starts with 0x16, and a frame starts with 0 because it is shorter than 16 MiB.
 
 Invariants:
-- Handshakes are computed in a worker thread, one step at a time and without the interpreter's
-  lock. So other connections do not wait for them, and they use at most one core.
-- The thread never uses a socket, and the loop leaves a paused connection's TLS alone. So a
-  connection can be closed at any time.
-- Addresses take turns. Within one, handshakes that the server has answered come before new ones.
-- A silent connection is an unfinished handshake only where TLS is enforced: plain clients open
-  connections long before they use them. An incomplete PROXY protocol header always counts as one.
+- Handshakes are computed in one worker thread, a step at a time and without holding the GIL. They
+  therefore do not delay other connections, and use at most one core.
+- The thread never uses a socket, and the event loop never touches the TLS state of a paused
+  connection. A connection can therefore be closed at any time.
+- Client addresses are served round-robin. For each address, handshakes that the server has already
+  responded to have priority over new ones.
+- A connection that has sent nothing counts as an unfinished handshake only if TLS is enforced,
+  because plaintext clients open connections long before they use them. An incomplete PROXY protocol
+  header always counts as an unfinished handshake.
 
-See also: `pending` (which connection is closed at the limit), `accepted_tls`, `proxy_protocol`.
+See also: `pending` chooses the connection to close at the limit. `accepted_tls` and
+`proxy_protocol` implement the two protocols.
 """
 
 import socket
@@ -39,15 +42,16 @@ from dledger_py.runtime.host import Host
 from dledger_py.runtime.tls import TlsError
 
 STEPS_MAX: Final = 32
-"""Given to the thread at once. The way there and back can take a busy loop longer than a step
-takes the thread."""
+"""The most handshake steps that are passed to the worker thread in one batch. On a busy event loop,
+the round trip to the thread can take longer than a step.
+"""
 
 _TLS_FIRST_BYTE: Final = b"\x16"
-_PLAIN_REFUSED: Final = "plain text, and tls.mode is enforcing"
+_PLAIN_REFUSED: Final = "the client did not use TLS, but tls.mode is enforcing"
 
 
 class Table(Protocol):
-    """The part of `ConnectionTable` that is used here."""
+    """The methods of `ConnectionTable` that `Handshakes` uses."""
 
     limits: ServerLimits
 
@@ -62,18 +66,18 @@ class Table(Protocol):
 @define(eq=False)
 class _Handshake:
     tls: AcceptedTls
-    answered: bool = False  # by its last step
+    answered: bool = False  # whether the last step produced a response
     done: bool = False
     failure: TlsError | None = None
 
 
 class Handshakes:
-    """The connections of a server that are not established yet."""
+    """Manages a server's connections until they are established."""
 
     def __init__(
         self, table: Table, tls: ClientTls | None, balancers: TrustedBalancers, host: Host
     ) -> None:
-        """`tls` is None on a port that does not serve it."""
+        """Pass None for `tls` if the port does not serve TLS."""
         self.unfinished = PendingConnections[InboundConnection]()
         self._table = table
         self._tls = tls
@@ -83,7 +87,7 @@ class Handshakes:
         self._header_readers: dict[InboundConnection, HeaderReader] = {}
         self._handshakes: dict[InboundConnection, _Handshake] = {}
         self._refusals: dict[InboundConnection, PlainRefusal] = {}
-        # The steps that wait for the thread, by address.
+        # The handshake steps that are waiting for the worker thread, keyed by client address.
         self._steps: dict[str, OrderedDict[InboundConnection, _Handshake]] = {}
         self._wakeups = trio.lowlevel.ParkingLot()
 
@@ -96,12 +100,12 @@ class Handshakes:
             await self._host.run_in_thread(_compute, list(batch.values()))
             for connection, handshake in batch.items():
                 if not connection.closed:
-                    self._answer(connection, handshake)
+                    self._finish_step(connection, handshake)
 
     def admit(self, connection: InboundConnection) -> None:
-        """Take a connection that was just accepted."""
+        """Start managing a newly accepted connection."""
         if self._enforcing:
-            self._limit(connection)
+            self._track_unfinished(connection)
         if connection.remote[0] in self._balancers:
             assert isinstance(connection.socket, socket.socket), "simulations have no balancers"
             self._header_readers[connection] = HeaderReader(connection.socket)
@@ -109,16 +113,18 @@ class Handshakes:
             self._table.establish(connection)
 
     def close_overdue(self, now_s: float) -> None:
-        """Close the connections that are late with their header or their handshake."""
+        """Close the connections whose PROXY protocol header or TLS handshake has timed out."""
         for connection in self.unfinished.overdue(now_s):
             reader = self._header_readers.get(connection)
             awaited = (
-                "complete PROXY protocol header" if reader and reader.taken else "TLS handshake"
+                "a complete PROXY protocol header"
+                if reader and reader.taken
+                else "the TLS handshake"
             )
-            self._table.close(connection, f"no {awaited} in time", broken=True)
+            self._table.close(connection, f"timed out waiting for {awaited}", broken=True)
 
     def forget(self, connection: InboundConnection) -> None:
-        """The connection is closed or established."""
+        """Stop tracking a connection that has been closed or established."""
         self.unfinished.discard(connection)
         self._header_readers.pop(connection, None)
         self._handshakes.pop(connection, None)
@@ -129,7 +135,7 @@ class Handshakes:
                 del self._steps[connection.remote[0]]
 
     def on_ready(self, connection: InboundConnection) -> None:
-        """Epoll has reported the connection's socket."""
+        """Advance a connection whose socket epoll has reported as ready."""
         try:
             if reader := self._header_readers.get(connection):
                 self._read_header(connection, reader)
@@ -137,10 +143,10 @@ class Handshakes:
                 if not refusal.read():
                     self._fail(connection, None)
             elif (handshake := self._handshakes.get(connection)) is None:
-                self._decide(connection)
+                self._detect_protocol(connection)
             elif connection.blocked:
                 self._send(connection, handshake)
-            elif connection.paused:  # it waits for no event, so this is an error
+            elif connection.paused:  # No events were requested, so this must be an error.
                 self._fail(connection, None)
             else:
                 self._receive(connection, handshake)
@@ -155,10 +161,10 @@ class Handshakes:
         header = reader.read_nowait()
         if header is None:
             if reader.taken and connection not in self.unfinished:
-                self._limit(connection)
+                self._track_unfinished(connection)
             return
-        if reader.taken:  # neither a frame nor TLS starts as a header does
-            raise ProxyHeaderError("neither a PROXY protocol header nor a frame")
+        if reader.taken:  # Neither a frame nor a TLS handshake starts with these bytes.
+            raise ProxyHeaderError("the data is neither a PROXY protocol header nor a frame")
         del self._header_readers[connection]
         if not self._enforcing:
             self.unfinished.discard(connection)
@@ -168,7 +174,7 @@ class Handshakes:
         if self._tls is None:
             self._table.establish(connection)
 
-    def _decide(self, connection: InboundConnection) -> None:
+    def _detect_protocol(self, connection: InboundConnection) -> None:
         sock = connection.socket
         assert self._tls is not None
         assert isinstance(sock, socket.socket), "simulations have no TLS"
@@ -179,18 +185,18 @@ class Handshakes:
             raise ProxyHeaderError(UNEXPECTED_HEADER)
         elif first.startswith(_TLS_FIRST_BYTE):
             if not self._enforcing:
-                self._limit(connection)
+                self._track_unfinished(connection)
             self._handshakes[connection] = _Handshake(AcceptedTls(sock, self._tls.listening))
         elif self._enforcing:
             self._refusals[connection] = PlainRefusal(sock)
         else:
             self._table.establish(connection)
 
-    def _limit(self, connection: InboundConnection) -> None:
+    def _track_unfinished(self, connection: InboundConnection) -> None:
         limits = self._table.limits
         if len(self.unfinished) >= limits.handshakes_max:
-            loser = self.unfinished.loser_by_count()
-            self._table.close(loser, "too many unfinished TLS handshakes", broken=True)
+            victim = self.unfinished.loser_by_count()
+            self._table.close(victim, "too many unfinished TLS handshakes", broken=True)
         self.unfinished.add(connection, self._host.monotonic_s() + limits.handshake_timeout_s)
 
     def _receive(self, connection: InboundConnection, handshake: _Handshake) -> None:
@@ -215,13 +221,13 @@ class Handshakes:
                 self._steps[address] = steps
         return batch
 
-    def _answer(self, connection: InboundConnection, handshake: _Handshake) -> None:
+    def _finish_step(self, connection: InboundConnection, handshake: _Handshake) -> None:
         handshake.answered = handshake.tls.unsent_bytes > 0
         if handshake.answered:
             self.unfinished.count(connection)
         failure: OSError | None = handshake.failure
         try:
-            self._send(connection, handshake)  # after a failure: the alert that says why
+            self._send(connection, handshake)  # After a failure, this sends the TLS alert.
         except OSError as error:
             failure = failure or error
         if failure is not None:
@@ -246,15 +252,17 @@ class Handshakes:
         elif isinstance(error, TlsError):
             self._table.close(connection, f"TLS: {error}", broken=True)
         elif connection in self._handshakes and connection.remote[0] not in self._balancers:
-            self._table.close(connection, "TLS: left in the handshake", broken=True)
-        else:  # as health checks end; those with TLS do not finish their handshake
+            self._table.close(
+                connection, "TLS: the client disconnected during the handshake", broken=True
+            )
+        else:  # Health checks end this way, including TLS checks that abandon the handshake.
             self._table.close(connection, "closed by peer")
 
 
 def _compute(handshakes: list[_Handshake]) -> None:
-    """Worker thread: the next step of each."""
+    """Compute the next step of each handshake. This function runs in the worker thread."""
     for handshake in handshakes:
         try:
             handshake.done = handshake.tls.try_handshake()
         except TlsError as error:
-            handshake.failure = TlsError(*error.args)  # its traceback would be a reference cycle
+            handshake.failure = TlsError(*error.args)  # The traceback would form a cycle.

@@ -1,13 +1,14 @@
-"""The state of one accepted connection: requests without an answer, and bytes that wait to be sent.
+"""The state of an accepted connection, including its outstanding requests and unsent data.
 
-It has no task and makes no decision about the loop: the server reads, dispatches and flushes.
-Handlers see it as `router.Connection`.
+A connection has no task of its own. The server reads from it, dispatches its requests and flushes
+its responses. Handlers use it through the `router.Connection` protocol.
 
-Back-pressure: a connection is *full* while too many of its requests are unanswered, or too many
-bytes wait for the client to read. The limit is its own, or its share of the free memory
-(`memory_budget`). A full connection is not read until it is below half of every limit. Frames
-already received wait in its backlog, so that one read of small requests for large answers cannot
-exceed the limit either.
+For back-pressure, a connection is *full* while it has too many outstanding requests or too many
+bytes that the client has not read. The limit is the lower of the per-connection limit and the
+connection's share of the free memory (see `memory_budget`). The server stops reading from a full
+connection until it is below half of every limit. Frames that were already received wait in the
+connection's backlog, so a single read of small requests with large responses cannot exceed the
+limit either.
 """
 
 from collections import deque
@@ -28,7 +29,8 @@ from dledger_py.runtime.host import Socket
 
 log = structlog.get_logger()
 
-# Requests of this server that wait for a client's response: relayed admin calls. Java allows 65535.
+# The most requests to one client, such as relayed admin calls, that may await a response. Java
+# allows 65535.
 REPLIES_AWAITED_MAX: Final = 1024
 
 _OPAQUE_MAX: Final = 2**31 - 1
@@ -36,38 +38,42 @@ _OPAQUE_MAX: Final = 2**31 - 1
 
 @frozen(kw_only=True)
 class ServerLimits:
-    """What one server accepts; beyond it connections are paused or refused, and nothing is
-    buffered."""
+    """The limits of a server.
 
-    # The process may have descriptors for fewer: see `dledger_py.runtime.descriptors`.
+    When a limit is reached, the server pauses or rejects connections instead of buffering more
+    data.
+    """
+
+    # The file descriptor limit may be lower. See `dledger_py.runtime.descriptors`.
     connections_max: int = 10_000
-    # A consumer holds one pull per queue; Java's clients allow themselves 65535 calls.
+    # A consumer keeps one pull outstanding per queue. Java clients allow up to 65535 calls.
     unanswered_max: int = 16_384
-    # Bodies of sends on their way through the log: four frames of the largest size.
+    # The bodies of sends that are being written to the log. This fits four maximum-size frames.
     unanswered_bytes_max: int = 64 * 1024 * 1024
-    # Answers a slow reader has not taken: 32 full pull answers.
+    # Responses that a slow client has not read yet. This fits 32 full pull responses.
     out_bytes_max: int = 8 * 1024 * 1024
-    # Held requests that all come due at once may pass the limit above; beyond this one the
-    # connection is closed.
+    # Long polls that complete at the same time can exceed `out_bytes_max`. A connection that also
+    # exceeds this limit is closed.
     out_bytes_fatal: int = 128 * 1024 * 1024
-    # As Netty's idle handler in RocketMQ: neither read nor written for this long.
+    # A connection is closed after this long without reads or writes, as in RocketMQ.
     idle_timeout_s: float = 120.0
-    # Unfinished TLS handshakes: at a few ms each, the last is done before its deadline.
+    # Unfinished TLS handshakes. At a few milliseconds each, all can finish before the timeout.
     handshakes_max: int = 1024
-    # As Netty's SslHandler. It also limits the time for a PROXY protocol header.
+    # The same as in Netty's SslHandler. The timeout also applies to a PROXY protocol header.
     handshake_timeout_s: float = 10.0
-    # Connections without a valid signature so far, on a server that authenticates. Every Java
-    # client keeps a silent one to each name server that it does not use.
+    # Connections that have not sent a valid signature yet, if the server requires authentication.
+    # Every Java client keeps an idle connection to each name server that it is not using.
     unauthenticated_max: int = 4096
-    # The idle timeout, so that those are not closed more often than without access control.
+    # Equal to the idle timeout, so access control does not close idle connections more often.
     unauthenticated_timeout_s: float = 120.0
-    # What they hold together: 32 first sends of 4 MiB. At most half of the memory budget.
+    # The total memory of unauthenticated connections, which fits 32 initial sends of 4 MiB. It is
+    # also capped at half of the memory budget.
     unauthenticated_bytes_max: int = 128 * 1024 * 1024
 
 
 @frozen(kw_only=True)
 class ServerStatistics:
-    """Totals since the start, except for the first two."""
+    """A server's statistics. `connections` and `paused` are gauges, and the rest are totals."""
 
     connections: int
     paused: int
@@ -80,7 +86,7 @@ class ServerStatistics:
 
 @define
 class Allowed:
-    """What one connection may hold at the moment: its limits, or its share of the free memory."""
+    """The current limits of each connection, capped by its share of the free memory."""
 
     unanswered: int
     unanswered_bytes: int
@@ -93,20 +99,19 @@ class Allowed:
 
 
 class ServerView(Protocol):
-    """The part of the server that a connection uses."""
+    """The server's attributes and methods that a connection uses."""
 
     allowed: "Allowed"
 
     def mark_dirty(self, connection: "InboundConnection", *, wake: bool = True) -> None:
-        """Look at this connection at the next flush."""
+        """Schedule the connection for the next flush."""
 
     def mark_authenticated(self, connection: "InboundConnection") -> None:
-        """Lift the limits for unauthenticated connections."""
+        """Exempt the connection from the limits on unauthenticated connections."""
 
 
 class InboundConnection:
-    """A client's connection. `router.Connection` describes the attributes without a comment
-    here."""
+    """A connection from a client. `router.Connection` documents the interface for handlers."""
 
     __slots__ = (
         "_awaited",
@@ -142,33 +147,33 @@ class InboundConnection:
         "uses_bulk",
     )
 
-    slot: ConnectionSlot  # set by the server once it has admitted the connection
+    slot: ConnectionSlot  # The server sets this when it admits the connection.
 
     def __init__(self, number: int, sock: Socket, peer: Any, server: ServerView) -> None:
         self.id = number
         self.socket = sock
-        self.tls: AcceptedTls | None = None  # the same as `socket`, after a handshake
-        self.unauthenticated = False  # whether the server waits for a valid signature
-        self.packed_remote = pack_host(peer[0], peer[1])  # as records hold it
+        self.tls: AcceptedTls | None = None  # the same object as `socket` after a TLS handshake
+        self.unauthenticated = False  # whether the server is waiting for a valid signature
+        self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages
         self.remote = unpack_host(self.packed_remote)
         local = sock.getsockname()
         self.local: tuple[str, int] = (local[0], local[1])
         self.closed = False
         self.attributes: dict[str, Any] = {}
         self.framer = Framer()
-        self.uses_bulk = False  # see `BulkHandler.bulk_codes`
-        self.serialization = JSON  # what this peer writes, hence can read
+        self.uses_bulk = False  # See `BulkHandler.bulk_codes`.
+        self.serialization = JSON  # the header format that the peer uses
         self.last_active_tick = 0
-        # Frames received and not served yet, and whether reading is paused.
+        # The frames that have been received but not yet served, and whether reading is paused.
         self.backlog: deque[Frame] = deque()
         self.backlog_bytes = 0
         self.paused = False
-        # Whether it waits in the queue, and what it has used: see `fair_queue`.
+        # The state that `fair_queue` keeps for this connection.
         self.queued = False
         self.tag_ns = 0
-        self.counted_bytes = 0  # by the memory budget
-        self.counted_since_ns = 0  # when that number last changed
-        # Bytes on their way out, whether the socket refused some, and whether a flush is due.
+        self.counted_bytes = 0  # the bytes charged to the memory budget
+        self.counted_since_ns = 0  # when `counted_bytes` last changed
+        # The unsent data, whether the socket's buffer is full, and whether a flush is scheduled.
         self.out: deque[bytes | memoryview] = deque()
         self.out_bytes = 0
         self.blocked = False
@@ -182,13 +187,13 @@ class InboundConnection:
 
     @property
     def peer(self) -> str:
-        """The address for log lines."""
+        """The client's address, formatted for logging."""
         return f"{self.remote[0]}:{self.remote[1]}"
 
-    # --- what handlers use
+    # --- methods for handlers
 
     def respond(self, request_size: int, head: bytes, body: bytes) -> None:
-        """Queue a response, and count the request as answered."""
+        """Queue a response, and mark its request as complete."""
         if self.closed:
             return
         self.unanswered -= 1
@@ -199,8 +204,10 @@ class InboundConnection:
             self._server.mark_dirty(self)
 
     def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
-        """Queue the joined responses to some requests, and count those as answered. The caller
-        sees to a flush, which saves waking the task that would do it."""
+        """Queue the concatenated responses to several requests, and mark them as complete.
+
+        The caller must arrange a flush. This avoids waking the task that normally flushes.
+        """
         if self.closed:
             return
         self.unanswered -= requests
@@ -217,8 +224,8 @@ class InboundConnection:
         *,
         on_reply: Callable[[Frame | None], None] | None = None,
     ) -> int:
-        """As `Connection.request`: at most REPLIES_AWAITED_MAX answers are awaited."""
-        if self.closed or (on_reply is not None and self._owes_too_much()):
+        """Implement `Connection.request`, with at most REPLIES_AWAITED_MAX requests outstanding."""
+        if self.closed or (on_reply is not None and self._is_backlogged()):
             if on_reply is not None:
                 on_reply(None)
             return 0
@@ -248,15 +255,15 @@ class InboundConnection:
             self._close_callbacks.append(callback)
 
     def mark_authenticated(self) -> None:
-        """The client has proved who it is: the limits for unauthenticated connections end."""
+        """Exempt the connection from the limits on unauthenticated connections."""
         if self.unauthenticated:
             self.slot.used = True
             self._server.mark_authenticated(self)
 
-    # --- what the server uses
+    # --- methods for the server
 
     def set_endpoints(self, endpoints: Endpoints) -> None:
-        """Use the addresses that a balancer has reported in place of those of the socket."""
+        """Replace the socket's addresses with the addresses that a load balancer reported."""
         self.remote, self.local = endpoints
         self.packed_remote = pack_host(*self.remote)
         self.slot.peer = self.peer
@@ -270,7 +277,7 @@ class InboundConnection:
         )
 
     def is_relieved(self) -> bool:
-        """Whether the connection is below half of every limit, so that reading may go on."""
+        """Check whether the connection is below half of every limit, so reading can resume."""
         allowed = self._server.allowed
         return (
             self.unanswered * 2 <= allowed.unanswered
@@ -279,7 +286,7 @@ class InboundConnection:
         )
 
     def held_bytes(self) -> int:
-        """As `memory_budget.Holder`."""
+        """Return the number of bytes that the connection keeps in memory."""
         return (
             self.out_bytes
             + self.unanswered_bytes
@@ -290,7 +297,10 @@ class InboundConnection:
         )
 
     def holds_something(self) -> bool:
-        """Whether `held_bytes` may be worth counting: most connections have one small request."""
+        """Check cheaply whether `held_bytes` may be large enough to charge to the budget.
+
+        Most connections have only one small request outstanding.
+        """
         return (
             self.unanswered > 1
             or self.unanswered_bytes + self.out_bytes > COUNTED_MIN_BYTES // 2
@@ -299,36 +309,38 @@ class InboundConnection:
         )
 
     def stalled_s(self, now_ns: int) -> float:
-        """For how long it has held the same bytes."""
+        """Return how long the connection's memory use has been unchanged, in seconds."""
         if self.held_bytes() != self.counted_bytes:
             return 0.0
         return (now_ns - self.counted_since_ns) / 1e9
 
     def droppable_bytes(self) -> int:
-        """As `memory_budget.Holder`. Requests in work are not included: they go on after the
-        connection closes."""
+        """Return the number of bytes that closing the connection would free immediately.
+
+        Requests in progress are excluded, because they continue after the connection is closed.
+        """
         return self.held_bytes() - self.unanswered_bytes - REQUEST_BYTES * self.unanswered
 
     def put_back(self, frames: Iterable[Frame]) -> None:
-        """Keep frames until this connection is served again."""
+        """Append frames to the backlog, to be served on the connection's next turn."""
         for frame in frames:
             self.backlog.append(frame)
             self.backlog_bytes += frame.size
 
     def next_frame(self) -> Frame:
-        """Take the first frame of the backlog."""
+        """Remove and return the first frame of the backlog."""
         frame = self.backlog.popleft()
         self.backlog_bytes -= frame.size
         return frame
 
     def take_reply(self, frame: Frame) -> None:
-        """Take a response to a request of this server; an unexpected one is ignored."""
+        """Pass a client's response to the waiting callback. Unexpected responses are ignored."""
         callback = self._awaited.pop(frame.opaque, None)
         if callback is not None:
             callback(frame)
 
     def end(self) -> list[Callable[[], None]]:
-        """Mark as closed; returns the callbacks to call."""
+        """Mark the connection as closed, and return the callbacks that the caller must run."""
         self.closed = True
         self.queued = False
         self.backlog.clear()
@@ -339,8 +351,11 @@ class InboundConnection:
         return replies + callbacks
 
     def next_chunk(self, size_max: int) -> bytes | memoryview:
-        """Take what one send should try: everything, up to about *size_max* bytes. A long part goes
-        alone, so that its rest is not copied again if the socket accepts little at a time."""
+        """Remove and return the data for one send call, up to about *size_max* bytes.
+
+        A large buffer is returned on its own, so that its remainder is not copied repeatedly if the
+        socket accepts only a little at a time.
+        """
         out = self.out
         if len(out) == 1 or len(out[0]) * 4 >= size_max:
             return out.popleft()
@@ -355,9 +370,8 @@ class InboundConnection:
             parts.append(out.popleft())
         return b"".join(parts) if len(parts) > 1 else parts[0]
 
-    def _owes_too_much(self) -> bool:
-        """Whether the client reads nothing, or owes too many answers, so that it gets no further
-        request."""
+    def _is_backlogged(self) -> bool:
+        """Check whether the client has too much unread data or too many outstanding requests."""
         return (
             len(self._awaited) >= REPLIES_AWAITED_MAX
             or self.out_bytes >= self._server.allowed.out_bytes
@@ -378,8 +392,10 @@ def _with_none(callback: Callable[[Frame | None], None]) -> Callable[[], None]:
 
 
 def log_failure(connection: InboundConnection, frame: Frame, error: Exception) -> None:
-    """Log an exception that is not a refusal: it is a bug of this server. The client got
-    SYSTEM_ERROR."""
+    """Log an unexpected exception from a handler.
+
+    Such an exception is a bug in the server. The client receives SYSTEM_ERROR.
+    """
     log.error(
         "remoting.handler_failed",
         conn=connection.id,

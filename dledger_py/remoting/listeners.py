@@ -1,8 +1,8 @@
-"""Sockets that listen for clients.
+"""Opens the sockets on which a server listens for clients.
 
-Reserving ports: a parent process that hands out ports binds a socket with SO_REUSEADDR and never
-listens. A server can then listen there, and a second server still fails (Linux). SO_REUSEPORT is
-not used: it would let two brokers share a port without an error.
+A parent process can reserve a port by binding a socket with SO_REUSEADDR and never listening on it.
+On Linux, one server can then listen on that port, and a second server still fails. SO_REUSEPORT is
+not used, because it would let two brokers share a port without an error.
 """
 
 import errno
@@ -12,18 +12,21 @@ from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.runtime.port_checks import bind_and_listen
 
-BACKLOG: Final = 1024  # as RocketMQ's Netty server
+BACKLOG: Final = 1024  # the same as in RocketMQ's Netty server
 
 
 class AddressUnavailable(Exception):
     """The server cannot listen on its address (refused: nothing was started)."""
 
 
-async def open_listener(on: Host, host: str, port: int) -> Socket:
-    """A listening socket. Raises: AddressUnavailable."""
+async def open_listener(machine: Host, host: str, port: int) -> Socket:
+    """Open a listening socket.
+
+    **Raises** AddressUnavailable if the address cannot be resolved or bound.
+    """
     try:
-        family, address = await on.resolve(host, port)
-        listener = on.socket(family)
+        family, address = await machine.resolve(host, port)
+        listener = machine.socket(family)
         bind_and_listen(listener, family, address, BACKLOG)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:

@@ -1,4 +1,4 @@
-"""Limits the log lines about closed connections: clients that are refused try again at once."""
+"""Rate-limits logging about closed connections, because rejected clients retry immediately."""
 
 from collections import Counter
 from typing import Final
@@ -8,13 +8,13 @@ import structlog
 log = structlog.get_logger()
 
 PERIOD_S: Final = 60.0
-LINES_MAX: Final = 100  # in a period, as the next two
-LINES_PER_REASON_MAX: Final = 20  # so that one kind of failure does not hide the others
-LINES_PER_ADDRESS_MAX: Final = 3  # for one reason
+LINES_MAX: Final = 100  # per period, like the next two limits
+LINES_PER_REASON_MAX: Final = 20  # This stops one kind of failure from hiding the others.
+LINES_PER_ADDRESS_MAX: Final = 3  # for each reason
 
 
 class LogLimit:
-    """Counts the lines of a period, and reports at its end how many were left out."""
+    """Counts the log lines in each period, and reports how many of them were suppressed."""
 
     def __init__(self) -> None:
         self._addresses_by_reason: dict[str, Counter[str]] = {}
@@ -22,7 +22,7 @@ class LogLimit:
         self._until_s = 0.0
 
     def allows(self, address: str, reason: str, now_s: float) -> bool:
-        """Whether to log this line; it is counted either way."""
+        """Count a log line, and return whether it should be written."""
         if not self._lines:
             self._until_s = now_s + PERIOD_S
         if self._lines < LINES_MAX:
@@ -35,7 +35,7 @@ class LogLimit:
         return False
 
     def advance(self, now_s: float) -> None:
-        """End the period if it is over. The next begins with its first line."""
+        """Close the current period if it has elapsed. The next log line starts a new period."""
         if now_s < self._until_s:
             return
         if self._omitted:

@@ -1,11 +1,11 @@
-"""The limit of what all connections of a process hold in memory together.
+"""Limits the total memory that the connections of a process use.
 
-Held are answers that clients have not read, partly received frames, and requests in work. Each
-connection may hold a share of the free part, so that a thousand slow clients leave some for the
-next one, and a single client gets much. If the sum reaches the limit all the same, those
-connections are closed that hold the most and have read and written nothing for the longest time.
+The budget covers unread responses, partially received frames and requests in progress. Each
+connection may use a fraction of the free budget, so a single client can use a lot, but a thousand
+slow clients still leave room for another. If the total reaches the limit anyway, the server closes
+the connections that use the most memory and have been idle the longest.
 
-See also: `dledger_py.runtime.machine_memory` (how much memory the machine has).
+See also: `dledger_py.runtime.machine_memory` determines how much memory is available.
 """
 
 from collections.abc import Iterable
@@ -16,40 +16,40 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.machine_memory import memory_bytes
 
 SHARE_OF_FREE: Final = 8
-"""One connection may hold an eighth of what is free."""
+"""One connection may use an eighth of the free budget."""
 
 SHARE_MIN_BYTES: Final = 64 << 10
-"""The least share, which suffices for one request after the other."""
+"""The minimum share of a connection, which is enough for one request at a time."""
 
 REQUEST_BYTES: Final = 2 << 10
-"""The memory of a request in work, such as a held pull, besides its frame."""
+"""The memory that a request in progress, such as a long poll, uses in addition to its frame."""
 
 COUNTED_MIN_BYTES: Final = 8 << 10
-"""A connection is counted if it holds at least this; most hold next to nothing."""
+"""A connection is charged to the budget only if it uses at least this much. Most use far less."""
 
 IDLE_MIN_S: Final = 0.001
-"""Added to every idle time, so that size decides among connections that were active just now."""
+"""This is added to every idle time, so that recently active connections are ranked by size."""
 
 PART_OF_MACHINE: Final = 4
-"""By default the budget is a quarter of the memory that the process may use, within the limits
-below."""
+"""The default budget is a quarter of the memory available to the process, within the bounds below.
+"""
 
 DEFAULT_MIN_BYTES: Final = 64 << 20
 DEFAULT_MAX_BYTES: Final = 1 << 30
-"""The least and the largest default budget."""
+"""The lower and upper bounds of the default budget."""
 
 
 class Holder(Protocol):
-    """A connection, as the budget sees it."""
+    """The attributes and methods that the budget needs on a connection."""
 
     counted_bytes: int
 
     def held_bytes(self) -> int:
-        """The bytes that it keeps in memory."""
+        """Return the number of bytes that the connection keeps in memory."""
         ...
 
     def droppable_bytes(self) -> int:
-        """The bytes that closing the connection frees at once."""
+        """Return the number of bytes that closing the connection would free immediately."""
         ...
 
 
@@ -57,20 +57,20 @@ HolderT = TypeVar("HolderT", bound=Holder)
 
 
 class MemoryBudget:
-    """The budget of all servers of a process."""
+    """The memory budget that all servers in a process share."""
 
     __slots__ = ("limit_bytes", "share_bytes", "used_bytes")
 
     def __init__(self, limit_bytes: int = 0) -> None:
-        """0 derives the limit from this machine's memory."""
+        """Create a budget. A limit of 0 derives the limit from the machine's memory."""
         self.used_bytes = 0
         self.limit_bytes = 0
         self.share_bytes = 0
-        """What one connection may hold before it is paused."""
+        """The number of bytes that one connection may use before it is paused."""
         self.resize(limit_bytes)
 
     def resize(self, limit_bytes: int) -> None:
-        """Change the limit; 0 derives it from this machine's memory."""
+        """Change the limit. A limit of 0 derives the limit from the machine's memory."""
         self.limit_bytes = limit_bytes or default_limit_bytes(memory_bytes())
         self._share()
 
@@ -79,7 +79,7 @@ class MemoryBudget:
         return self.used_bytes > self.limit_bytes
 
     def count(self, holder: Holder) -> None:
-        """Update what the holder is counted with."""
+        """Charge the connection's current memory use to the budget."""
         held = holder.held_bytes()
         if held < COUNTED_MIN_BYTES:
             held = 0
@@ -89,14 +89,16 @@ class MemoryBudget:
             self._share()
 
     def forget(self, holder: Holder) -> None:
-        """The holder is closed."""
+        """Release the memory that was charged for a closed connection."""
         self.used_bytes -= holder.counted_bytes
         holder.counted_bytes = 0
         self._share()
 
     def losers(self, holders: Iterable[tuple[HolderT, float]]) -> list[HolderT]:
-        """The holders to close, so that an eighth of the budget is free again: those that hold the
-        most for the longest come first. Each is given with the seconds since it last read or wrote.
+        """Choose the connections to close in order to free an eighth of the budget.
+
+        `holders` pairs each connection with the number of seconds since it last read or wrote.
+        Connections are ranked by their memory use multiplied by that time.
         """
         ranked = sorted(
             (
@@ -108,13 +110,13 @@ class MemoryBudget:
             reverse=True,
         )
         excess = self.used_bytes - self.limit_bytes + self.limit_bytes // SHARE_OF_FREE
-        losers: list[HolderT] = []
+        victims: list[HolderT] = []
         for _, holder in ranked:
             if excess <= 0:
                 break
-            losers.append(holder)
+            victims.append(holder)
             excess -= holder.droppable_bytes()
-        return losers
+        return victims
 
     def _share(self) -> None:
         free = self.limit_bytes - self.used_bytes
@@ -122,17 +124,17 @@ class MemoryBudget:
 
 
 class Overloaded(Refused):
-    """Requests in work have used up the memory that there is for clients: SYSTEM_BUSY."""
+    """Requests in progress have exhausted the memory budget (refused, with SYSTEM_BUSY)."""
 
     code = ResponseCode.SYSTEM_BUSY
 
     def __init__(self, budget: MemoryBudget) -> None:
         super().__init__(
-            f"requests in work take {budget.used_bytes} bytes, and client_memory_bytes is"
-            f" {budget.limit_bytes}: try again later"
+            f"the server is busy: requests in progress use {budget.used_bytes} bytes, and "
+            f"client_memory_bytes is {budget.limit_bytes}; try again later"
         )
 
 
 def default_limit_bytes(memory_bytes: int) -> int:
-    """The budget of a process that may use this much memory."""
+    """Return the default budget for a process that may use `memory_bytes` of memory."""
     return max(DEFAULT_MIN_BYTES, min(DEFAULT_MAX_BYTES, memory_bytes // PART_OF_MACHINE))

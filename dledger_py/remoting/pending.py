@@ -1,8 +1,8 @@
-"""Connections that have yet to finish a handshake or to authenticate, and which of them to close.
+"""Tracks connections that have not yet completed a handshake or authenticated.
 
-At a limit the server closes an old connection of the address that has the most, instead of
-refusing the new one. So a flood displaces its own connections, and a client behind the same address
-still has the time that the flood needs to replace them all.
+At a limit, the server does not reject the new connection. Instead, it evicts an old connection from
+the address that has the most. A flood therefore displaces its own connections, and a legitimate
+client at the same address has until the flood has replaced all of them.
 """
 
 from collections import Counter
@@ -10,7 +10,7 @@ from typing import Generic, Protocol, TypeVar
 
 
 class Pending(Protocol):
-    """A connection of any protocol."""
+    """The attributes that a pending connection needs, regardless of its protocol."""
 
     counted_bytes: int
 
@@ -22,13 +22,13 @@ PendingT = TypeVar("PendingT", bound=Pending)
 
 
 class PendingConnections(Generic[PendingT]):
-    """Connections with their deadlines and the bytes that they hold, by address."""
+    """The pending connections with their deadlines and memory use, grouped by client address."""
 
     def __init__(self) -> None:
         self.held_bytes = 0
         self._deadlines_s: dict[PendingT, float] = {}
-        self._addresses: dict[PendingT, str] = {}  # under which each is counted
-        # With their bytes; the one that has made no progress for the longest time is first.
+        self._addresses: dict[PendingT, str] = {}  # the address that each is counted under
+        # The memory use of each connection. The connection that has stalled the longest is first.
         self._by_address: dict[str, dict[PendingT, int]] = {}
         self._bytes_by_address: Counter[str] = Counter()
 
@@ -57,25 +57,29 @@ class PendingConnections(Generic[PendingT]):
             del self._by_address[address], self._bytes_by_address[address]
 
     def count(self, connection: PendingT) -> None:
-        """The connection has made progress: update its bytes. Its deadline stays."""
+        """Record that the connection made progress and update its size, keeping its deadline."""
         deadline_s = self._deadlines_s[connection]
         self.discard(connection)
         self.add(connection, deadline_s)
 
     def update_address(self, connection: PendingT) -> None:
-        """A balancer has named the client: if the connection is pending, it counts as theirs."""
+        """Count a pending connection under the client address that a load balancer reported."""
         if connection in self:
             self.count(connection)
 
     def overdue(self, now_s: float) -> list[PendingT]:
-        return [each for each, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]
+        return [
+            connection
+            for connection, deadline_s in self._deadlines_s.items()
+            if deadline_s <= now_s
+        ]
 
     def loser_by_count(self) -> PendingT:
-        """The connection to close if there are too many."""
-        most = max(self._by_address.values(), key=len)
-        return next(iter(most))
+        """Return the connection to evict when there are too many pending connections."""
+        largest_group = max(self._by_address.values(), key=len)
+        return next(iter(largest_group))
 
     def loser_by_bytes(self) -> PendingT:
-        """The connection to close if they hold too much."""
+        """Return the connection to evict when pending connections use too much memory."""
         ((address, _),) = self._bytes_by_address.most_common(1)
-        return next(each for each, size in self._by_address[address].items() if size)
+        return next(connection for connection, size in self._by_address[address].items() if size)

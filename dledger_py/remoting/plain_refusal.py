@@ -1,4 +1,4 @@
-"""The answer to a client that sends plain text where TLS is enforced."""
+"""Rejects a client that sends plaintext to a server that enforces TLS."""
 
 import socket
 from typing import Final
@@ -6,13 +6,16 @@ from typing import Final
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, RESPONSE, FrameError, Framer, encode_response
 
-REMARK: Final = "this server accepts only TLS: switch TLS on in the client"
-HEAD_BYTES_MAX: Final = 64 << 10  # the properties of a send take at most half of it
+REMARK: Final = "this server accepts only TLS: enable TLS in the client"
+HEAD_BYTES_MAX: Final = 64 << 10  # The properties of a send use at most half of this.
 
 
 class PlainRefusal:
-    """Answers the first request as soon as its header is there. The rest is read and dropped:
-    closing with unread bytes would reset the connection, and the client could lose the answer."""
+    """Sends an error response to the first request as soon as its header has arrived.
+
+    The remaining input is read and discarded. Closing the socket with unread data would reset the
+    connection, and the client could lose the response.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
@@ -20,7 +23,10 @@ class PlainRefusal:
         self._answered = False
 
     def read(self) -> bool:
-        """Returns False when it is time to close. **Raises** OSError."""
+        """Read from the socket, and return False when the connection should be closed.
+
+        **Raises** OSError if the socket fails.
+        """
         content = self._socket.recv(HEAD_BYTES_MAX)
         if self._answered or not content:
             return bool(content)

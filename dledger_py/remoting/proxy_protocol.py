@@ -1,11 +1,13 @@
-"""The PROXY protocol on accepted connections: who may send a header, and reading it.
+"""Reads PROXY protocol headers from accepted connections, and decides who may send them.
 
 Invariants:
-- Only a connection from `TrustedBalancers` is given to a `HeaderReader`, and only once.
-- The reader takes nothing after the header from the socket, so TLS and frames are read as on any
-  other connection.
+- A `HeaderReader` is used only for connections from `TrustedBalancers`, and only once per
+  connection.
+- The reader consumes nothing beyond the header, so TLS and frames are then read as on any other
+  connection.
 
-See also: the layout (`wire.proxy_header`), docs/operations/access-control.md.
+See also: `wire.proxy_header` defines the format, and docs/operations/access-control.md describes
+the setting.
 """
 
 import socket
@@ -18,8 +20,8 @@ import trio
 from dledger_py.remoting.wire.proxy_header import HEADER_BYTES_MAX, ProxyHeader, parse_header
 
 SETTING_DOC: Final = (
-    "IP addresses and networks of load balancers that may name a connection's client with the PROXY"
-    " protocol; every process at these addresses can claim any client address"
+    "IP addresses and networks of the load balancers that may report a client's address with "
+    "the PROXY protocol; any process at these addresses can claim any client address"
 )
 
 _IPV4_MAPPED: Final = IPv6Network("::ffff:0:0/96")
@@ -29,14 +31,17 @@ class TrustedBalancers:
     """The addresses in the setting `proxy_protocol_from`."""
 
     def __init__(self, entries: Sequence[str] = ()) -> None:
-        """**Raises** ValueError, naming the setting and the entry."""
+        """Parse the entries of the setting.
+
+        **Raises** ValueError if an entry is invalid. The message names the setting and the entry.
+        """
         self._networks = tuple(_parse_network(entry) for entry in entries)
 
     def __bool__(self) -> bool:
         return bool(self._networks)
 
     def __contains__(self, ip: str) -> bool:
-        """An IPv4 address must not be in its mapped form."""
+        """Check whether the address is trusted. IPv4 addresses must not be in IPv6-mapped form."""
         return any(ip_address(ip) in network for network in self._networks)
 
 
@@ -53,23 +58,28 @@ def _parse_network(entry: str) -> IPv4Network | IPv6Network:
         raise ValueError(f"proxy_protocol_from: {entry!r} is IPv4-mapped; write it as IPv4")
     if int(ip_address(address)) != int(network.network_address):
         raise ValueError(
-            f"proxy_protocol_from: {entry!r} is ambiguous; write {address} for the one address, or"
-            f" {network} for the whole network"
+            f"proxy_protocol_from: {entry!r} is ambiguous; write {address} for a single address, "
+            f"or {network} for the whole network"
         )
     return network
 
 
 class HeaderReader:
-    """Reads the header, if there is one, from a non-blocking socket."""
+    """Reads an optional PROXY protocol header from a non-blocking socket."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
         self.taken = b""
-        """What was read of an incomplete header. If the result is `NO_HEADER`, these bytes (three
-        at most) only resembled one, and are the start of the client's own data."""
+        """The bytes of an incomplete header that have been consumed so far. If the result is
+        `NO_HEADER`, these bytes (at most three) only resembled a header and are the start of the
+        client's data.
+        """
 
     def read_nowait(self) -> ProxyHeader | None:
-        """None until the header is complete. **Raises** ProxyHeaderError, OSError."""
+        """Return the header, or None if it is not complete yet.
+
+        **Raises** ProxyHeaderError if the header is malformed, and OSError if the connection fails.
+        """
         try:
             available = self._socket.recv(HEADER_BYTES_MAX, socket.MSG_PEEK)
         except BlockingIOError:
@@ -77,7 +87,7 @@ class HeaderReader:
         if not available:
             raise ConnectionAbortedError
         header = parse_header(self.taken + available)
-        if header is None:  # bytes that are left in the socket would keep it readable
+        if header is None:  # Consume the bytes, or the socket would stay readable.
             self.taken += self._socket.recv(len(available))
         elif header.size_bytes:
             self._socket.recv(header.size_bytes - len(self.taken))
@@ -85,7 +95,10 @@ class HeaderReader:
         return header
 
     async def read(self) -> ProxyHeader:
-        """Has no deadline of its own. **Raises** ProxyHeaderError, OSError."""
+        """Wait for the header and return it. The caller is responsible for a timeout.
+
+        **Raises** ProxyHeaderError if the header is malformed, and OSError if the connection fails.
+        """
         while True:
             await trio.lowlevel.wait_readable(self._socket)
             if (header := self.read_nowait()) is not None:

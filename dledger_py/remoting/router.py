@@ -1,4 +1,4 @@
-"""Maps a request class to the method that answers it.
+"""Maps each request class to the method that handles it.
 
     class Offsets:
         @handles(QueryMaxOffset)
@@ -6,24 +6,24 @@
             self, request: QueryMaxOffset, context: RequestContext
         ) -> Answer[OffsetReply]: ...
 
-A handler returns an `Answer`, or a `DeferredResponse` from `context.deferred()` that is completed
-later, or it raises `Refused`. An `async` handler gets a task of its own: it is for requests that
-wait for another client or for the disk, and costs too much for frequent ones.
+A handler returns an `Answer`, returns a `DeferredResponse` from `context.deferred()` to complete
+later, or raises `Refused`. Each call of an `async` handler runs in a separate task. This suits
+requests that wait for another client or for the disk, but is too expensive for frequent requests.
 
     class FastSends:
         @fast_path(RequestCode.SEND_MESSAGE_V2)
         def try_handle(self, connection: ResponseWriter, frame: Frame) -> bool: ...
 
-A fast path is tried before the handler of its code. It serves the common requests without an object
-for each message. For all others it returns False and changes nothing.
+A fast path is tried before the regular handler for its code. It serves common requests without
+creating an object per message. For any other request, it returns False and has no side effects.
 
 Invariants:
-- Routes are derived from the handlers; two methods for one class are an error at start.
-- A handler does not choose the result code of a refusal: it raises, and `refusal` encodes the
-  error.
-- A request gets at most one answer; a one-way request and a closed connection get none.
+- Routes are derived from the handlers. Two methods for the same class cause an error at startup.
+- A handler does not build error responses. It raises an exception, which `refusal` converts.
+- Each request gets at most one response. No response is sent for a one-way request or on a closed
+  connection.
 
-Answers are written to a `ResponseWriter`, which the server implements and tests replace.
+Responses are written to a `ResponseWriter`, which the server implements and tests can replace.
 """
 
 import inspect
@@ -61,14 +61,14 @@ TryHandleT = TypeVar("TryHandleT", bound=Callable[..., bool])
 
 
 class Refused(Exception):
-    """The request was not carried out; `code` and `remark` say why (definite).
+    """The request was definitely not executed. `code` and `remark` give the reason.
 
-    Servers derive one class per reason, with its code.
+    Servers define one subclass for each reason, with the appropriate code.
     """
 
     code: int = ResponseCode.SYSTEM_ERROR
     fields: ClassVar[Mapping[str, str]] = {}
-    """Header fields of the answer."""
+    """The header fields of the error response."""
 
     def __init__(self, remark: str = "", *, code: int | None = None) -> None:
         super().__init__(remark)
@@ -79,10 +79,10 @@ class Refused(Exception):
 
 @define(eq=False)
 class Answer(Generic[ReplyT]):
-    """A response: header fields, a body, a code.
+    """A response, consisting of header fields, a body and a code.
 
-    `rendered` replaces `header` on hot paths: the same fields as a JSON object with string values,
-    made from a template.
+    Hot paths set `rendered` instead of `header`. It contains the same fields as a JSON object with
+    string values, rendered from a template.
     """
 
     header: ReplyT = None  # type: ignore[assignment]  # no header is the usual case
@@ -93,11 +93,11 @@ class Answer(Generic[ReplyT]):
 
 
 class Connection(Protocol):
-    """A client's connection, as handlers see it. Handlers may keep soft state in `attributes`."""
+    """A handler's view of a client connection. Handlers may keep soft state in `attributes`."""
 
     id: int
     remote: tuple[str, int]
-    packed_remote: bytes  # as stored messages hold it
+    packed_remote: bytes  # in the format of stored messages
     local: tuple[str, int]
     closed: bool
     attributes: dict[str, Any]
@@ -109,33 +109,37 @@ class Connection(Protocol):
         *,
         on_reply: Callable[[Frame | None], None] | None = None,
     ) -> int:
-        """Send a request to the client: one-way, or with *on_reply*, which is called once with the
-        response, or with None if the connection ends first.
+        """Send a request to the client without blocking, and return its number for `forget`.
 
-        Never blocks. Nothing is sent, and *on_reply* gets None at once, if the connection is
-        closed, the client owes too many answers, or it does not read what it is sent. Returns the
-        number of the request, for `forget`.
+        The request is one-way unless *on_reply* is given. *on_reply* is called once, with the
+        response, or with None if the connection closes first.
+
+        If the connection is closed, or the client has too many outstanding requests or too much
+        unread data, nothing is sent and *on_reply* is called immediately with None.
         """
 
     def forget(self, number: int) -> None:
-        """Drop the callback of this request: its answer is not needed any more."""
+        """Discard the callback of a request whose response is not needed."""
 
     def on_close(self, callback: Callable[[], None]) -> None:
-        """Call *callback* once when the connection ends; at once if it has ended."""
+        """Call *callback* once when the connection closes, or immediately if it has closed."""
 
     def mark_authenticated(self) -> None:
-        """Lift the limits for clients that are not known yet."""
+        """Exempt the connection from the limits on unauthenticated connections."""
 
 
 class ResponseWriter(Connection, Protocol):
     """A connection to which responses can be written."""
 
     def respond(self, request_size: int, head: bytes, body: bytes) -> None:
-        """Queue a response (empty for a one-way request), and count the request as answered."""
+        """Queue a response (empty for a one-way request), and mark the request as complete."""
 
     def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
-        """Queue the joined responses to so many requests, which had *request_bytes* in all. They
-        leave with the next flush of the server, which the caller has to cause."""
+        """Queue the concatenated responses to several requests.
+
+        *request_bytes* is the total size of the requests. The responses are sent with the server's
+        next flush, which the caller must arrange.
+        """
 
 
 class RequestContext:
@@ -154,11 +158,11 @@ class RequestContext:
 
     @property
     def language(self) -> str:
-        """The name of a LanguageCode, or what the client wrote instead."""
+        """The name of the client's `LanguageCode`, or the unrecognised string that it sent."""
         return self.frame.language
 
     def deferred(self) -> "DeferredResponse[Any]":
-        """A response that the handler returns now and completes later."""
+        """Create a response that the handler can return immediately and complete later."""
         frame = self.frame
         return DeferredResponse(
             self.connection, frame.opaque, frame.flag, frame.serialization, frame.size
@@ -182,12 +186,12 @@ class DeferredResponse(Generic[ReplyT]):
 
     @property
     def abandoned(self) -> bool:
-        """Whether the connection has ended, so that the response will not be sent."""
+        """Whether the connection has closed, so that the response will not be sent."""
         return self._connection.closed
 
     def answer(self, answer: Answer[ReplyT]) -> None:
-        """Send the answer; it is dropped for a one-way request or a closed connection."""
-        assert not self.completed, "a request is answered once"
+        """Send the response. It is discarded if the request is one-way or the connection closed."""
+        assert not self.completed, "the request already has a response"
         self.completed = True
         if self._flag & ONE_WAY:
             self._connection.respond(self._size, b"", b"")
@@ -197,12 +201,12 @@ class DeferredResponse(Generic[ReplyT]):
         self._connection.respond(self._size, head, body)
 
     def refuse(self, error: Exception) -> None:
-        """Send the response that stands for *error*."""
+        """Send the error response that corresponds to *error*."""
         self.answer(refusal(error))
 
 
 def respond(connection: ResponseWriter, frame: Frame, answer: Answer[Any]) -> None:
-    """Answer *frame* at once, without a `DeferredResponse`."""
+    """Respond to *frame* immediately, without a `DeferredResponse`."""
     if frame.flag & ONE_WAY:
         connection.respond(frame.size, b"", b"")
         return
@@ -211,7 +215,7 @@ def respond(connection: ResponseWriter, frame: Frame, answer: Answer[Any]) -> No
 
 
 def render_head(answer: Answer[Any], opaque: int, serialization: int) -> bytes:
-    """The bytes of an answer that come before its body."""
+    """Encode the part of a response that precedes its body."""
     fields = answer.rendered
     if not fields and answer.header is not None:
         fields = render_fields(encode(answer.header))
@@ -221,7 +225,7 @@ def render_head(answer: Answer[Any], opaque: int, serialization: int) -> bytes:
 
 
 def refusal(error: BaseException) -> Answer[Any]:
-    """The response for an exception: `Refused` brings its code, all others are SYSTEM_ERROR."""
+    """Convert an exception to a response, using the code of a `Refused` or else SYSTEM_ERROR."""
     if isinstance(error, Refused):
         rendered = render_fields(dict(error.fields)) if error.fields else b""
         return Answer(code=error.code, remark=error.remark, rendered=rendered)
@@ -232,7 +236,7 @@ def refusal(error: BaseException) -> Answer[Any]:
 
 
 def not_supported(code: int) -> Answer[Any]:
-    """Java's answer to a code without a handler, including the leading blank."""
+    """Return the response to an unsupported code. The remark's leading space matches Java."""
     return Answer(
         code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
         remark=f" request type {code} not supported",
@@ -248,20 +252,24 @@ TryHandle = Callable[[ResponseWriter, Frame], bool]
 
 
 class BulkHandler(Protocol):
-    """A handler that takes requests straight from the received bytes, many in one call."""
+    """A handler that processes many requests in one call, directly from the received bytes."""
 
     bulk_codes: frozenset[int]
-    """It gets the bytes of a connection once that has brought a request of one of these codes."""
+    """The handler receives a connection's raw data once the connection has used one of these codes.
+    """
 
     def try_handle_bulk(
         self, connection: ResponseWriter, received: memoryview, requests_max: int
     ) -> tuple[int, int]:
-        """Handle frames from the start of *received*, up to the first one that it leaves to the
-        routes. Returns their number and their bytes; their answers come after this call."""
+        """Handle frames from the start of *received*, stopping at one that needs a regular route.
+
+        Return the number of frames and the number of bytes consumed. The responses are sent after
+        this call returns.
+        """
 
 
 def fast_path(code: RequestCode) -> Callable[[TryHandleT], TryHandleT]:
-    """Mark a method as the fast path of *code*. It returns True if it has handled the request."""
+    """Mark a method as the fast path for *code*. It returns True if it handles a request."""
 
     def mark(method: TryHandleT) -> TryHandleT:
         setattr(method, _FAST_PATH, code)
@@ -271,7 +279,7 @@ def fast_path(code: RequestCode) -> Callable[[TryHandleT], TryHandleT]:
 
 
 class _Mark(Protocol[ReplyT]):
-    """The type of `handles(...)`: it accepts only methods whose answers fit the request."""
+    """The type of the `handles(...)` decorator, which checks the method's response type."""
 
     @overload
     def __call__(self, method: Callable[P, Answer[ReplyT]], /) -> Callable[P, Answer[ReplyT]]: ...
@@ -290,9 +298,9 @@ class _Mark(Protocol[ReplyT]):
 
 
 def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
-    """Mark a method as the one that answers `request`.
+    """Mark a method as the handler for `request`.
 
-    Raises: TypeError if its first parameter is annotated with another class.
+    **Raises** TypeError if the method's request parameter is annotated with a different class.
     """
 
     def mark(method: Any) -> Any:
@@ -303,7 +311,10 @@ def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
         if isinstance(annotated, str):
             annotated = typing.get_type_hints(method).get(parameters[1].name)
         if annotated is not request:
-            raise TypeError(f"{method.__qualname__} handles {request.__name__}, takes {annotated}")
+            raise TypeError(
+                f"{method.__qualname__} handles {request.__name__}, but its parameter is "
+                f"annotated with {annotated}"
+            )
         setattr(method, _HANDLES, request)
         return method
 
@@ -312,7 +323,7 @@ def handles(request: type[Request[ReplyT]]) -> _Mark[ReplyT]:
 
 @frozen
 class Route:
-    """How requests of one code are decoded, and the method that answers them."""
+    """The decoder and the handler method for one request code."""
 
     request: type[Request[Any]]
     decode: Decode
@@ -322,18 +333,20 @@ class Route:
 
 @frozen
 class Routes:
-    """Routes by request code."""
+    """A server's routes, keyed by request code."""
 
     by_code: Mapping[int, Route] = field(factory=dict)
     fast_path: Mapping[int, TryHandle] = field(factory=dict)
     bulk: BulkHandler | None = None
     admit: Callable[[Connection, Frame], None] | None = None
-    """Sees each request before its handler, and may raise `Refused`; `bulk` checks by itself."""
+    """A check that runs before each handler and may raise `Refused`. The `bulk` handler does its
+    own checks.
+    """
 
     def answer(self, connection: ResponseWriter, frame: Frame) -> Awaitable[Any] | None:
-        """Dispatch one request. Returns None, or an awaitable that gives the answer.
+        """Dispatch a request. Return an awaitable for the response if the handler is async.
 
-        Raises: exceptions of a handler that are not refusals, after the client got SYSTEM_ERROR.
+        **Raises** any unexpected exception from the handler, after responding with SYSTEM_ERROR.
         """
         route = self.by_code.get(frame.code)
         try_handle = self.fast_path.get(frame.code)
@@ -358,20 +371,23 @@ class Routes:
             waiting: Awaitable[Any] = result
             return waiting
         else:
-            assert type(result) is DeferredResponse, f"{route.request.__name__} got {result!r}"
+            assert type(result) is DeferredResponse, (
+                f"the handler for {route.request.__name__} returned {result!r}"
+            )
         return None
 
 
 def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]] = ()) -> Routes:
-    """The routes to *handlers*, for every spelling of their requests.
+    """Build the routes to *handlers*, covering every code of the requests that they handle.
 
-    Raises: TypeError if two methods handle one class, or none handles one of *required*.
+    **Raises** TypeError if two methods handle the same class, or a class in *required* has no
+    handler.
     """
     methods: dict[type, Callable[[Any, RequestContext], Any]] = {}
     fast_paths: dict[int, TryHandle] = {}
     bulk = None
     for handler in handlers:
-        if hasattr(handler, "try_handle_bulk"):  # `isinstance` with a protocol is slow
+        if hasattr(handler, "try_handle_bulk"):  # `isinstance` is slow for protocols.
             bulk = cast(BulkHandler, handler)
         for name in _marked_names(cast(Hashable, type(handler))):
             code = getattr(getattr(type(handler), name, None), _FAST_PATH, None)
@@ -399,7 +415,9 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
     return Routes(table, fast_paths, bulk)
 
 
-@cache  # tests start a broker each
+@cache  # This speeds up the tests, which start many brokers.
 def _marked_names(kind: Hashable) -> tuple[str, ...]:
-    found = ((name, getattr(kind, name, None)) for name in dir(kind))
-    return tuple(name for name, it in found if hasattr(it, _HANDLES) or hasattr(it, _FAST_PATH))
+    attributes = ((name, getattr(kind, name, None)) for name in dir(kind))
+    return tuple(
+        name for name, value in attributes if hasattr(value, _HANDLES) or hasattr(value, _FAST_PATH)
+    )

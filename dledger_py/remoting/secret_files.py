@@ -1,4 +1,4 @@
-"""Files that hold secrets, and that other users of the machine must not be able to read."""
+"""Reads and creates secret files, which other local users must not be able to read."""
 
 import codecs
 import os
@@ -9,13 +9,17 @@ from typing import Final
 SIZE_MAX_BYTES: Final = 64 * 1024
 
 _ENCODINGS: Final = (
-    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # the first begins like UTF-16's mark
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # UTF-32 LE starts like UTF-16 LE.
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
 
 
 def read_secret_file(path: Path) -> str:
-    """Its text. **Raises** ValueError, with a message that quotes none of it."""
+    """Return the text of a secret file.
+
+    **Raises** ValueError if the file is unreadable, too large, not text, or accessible to other
+    users. The message never quotes the file.
+    """
     try:
         with path.open("rb") as file:
             _check_mode(path, os.fstat(file.fileno()))
@@ -29,24 +33,31 @@ def read_secret_file(path: Path) -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError:
         text = data.decode(encoding, "replace").replace("\ufffd", "\0")
-    if "\0" in text:  # UTF-16 without a byte-order mark is valid UTF-8
+    if "\0" in text:  # UTF-16 without a byte-order mark also decodes as UTF-8.
         line = len(text[: text.index("\0") + 1].splitlines())
         raise ValueError(f"{path}, line {line}: this is not UTF-8 text; save the file as UTF-8")
     return text
 
 
 def _check_mode(path: Path, status: os.stat_result) -> None:
-    """The group may read a file that root owns: Kubernetes and systemd provide secrets that way."""
+    """Reject a file that other users can access.
+
+    A file that root owns may be group-readable, because Kubernetes and systemd provide secrets that
+    way.
+    """
     mode = stat.S_IMODE(status.st_mode)
     if os.name == "posix" and mode & (0o037 if status.st_uid == 0 else 0o077):
         raise ValueError(
-            f"other users have access to {path} (mode {mode:o}): chmod 600 it, or mount a"
-            " Kubernetes secret with defaultMode 0440"
+            f"other users have access to {path} (mode {mode:o}); run chmod 600 on it, or mount "
+            "the Kubernetes secret with defaultMode 0440"
         )
 
 
 def create_secret_file(path: Path, text: str) -> None:
-    """Write a new file. **Raises** OSError, also if it exists."""
+    """Create a file that only its owner can access.
+
+    **Raises** OSError if the file already exists or cannot be written.
+    """
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(text.encode())
         file.flush()

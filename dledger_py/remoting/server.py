@@ -1,27 +1,29 @@
-"""The server: one task serves all sockets.
+"""The remoting server, in which one task serves all sockets.
 
-In one event-loop iteration it asks a private epoll set which sockets are ready, reads each of them
-once into one shared buffer, dispatches every complete frame synchronously, reports the end of the
-iteration (the broker then proposes as one batch what it has gathered), and sends each connection
-its answers in one send. So no message pays for a task switch, and batches form by themselves: the
-busier the sockets, the more one iteration brings.
+In each iteration, the task polls a private epoll set and reads each ready socket once into a shared
+buffer. It dispatches every complete frame synchronously and then reports the end of the iteration,
+at which point the broker proposes everything it has collected as one batch. Finally, it writes each
+connection's responses with a single send call. No message needs a task switch, and batches grow
+naturally as the sockets get busier.
 
-An iteration is bounded in work as well. Once it has taken ITERATION_NS, or while other connections
-wait, a connection continues in a later iteration, in the order of `fair_queue`: those that ask for
-little come before those that ask for much. The rest of large answers waits in the same way.
+The work in an iteration is bounded. After ITERATION_NS, or while other connections are waiting, a
+connection is deferred to a later iteration. `fair_queue` orders the deferred connections so that
+lightly loaded ones go first. The unsent part of a large response is deferred in the same way.
 
 Invariants:
-- Everything is bounded: see `ServerLimits`. A connection over its quota is paused, and the others
-  go on.
-- The memory that all connections hold is bounded too: see `memory_budget`.
-- Bytes that are not a frame close their connection, with one log line; the others are not affected.
-- Handlers run inside the iteration and must not block; `async` ones get a task of their own.
-- At most ITERATIONS_MAX iterations, or ITERATION_NS, pass before other tasks run.
-- Answers given between iterations (by a deadline, or another task) are sent by `flush`. A handler
-  may call it; otherwise a task does a moment later.
+- Every resource is bounded by `ServerLimits`. A connection that exceeds its quota is paused while
+  the others continue.
+- The total memory of all connections is bounded by `memory_budget`.
+- A connection that sends an invalid frame is closed with one log line. Other connections are not
+  affected.
+- Synchronous handlers run inside the iteration and must not block. Each call of an `async` handler
+  runs in a separate task.
+- Other tasks get to run after at most ITERATIONS_MAX iterations or ITERATION_NS.
+- `flush` sends the responses that a timer or another task completes between iterations. A handler
+  may call it directly. Otherwise, a background task calls it shortly afterwards.
 
-See also: `connections` (accepting and closing), `inbound` (the state of one connection),
-`handshakes` (the PROXY protocol and TLS).
+See also: `connections` accepts and closes connections, `inbound` keeps the state of each
+connection, and `handshakes` handles the PROXY protocol and TLS.
 """
 
 from collections import deque
@@ -55,20 +57,23 @@ __all__ = ["AddressUnavailable", "InboundConnection", "Server", "ServerLimits", 
 
 log = structlog.get_logger()
 
-RECEIVE_SIZE: Final = 512 * 1024  # one buffer for all; read per connection and iteration
-SEND_SIZE: Final = 1024 * 1024  # joined for one send; more would be copied for nothing
-SENDS_MAX: Final = 4  # per connection and flush; the rest waits for the socket's readiness
+RECEIVE_SIZE: Final = 512 * 1024  # the shared buffer, read once per connection and iteration
+SEND_SIZE: Final = 1024 * 1024  # the most bytes joined for one send, to avoid useless copying
+SENDS_MAX: Final = 4  # per connection and flush, before waiting for the socket to be writable
 READY_MAX: Final = 256  # sockets per iteration
 ITERATIONS_MAX: Final = 16
-ITERATION_NS: Final = 16_000_000  # then other tasks run: the log's, heartbeats, the clock
-QUEUED_NS: Final = 4_000_000  # the same, for connections in the queue
-SLICE_NS: Final = 250_000  # of one connection while others wait
-BULKY_BYTES: Final = 64 * 1024  # answers from this size on may have to wait for others to be sent
-SENDING_NS: Final = 3_000_000  # for those, in one flush
+ITERATION_NS: Final = 16_000_000  # the time before other tasks run (log, heartbeats, clock)
+QUEUED_NS: Final = 4_000_000  # the same limit for an iteration that serves the fair queue
+SLICE_NS: Final = 250_000  # the time slice of one connection while others are waiting
+BULKY_BYTES: Final = 64 * 1024  # Responses above this size may be sent after smaller ones.
+SENDING_NS: Final = 3_000_000  # the time that one flush may spend on those large responses
 
 
 class Server(ConnectionTable):
-    """Listens, reads, dispatches, sends. One instance runs once."""
+    """Accepts connections, dispatches their requests and sends the responses.
+
+    An instance can be run only once.
+    """
 
     def __init__(
         self,
@@ -83,8 +88,11 @@ class Server(ConnectionTable):
         authenticates: bool = False,
         proxy_protocol_from: Sequence[str] = (),
     ) -> None:
-        """Servers of one process share a `budget`. If it `authenticates`, a connection has the
-        limits for unauthenticated ones until a handler calls its `mark_authenticated`."""
+        """Create a server. All servers in a process should share one `budget`.
+
+        If `authenticates` is true, each connection is subject to the limits on unauthenticated
+        connections until a handler calls its `mark_authenticated` method.
+        """
         super().__init__(
             listen,
             limits or ServerLimits(),
@@ -100,15 +108,15 @@ class Server(ConnectionTable):
         self.allowed.update(self.limits, self._share_bytes)
         self._routes = routes
         self._bulk_codes = routes.bulk.bulk_codes if routes.bulk else frozenset()
-        self._on_iteration_end = on_iteration_end or _nothing
-        self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # pages come with their use
+        self._on_iteration_end = on_iteration_end or _do_nothing
+        self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # allocated on first use
         self._dirty: list[InboundConnection] = []
-        self._bulky: deque[InboundConnection] = deque()  # `dirty`, with much to send
+        self._bulky: deque[InboundConnection] = deque()  # dirty, with a lot of data to send
         self._clock = self._host.monotonic_ns
-        # The end of the iteration in processor time, and the clock time before which it need not
-        # be checked.
+        # The CPU time at which the iteration ends, and the clock time before which there is no need
+        # to check the CPU time.
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
-        self._yield_ns = 0  # when other tasks run at the latest
+        self._yield_ns = 0  # the deadline for yielding to other tasks
         self._in_iteration = False
         self._flushing = False
         self._wakeups = trio.lowlevel.ParkingLot()
@@ -118,9 +126,9 @@ class Server(ConnectionTable):
     async def run(
         self, task_status: trio.TaskStatus[tuple[tuple[str, int], ...]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled. Started with `addresses`, once every socket listens.
+        """Serve until cancelled, reporting `addresses` to `task_status` once all sockets listen.
 
-        Raises: AddressUnavailable, naming the address.
+        **Raises** AddressUnavailable if the server cannot listen on one of its addresses.
         """
         with closing(self._host.poller()) as epoll:
             self._epoll = epoll
@@ -129,7 +137,7 @@ class Server(ConnectionTable):
                 async with trio.open_nursery() as nursery:
                     self._nursery = nursery
                     nursery.start_soon(self._serve, epoll)
-                    nursery.start_soon(self._go_on_when_woken)
+                    nursery.start_soon(self._serve_deferred)
                     nursery.start_soon(self._sweep)
                     if self._tls is not None:
                         nursery.start_soon(self._tls.files.watch, self._host)
@@ -140,8 +148,10 @@ class Server(ConnectionTable):
                 self._close_all()
 
     def flush(self) -> None:
-        """Send the answers that wait. Never blocks: the rest of large answers is sent soon
-        after."""
+        """Send the queued responses without blocking.
+
+        Large responses that do not fit in this flush are completed shortly afterwards.
+        """
         if self._flushing or not (self._dirty or self._bulky or self._queue.waiting):
             return
         self._flushing = True
@@ -177,28 +187,33 @@ class Server(ConnectionTable):
             self._close_if_idle(connection)
 
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
-        """Look at this connection at the next flush: it has something to send, or may be
-        resumed. With `wake`, a task flushes soon."""
+        """Schedule a connection that has data to send, or can be resumed, for the next flush.
+
+        If `wake` is true, a background task flushes shortly afterwards.
+        """
         connection.dirty = True
         self._dirty.append(connection)
         if wake and len(self._dirty) == 1 and not self._in_iteration and not self._flushing:
             self._wakeups.unpark()
 
     def establish(self, connection: InboundConnection) -> None:
-        """Serve the frames of a connection that `Handshakes` is done with."""
+        """Start serving a connection once `Handshakes` has finished with it."""
         self._established[connection.socket.fileno()] = connection
-        if connection.tls is not None and connection.tls.has_unread:  # epoll cannot know
+        if connection.tls is not None and connection.tls.has_unread:  # invisible to epoll
             self._pause(connection, queued=True)
             self._wakeups.unpark()
 
     def use_routes(self, routes: Routes) -> None:
-        """Serve all further requests with these routes."""
+        """Use these routes for all subsequent requests."""
         self._routes = routes
 
     def statistics(self) -> ServerStatistics:
         return ServerStatistics(
             connections=len(self._connections),
-            paused=sum(each.paused and not each.queued for each in self._established.values()),
+            paused=sum(
+                connection.paused and not connection.queued
+                for connection in self._established.values()
+            ),
             accepted=self._accepted,
             turned_away=self._turned_away,
             requests=self._requests,
@@ -229,9 +244,8 @@ class Server(ConnectionTable):
                 iterations = 0
                 await trio.lowlevel.checkpoint()
 
-    async def _go_on_when_woken(self) -> None:
-        """Serve the connections that wait in the queue, and send answers given between
-        iterations."""
+    async def _serve_deferred(self) -> None:
+        """Serve the fair queue, and send the responses that are completed between iterations."""
         while True:
             if self._queue.waiting:
                 self._iterate(())
@@ -243,7 +257,7 @@ class Server(ConnectionTable):
                 await self._wakeups.park()
 
     async def _sweep(self) -> None:
-        """Close idle and overdue connections, and accept again if descriptors had run out."""
+        """Close idle and timed-out connections, and resume accepting if it was paused."""
         tick_s = min(1.0, self.limits.idle_timeout_s / 12)
         ticks_max = round(self.limits.idle_timeout_s / tick_s)
         while True:
@@ -255,10 +269,10 @@ class Server(ConnectionTable):
             self._close_overdue()
             self._accept_again()
 
-    async def _answer_later(
+    async def _respond_later(
         self, connection: InboundConnection, frame: Frame, answer: Awaitable[Any]
     ) -> None:
-        """Wait for an async handler, and send its answer."""
+        """Wait for an async handler, and send its response."""
         try:
             result = await answer
         except FailStop:
@@ -274,7 +288,7 @@ class Server(ConnectionTable):
     # --- one iteration -------------------------------------------------------------------------
 
     def _iterate(self, ready: Sequence[tuple[int, int]]) -> None:
-        """Serve the sockets that are ready; if none are given, the connections in the queue."""
+        """Serve the ready sockets, or the connections in the fair queue if `ready` is empty."""
         self._in_iteration = True
         try:
             limit_ns = ITERATION_NS if ready else QUEUED_NS
@@ -290,8 +304,11 @@ class Server(ConnectionTable):
         self.flush()
 
     def _iteration_is_over(self) -> bool:
-        """Whether the time of this iteration is used up. Processor time decides: on a busy machine
-        other processes run in between, and that should not make batches smaller."""
+        """Check whether this iteration has used up its time.
+
+        The limit is in CPU time, so batches do not shrink when other processes preempt this one on
+        a busy machine.
+        """
         return (
             self._clock() >= self._iteration_checks_from_ns
             and self._host.cpu_ns() >= self._iteration_until_ns
@@ -308,7 +325,7 @@ class Server(ConnectionTable):
                     self._accept(self._listeners[fd])
                 elif self._handshakes is not None and fd in self._connections:
                     self._handshakes.on_ready(self._connections[fd])
-                    self._yield_ns = 0  # requests in work do not wait for more new connections
+                    self._yield_ns = 0  # Yield, so that handshakes do not delay requests.
                 continue
             if events & WRITABLE:
                 self._unblock(connection)
@@ -327,20 +344,19 @@ class Server(ConnectionTable):
                 self._serve_connection(connection)
 
     def _serve_connection(self, connection: InboundConnection) -> None:
-        """Serve the frames that the connection has waiting, or else what its socket has, for a
-        limited time."""
+        """Serve the connection's backlog, or read from its socket, for a limited time."""
         contended = bool(self._queue.waiting)
         is_over = self._iteration_is_over
         if contended:
-            began_ns = self._host.cpu_ns()
-            self._slice_until_ns = began_ns + SLICE_NS
+            started_ns = self._host.cpu_ns()
+            self._slice_until_ns = started_ns + SLICE_NS
             is_over = self._slice_is_over
         if connection.backlog:
             self._serve_backlog(connection, is_over)
         else:
             self._read(connection, is_over)
         if contended:
-            self._queue.charge(connection, self._host.cpu_ns() - began_ns)
+            self._queue.charge(connection, self._host.cpu_ns() - started_ns)
         else:
             self._queue.forgive(connection)
         if connection.counted_bytes or connection.holds_something():
@@ -359,7 +375,7 @@ class Server(ConnectionTable):
             self.close(connection, f"TLS: {error}", broken=True)
             return
         except OSError as error:
-            self.close(connection, f"broken: {error.strerror}")
+            self.close(connection, f"socket error: {error.strerror}")
             return
         if not size:
             self._finish(connection)
@@ -374,15 +390,17 @@ class Server(ConnectionTable):
     def _serve_in_parts(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]
     ) -> None:
-        """The routes get single frames while the bulk handler takes those in between. Once that
-        takes nothing, they get all the rest."""
+        """Pass frames to the bulk handler, and dispatch each frame that it declines separately.
+
+        Once the bulk handler accepts nothing, all the remaining frames are dispatched normally.
+        """
         framer = connection.framer
         if framer.pending_bytes:
             first = received[: framer.first_frame_bytes(received)]
             received = received[len(first) :]
-            whole = framer.take_completed(first)
-            if whole is None or not self._serve_bulk(connection, whole):
-                self._frame_and_dispatch(connection, whole or first, is_over)
+            completed = framer.take_completed(first)
+            if completed is None or not self._serve_bulk(connection, completed):
+                self._frame_and_dispatch(connection, completed or first, is_over)
         while received and not connection.closed:
             used = 0 if framer.pending_bytes else self._serve_bulk(connection, received)
             if used == len(received):
@@ -393,8 +411,10 @@ class Server(ConnectionTable):
             received = received[framed:]
 
     def _serve_bulk(self, connection: InboundConnection, received: memoryview) -> int:
-        """Offer the bytes to the bulk handler, within the connection's limits. Returns how many it
-        took."""
+        """Offer data to the bulk handler within the connection's limits.
+
+        Return the number of bytes that it consumed.
+        """
         bulk, allowed = self._routes.bulk, self.allowed
         if bulk is None or self._overloaded or connection.backlog or connection.is_full():
             return 0
@@ -404,7 +424,7 @@ class Server(ConnectionTable):
                 received[: allowed.unanswered_bytes - connection.unanswered_bytes],
                 allowed.unanswered - connection.unanswered,
             )
-        except Exception:  # which frames it took is unknown, so the connection cannot go on
+        except Exception:  # It is unknown which frames were consumed, so the stream is unusable.
             log.exception("remoting.bulk_handler_failed", conn=connection.id, peer=connection.peer)
             self.close(connection, "a handler failed", broken=True)
             return len(received)
@@ -429,8 +449,7 @@ class Server(ConnectionTable):
     def _dispatch(
         self, connection: InboundConnection, frames: list[Frame], is_over: Callable[[], bool]
     ) -> None:
-        """Serve *frames*. Keep those that remain when the connection is full or its time is
-        over."""
+        """Serve *frames*, deferring the rest once the connection is full or out of time."""
         self._requests += len(frames)
         if frames and not connection.unauthenticated:
             connection.slot.used = True
@@ -441,7 +460,7 @@ class Server(ConnectionTable):
             self._serve_one(connection, frame)
             if connection.out_bytes > BULKY_BYTES and not self._queue.waiting:
                 self._count(connection)
-                self._send(connection)  # the client reads it while the next answer is made
+                self._send(connection)  # The client can read while the next response is built.
                 if connection.closed:
                     return
 
@@ -452,8 +471,11 @@ class Server(ConnectionTable):
                 return
 
     def _pause(self, connection: InboundConnection, *, queued: bool) -> None:
-        """Do not read from the connection until it is relieved or, if queued, until the queue comes
-        to it."""
+        """Stop reading from the connection.
+
+        If `queued` is true, reading resumes on its turn in the fair queue. Otherwise, it resumes
+        once the connection is below half of its limits.
+        """
         if connection.closed:
             return
         if queued:
@@ -463,7 +485,7 @@ class Server(ConnectionTable):
             self.watch(connection)
 
     def _resume(self, connection: InboundConnection) -> None:
-        """Serve the connection again: the frames it has waiting, or what its socket will have."""
+        """Resume a paused connection, serving its backlog before reading from its socket."""
         if connection.closed:
             return
         if connection.backlog:
@@ -495,12 +517,12 @@ class Server(ConnectionTable):
             return
         if waiting is not None:
             assert self._nursery is not None
-            self._nursery.start_soon(self._answer_later, connection, frame, waiting)
+            self._nursery.start_soon(self._respond_later, connection, frame, waiting)
 
     def _count(self, connection: InboundConnection) -> None:
-        """Update the memory budget, which may change how much each connection may hold."""
+        """Charge the connection to the memory budget, and update the per-connection limits."""
         budget = self.budget
-        if not connection.closed or connection.out:  # or else it is released, and holds nothing
+        if not connection.closed or connection.out:  # Otherwise it has already been released.
             before = connection.counted_bytes
             budget.count(connection)
             if connection.counted_bytes != before:
@@ -515,16 +537,18 @@ class Server(ConnectionTable):
             self.allowed.update(self.limits, budget.share_bytes)
 
     def _make_room(self) -> None:
-        """Close the connections that hold the most memory for the longest time."""
+        """Close the connections that have used the most memory for the longest time."""
         now_ns = self._clock()
-        holders = ((each, each.stalled_s(now_ns)) for each in self._connections.values())
+        holders = (
+            (connection, connection.stalled_s(now_ns)) for connection in self._connections.values()
+        )
         for connection in self.budget.losers(holders):
-            self.close(connection, "holds too much memory for too long", broken=True)
+            self.close(connection, "the client used too much memory for too long", broken=True)
 
     # --- sending -------------------------------------------------------------------------------
 
     def _send(self, connection: InboundConnection) -> None:
-        """Offer the socket what waits. What it does not accept waits until it is writable."""
+        """Write queued data to the socket, leaving the remainder until the socket is writable."""
         out = connection.out
         sends = 0
         while out and not connection.blocked:
@@ -534,7 +558,7 @@ class Server(ConnectionTable):
             except (BlockingIOError, InterruptedError):
                 sent = 0
             except OSError as error:
-                self.close(connection, f"broken: {error.strerror}")
+                self.close(connection, f"socket error: {error.strerror}")
                 return
             connection.out_bytes -= sent
             self._sent_bytes += sent
@@ -547,7 +571,7 @@ class Server(ConnectionTable):
                 connection.blocked = True
                 self.watch(connection)
         if connection.out_bytes > self.limits.out_bytes_fatal:
-            self.close(connection, "reads too slowly", broken=True)
+            self.close(connection, "the client reads too slowly", broken=True)
         elif connection.closed and not out:
             self._release(connection)
 
@@ -560,7 +584,7 @@ class Server(ConnectionTable):
     # --- closing -------------------------------------------------------------------------------
 
     def _finish(self, connection: InboundConnection) -> None:
-        """The client sends no more. It still gets the answers that are ready, then it is closed."""
+        """Handle the end of the client's input: send the queued responses, then close."""
         if connection.out:
             self._end(connection, "closed by peer", broken=False)
             self.watch(connection)
@@ -570,7 +594,7 @@ class Server(ConnectionTable):
             self.close(connection, "closed by peer")
 
     def _close_all(self) -> None:
-        """Send the last answers, then close everything. The epoll set is still open."""
+        """Send the remaining responses and close all sockets. The epoll set must still be open."""
         self.flush()
         while self._bulky:
             self._send_bulky(0)
@@ -579,5 +603,5 @@ class Server(ConnectionTable):
         self.close_listeners()
 
 
-def _nothing() -> None:
-    """The default for `on_iteration_end`."""
+def _do_nothing() -> None:
+    """Do nothing. This is the default for `on_iteration_end`."""

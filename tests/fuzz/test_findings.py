@@ -24,7 +24,7 @@ def test_a_retry_policy_that_would_be_too_deep_to_write_is_refused() -> None:
     body = b'{"groupName":"g","groupRetryPolicy":{"a":%b}}'
 
     assert "a" in decode_body(GroupConfig, body % nested(NESTING_MAX)).group_retry_policy
-    with pytest.raises(MalformedBody, match=r"groupRetryPolicy\[a\]: nested more than 32 levels"):
+    with pytest.raises(MalformedBody, match=r"groupRetryPolicy\[a\] is nested more than 32 levels"):
         decode_body(GroupConfig, body % nested(NESTING_MAX + 1))
 
 

@@ -14,7 +14,7 @@ def registration(topic: bytes) -> bytes:
 
 
 def test_a_queue_count_that_clients_cannot_read_is_refused() -> None:
-    with pytest.raises(MalformedBody, match="readQueueNums: 99999999999 does not fit into 32 bits"):
+    with pytest.raises(MalformedBody, match="readQueueNums: 99999999999 does not fit in 32 bits"):
         decode_registration(registration(b"T 99999999999 4 6 SINGLE_TAG"))
 
 

@@ -160,9 +160,9 @@ def framed(header: bytes, *, kind: int = JSON) -> bytes:
     [
         (struct.pack(">II", 2**31 - 1, 8), "at most 16777216"),
         (struct.pack(">II", 2**32 - 1, 8), "at most 16777216"),  # a negative length
-        (struct.pack(">II", FRAME_SIZE_MAX - 3, 8), "frame of 16777217 bytes"),
-        (struct.pack(">II", 0, 0), "header of 0 bytes in a frame of 0"),
-        (struct.pack(">II", 100, 97), "header of 97 bytes in a frame of 100"),
+        (struct.pack(">II", FRAME_SIZE_MAX - 3, 8), "frame has 16777217 bytes"),
+        (struct.pack(">II", 0, 0), "header of 0 bytes does not fit in a frame of length 0"),
+        (struct.pack(">II", 100, 97), "header of 97 bytes does not fit in a frame of length 100"),
         (b"\x16\x03\x01\x02\x00\x01\x00\x01", "TLS"),
         (b"PROXY TCP4 10.0.0.1", "PROXY protocol"),
         (b"GET / HTTP/1.1\r\n\r\n", "at most"),
@@ -175,7 +175,10 @@ def framed(header: bytes, *, kind: int = JSON) -> bytes:
         (framed(b'{"remark":"\\ud800"}'), "not JSON"),
         (framed(b'{"x":' + b"[" * 50_000), "not JSON"),
         (framed(b'{"code":null,"x":' + b"[" * 50_000), "not JSON"),
-        (framed(b'{"opaque":2147483648}'), "member opaque is '2147483648'"),
+        (
+            framed(b'{"opaque":2147483648}'),
+            "member opaque must be a 32-bit integer, not '2147483648'",
+        ),
         (framed(b'{"code":true}'), "member code"),
         (framed(b'{"code":1.5}'), "member code"),
         (framed(b'{"extFields":[]}'), "extFields"),

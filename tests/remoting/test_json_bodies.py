@@ -228,13 +228,13 @@ def test_what_is_no_json_is_refused(body: bytes) -> None:
 @pytest.mark.parametrize(
     "body, complaint",
     [
-        (b"[]", "TopicConfig: an object"),
-        (b"{}", "TopicConfig.topicName: missing"),
+        (b"[]", "TopicConfig must be an object"),
+        (b"{}", "TopicConfig.topicName is missing"),
         (b'{"topicName":"T","perm":"x"}', "TopicConfig.perm: 'x' is not an integer"),
         (b'{"topicName":"T","perm":1.5}', "TopicConfig.perm: 1.5 is not an integer"),
-        (b'{"topicName":"T","perm":9223372036854775808}', "does not fit into 64 bits"),
+        (b'{"topicName":"T","perm":9223372036854775808}', "does not fit in 64 bits"),
         (b'{"topicName":"T","topicSysFlag":2147483648}', "topicSysFlag: .* 32 bits"),
-        (b'{"topicName":"T","attributes":[]}', "TopicConfig.attributes: an object"),
+        (b'{"topicName":"T","attributes":[]}', "TopicConfig.attributes must be an object"),
     ],
 )
 def test_a_bad_member_is_named(body: bytes, complaint: str) -> None:
@@ -278,7 +278,7 @@ def test_repairing_makes_little_more_of_it_or_refuses(text: str) -> None:
 def test_an_object_as_a_key_within_a_key_is_refused() -> None:
     depth = 40  # quoted again and again, its 160 bytes would be 2^40
     body = b"{" * depth + b'"a":1' + b"}:1" * (depth - 1) + b"}"
-    with pytest.raises(MalformedBody, match="a key within a key"):
+    with pytest.raises(MalformedBody, match="map key contains another such key"):
         parse(body)
     assert {'{"a":{"b":1}}': 1} == parse(b'{{"a":{"b":1}}:1}')
 
@@ -478,11 +478,11 @@ def test_a_truncated_registration_is_refused(size: int) -> None:
 def test_a_compressed_registration_cannot_fill_the_memory() -> None:
     bomb = zlib.compress(bytes(INFLATED_SIZE_MAX + 1), 9)
 
-    with pytest.raises(MalformedBody, match="inflates beyond"):
+    with pytest.raises(MalformedBody, match="larger than 16777216 bytes when decompressed"):
         decode_registration(bomb)
     with pytest.raises(MalformedBody, match="zlib"):
         decode_registration(b"\x78\x9cnonsense")
-    with pytest.raises(MalformedBody, match="cut off"):
+    with pytest.raises(MalformedBody, match="is truncated"):
         decode_registration(zlib.compress(INFLATED)[:-6])
 
 

@@ -372,12 +372,12 @@ def test_properties_come_back_equal(given_properties: dict[str, str]) -> None:
 
 
 def test_a_separator_inside_a_property_is_refused() -> None:
-    with pytest.raises(ValueError, match="0x01 and 0x02"):
+    with pytest.raises(ValueError, match="0x01 or 0x02"):
         properties.encode({"A": "b\x02c"})
 
 
 def test_a_batch_item_whose_body_ends_before_it_begins_is_malformed() -> None:
     """What stands there looks like the size of its properties."""
     item = struct.pack(">iHHiii", 40, 34, 0, 0, 0, -16) + bytes(20)
-    with pytest.raises(MalformedRecord, match="body of -16 bytes in 40"):
+    with pytest.raises(MalformedRecord, match="has 40 bytes, but declares a body of -16 bytes"):
         split_batch_body(item)

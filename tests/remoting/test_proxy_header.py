@@ -61,8 +61,8 @@ MALFORMED = [
     (v1(IPV6[0], BALANCER), "not valid for TCP6"),
     (raw_v2(0x31, 0x11, bytes(12)), "command are 0x31"),
     (raw_v2(0x22, 0x11, bytes(12)), "command are 0x22"),
-    (raw_v2(0x21, 0x41, bytes(12)), "0x41 do not exist"),
-    (raw_v2(0x21, 0x13, bytes(12)), "0x13 do not exist"),
+    (raw_v2(0x21, 0x41, bytes(12)), "0x41 are unknown"),
+    (raw_v2(0x21, 0x13, bytes(12)), "0x13 are unknown"),
     (raw_v2(0x21, 0x21, bytes(12)) + bytes(100), "12 bytes for addresses that need 36"),
     (raw_v2(0x20, 0x00, bytes(HEADER_BYTES_MAX - 15))[:16], "longer than 4096 bytes"),
 ]
@@ -99,7 +99,7 @@ def test_a_bad_entry_of_the_setting_is_refused_with_advice(config):
         "balancer.example": "host names and ports are not allowed",
         "192.0.2.7:80": "host names and ports are not allowed",
         "192.0.2.0/33": "such as 10.0.0.7",
-        "192.0.2.7/24": "write 192.0.2.7 for the one address, or 192.0.2.0/24 for the whole",
+        "192.0.2.7/24": "write 192.0.2.7 for a single address, or 192.0.2.0/24 for the whole",
         "::ffff:192.0.2.7": "write it as IPv4",
     }.items():
         with pytest.raises(ValueError, match=f"proxy_protocol_from: '{entry}' .*{advice}"):

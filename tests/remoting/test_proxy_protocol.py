@@ -172,8 +172,8 @@ async def test_a_slow_header_has_a_deadline_and_a_silent_client_only_if_tls_is_e
             served.server._close_overdue()
         await slow.hear_end()
 
-        silent = 2 * ["no TLS handshake in time"] if mode == "enforcing" else []
-        assert [*silent, "no complete PROXY protocol header in time"] == reasons(logs)
+        silent = 2 * ["timed out waiting for the TLS handshake"] if mode == "enforcing" else []
+        assert [*silent, "timed out waiting for a complete PROXY protocol header"] == reasons(logs)
 
 
 async def test_incomplete_headers_are_limited_in_number(serve):
@@ -220,4 +220,4 @@ async def test_an_abandoned_handshake_is_a_warning_unless_it_is_the_balancers_ow
                 await client.stream.aclose()
             await until(lambda: not served.connections())
 
-        assert ["TLS: left in the handshake"] == reasons(logs)
+        assert ["TLS: the client disconnected during the handshake"] == reasons(logs)

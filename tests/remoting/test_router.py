@@ -188,7 +188,7 @@ def test_a_later_answer_comes_later(code: int) -> None:
     (response,) = writer.responses
     assert (response.opaque, response.fields["queueOffset"]) == (5, "9")
     assert writer.completed_bytes == [100]
-    with pytest.raises(AssertionError, match="once"):
+    with pytest.raises(AssertionError, match="already has a response"):
         handler.waiting[0].refuse(TopicGone())
 
 
@@ -250,7 +250,9 @@ def test_a_required_request_must_be_handled() -> None:
 
 
 def test_a_method_takes_the_request_it_handles() -> None:
-    with pytest.raises(TypeError, match="handles GetMinOffset, takes"):
+    with pytest.raises(
+        TypeError, match="handles GetMinOffset, but its parameter is annotated with"
+    ):
 
         @handles(GetMinOffset)
         def wrong(self: Any, request: GetMaxOffset, context: RequestContext) -> Answer[OffsetReply]:

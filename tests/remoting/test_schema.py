@@ -136,7 +136,9 @@ def test_a_request_knows_its_reply() -> None:
 
 
 def test_a_code_belongs_to_one_class() -> None:
-    with pytest.raises(TypeError, match="code 30 is GetMaxOffset already, not Another"):
+    with pytest.raises(
+        TypeError, match="code 30 is already registered for GetMaxOffset, so Another"
+    ):
 
         @frozen(kw_only=True)
         class Another(Request[None]):
@@ -144,7 +146,7 @@ def test_a_code_belongs_to_one_class() -> None:
 
 
 def test_a_request_says_what_answers_it() -> None:
-    with pytest.raises(TypeError, match="does not say"):
+    with pytest.raises(TypeError, match="must derive from Request"):
 
         @frozen(kw_only=True)
         class Silent(Request):  # type: ignore[type-arg]

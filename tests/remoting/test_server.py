@@ -512,7 +512,7 @@ async def test_a_reader_far_too_slow_is_given_up() -> None:
                 deferred.answer(Answer(body=bytes(256 * 1024)))
             await until(lambda: served.connections() == 1)
 
-        assert [line["reason"] for line in logs] == ["reads too slowly"]
+        assert [line["reason"] for line in logs] == ["the client reads too slowly"]
         await other.works()
 
 
@@ -527,7 +527,7 @@ async def test_incomplete_frames_of_all_connections_are_bounded() -> None:
                 await client.say(large_prefix, bytes(100_000))
             await until(lambda: served.connections() < 5)
 
-        assert {line["reason"] for line in logs} == {"holds too much memory for too long"}
+        assert {line["reason"] for line in logs} == {"the client used too much memory for too long"}
         assert budget.used_bytes <= 300_000
         await other.works()
 
@@ -579,7 +579,7 @@ async def test_requests_are_refused_while_those_in_work_take_all_memory() -> Non
         await other.works()
 
         assert refused.code == 2
-        assert "client_memory_bytes is 200000: try again later" in str(refused.remark)
+        assert "client_memory_bytes is 200000; try again later" in str(refused.remark)
         for deferred in served.handler.waiting:
             complete(deferred)
         await until(lambda: not budget.exceeded)

@@ -309,7 +309,7 @@ async def test_refusals_are_logged_a_few_times_a_minute(serve, host):
             served.server._close_overdue()
             await refused("127.0.0.1")
 
-    assert ["plain text, and tls.mode is enforcing"] * 5 == reasons(logs)
+    assert ["the client did not use TLS, but tls.mode is enforcing"] * 5 == reasons(logs)
     assert [7] == [each["closed_connections"] for each in logs if "closed_connections" in each]
 
 

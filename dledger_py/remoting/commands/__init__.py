@@ -1,1 +1,1 @@
-"""The vocabulary: one attrs class per request and reply, one pure module per JSON body."""
+"""The protocol's requests, responses and JSON bodies as attrs classes, grouped by subject."""

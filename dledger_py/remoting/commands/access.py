@@ -1,4 +1,4 @@
-"""Users and their policies, as RocketMQ's ACL 2.0 manages them."""
+"""Requests that manage users and their policies, as in RocketMQ's ACL 2.0."""
 
 from attrs import field, frozen
 
@@ -8,31 +8,31 @@ from dledger_py.remoting.wire.schema import Reply, Request
 
 @frozen(kw_only=True)
 class UserInfo:
-    """A user. An update keeps what is left out; no answer holds the password."""
+    """A user. An update leaves omitted fields unchanged. Responses never contain the password."""
 
     username: str | None = None
     password: str | None = field(default=None, repr=False)
     user_type: str | None = None
-    """Super or Normal."""
+    """Either `Super` or `Normal`."""
     user_status: str | None = None
-    """enable or disable."""
+    """Either `enable` or `disable`."""
 
 
 @frozen(kw_only=True)
 class PolicyEntryInfo:
-    """Allows or denies actions on a resource, such as Pub on `Topic:orders*`."""
+    """A rule that allows or denies actions on a resource, such as Pub on `Topic:orders*`."""
 
     resource: str
     actions: tuple[str, ...] = ()
     source_ips: tuple[str, ...] = ()
-    """Addresses and networks from which it applies; none: from all."""
+    """The source addresses and networks that the rule applies to. If empty, it applies to all."""
     decision: str = ""
-    """Allow or Deny."""
+    """Either `Allow` or `Deny`."""
 
 
 @frozen(kw_only=True)
 class PolicyInfo:
-    """The Custom entries of a user, or the Default ones that count where those say nothing."""
+    """A user's Custom entries, or the Default entries that apply if no Custom entry matches."""
 
     policy_type: str = "Custom"
     entries: tuple[PolicyEntryInfo, ...] = ()
@@ -48,7 +48,7 @@ class AclInfo:
 
 @frozen(kw_only=True)
 class CreateUser(Request[None]):
-    """Create a user; body: UserInfo. Code 3001."""
+    """Create a user. The request body is a `UserInfo`. Code 3001."""
 
     code = RequestCode.AUTH_CREATE_USER
     username: str = ""
@@ -56,7 +56,7 @@ class CreateUser(Request[None]):
 
 @frozen(kw_only=True)
 class UpdateUser(Request[None]):
-    """Change a user; body: UserInfo. Code 3002."""
+    """Update a user. The request body is a `UserInfo`. Code 3002."""
 
     code = RequestCode.AUTH_UPDATE_USER
     username: str = ""
@@ -64,7 +64,7 @@ class UpdateUser(Request[None]):
 
 @frozen(kw_only=True)
 class DeleteUser(Request[None]):
-    """Delete a user with its policies. Code 3003."""
+    """Delete a user and the user's policies. Code 3003."""
 
     code = RequestCode.AUTH_DELETE_USER
     username: str = ""
@@ -72,7 +72,9 @@ class DeleteUser(Request[None]):
 
 @frozen(kw_only=True)
 class GetUser(Request[None]):
-    """A user as UserInfo, or no body. Code 3004."""
+    """Get a user. The response body is a `UserInfo`, or empty if the user does not exist. Code
+    3004.
+    """
 
     code = RequestCode.AUTH_GET_USER
     username: str = ""
@@ -80,7 +82,9 @@ class GetUser(Request[None]):
 
 @frozen(kw_only=True)
 class ListUsers(Request[None]):
-    """The users whose names contain `filter`: an array of UserInfo. Code 3005."""
+    """List the users whose names contain `filter`. The response body is an array of `UserInfo`.
+    Code 3005.
+    """
 
     code = RequestCode.AUTH_LIST_USER
     filter: str = ""
@@ -88,7 +92,9 @@ class ListUsers(Request[None]):
 
 @frozen(kw_only=True)
 class CreateAcl(Request[None]):
-    """Add entries, or replace those of the same resources; body: AclInfo. Code 3006."""
+    """Add policy entries, replacing any existing entries for the same resources. The request body
+    is an `AclInfo`. Code 3006.
+    """
 
     code = RequestCode.AUTH_CREATE_ACL
     subject: str = ""
@@ -96,7 +102,7 @@ class CreateAcl(Request[None]):
 
 @frozen(kw_only=True)
 class UpdateAcl(Request[None]):
-    """The same as CreateAcl. Code 3007."""
+    """Add or replace policy entries, exactly as `CreateAcl` does. Code 3007."""
 
     code = RequestCode.AUTH_UPDATE_ACL
     subject: str = ""
@@ -104,7 +110,7 @@ class UpdateAcl(Request[None]):
 
 @frozen(kw_only=True)
 class DeleteAcl(Request[None]):
-    """Delete the entry of a resource, or all policies of a user. Code 3008."""
+    """Delete a user's policy entry for one resource, or all of the user's policies. Code 3008."""
 
     code = RequestCode.AUTH_DELETE_ACL
     subject: str = ""
@@ -114,7 +120,9 @@ class DeleteAcl(Request[None]):
 
 @frozen(kw_only=True)
 class GetAcl(Request[None]):
-    """The policies of a user as AclInfo, or no body. Code 3009."""
+    """Get a user's policies. The response body is an `AclInfo`, or empty if there are none. Code
+    3009.
+    """
 
     code = RequestCode.AUTH_GET_ACL
     subject: str = ""
@@ -122,7 +130,9 @@ class GetAcl(Request[None]):
 
 @frozen(kw_only=True)
 class ListAcls(Request[None]):
-    """The policies that contain both filters: an array of AclInfo. Code 3010."""
+    """List the policies that match both substring filters. The response body is an array of
+    `AclInfo`. Code 3010.
+    """
 
     code = RequestCode.AUTH_LIST_ACL
     subject_filter: str = ""
@@ -131,19 +141,24 @@ class ListAcls(Request[None]):
 
 @frozen(kw_only=True)
 class RegisterUsers(Request[None]):
-    """A broker tells a name server the users of its group; body: an array of
-    `access.users.User`. Code 59003."""
+    """Register the users of a broker group with a name server. The request body is an array of
+    `access.users.User`. Code 59003.
+    """
 
     code = RequestCode.REGISTER_USERS
     cluster_name: str
     broker_name: str
     version: int
-    """The index of the last entry that the broker has applied."""
+    """The index of the last log entry that the broker has applied."""
 
 
 @frozen(kw_only=True)
 class UserTableReply(Reply):
-    """Body: as that of `RegisterUsers`, or empty if the request had this digest."""
+    """The response to `GetUserTable`.
+
+    The body has the same format as in `RegisterUsers`. It is empty if the digest in the request is
+    still current.
+    """
 
     cluster_name: str
     digest: str
@@ -154,7 +169,7 @@ class UserTableReply(Reply):
 
 @frozen(kw_only=True)
 class GetUserTable(Request[UserTableReply]):
-    """A proxy asks a broker for the users of its group. Code 59004."""
+    """Get the users of a broker group. Proxies send this request to brokers. Code 59004."""
 
     code = RequestCode.GET_USER_TABLE
     digest: str = ""

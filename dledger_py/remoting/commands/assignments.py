@@ -1,7 +1,7 @@
-"""Queue assignment by the broker, for consumers that leave it to the broker.
+"""Requests for server-side rebalancing, in which the broker assigns queues to consumers.
 
-If the broker refuses, a consumer keeps its queues. Operators set for each group and topic whether
-messages are pulled or popped.
+If the broker rejects an assignment query, the consumer keeps its current queues. Operators choose,
+for each consumer group and topic, whether messages are pulled or popped.
 
 Source: docs/development/protocol/transactions-delays-pop.md; QueryAssignmentProcessor.java.
 """
@@ -18,14 +18,16 @@ from dledger_py.remoting.wire.schema import Request
 
 @frozen(kw_only=True)
 class QueryAssignment(Request[None]):
-    """Which queues are this client's; bodies: AssignmentQuestion, Assignments. Code 400."""
+    """Get the queues that are assigned to a consumer. The request body is an `AssignmentQuestion`,
+    and the response body is an `Assignments`. Code 400.
+    """
 
     code = RequestCode.QUERY_ASSIGNMENT
 
 
 @frozen(kw_only=True)
 class AssignmentQuestion:
-    """The client that asks, and the strategy of the assignment: AVG or AVG_BY_CIRCLE."""
+    """Identifies the consumer and its assignment strategy, which is AVG or AVG_BY_CIRCLE."""
 
     topic: str
     consumer_group: str
@@ -36,8 +38,10 @@ class AssignmentQuestion:
 
 @frozen(kw_only=True)
 class Assignment:
-    """One queue, and how to get its messages: `PULL` or `POP`. By pop, queue -1 stands for all
-    queues that the broker has of the topic."""
+    """An assigned queue and its consumption mode, which is `PULL` or `POP`.
+
+    In pop mode, queue id -1 means all of the topic's queues on that broker.
+    """
 
     message_queue: MessageQueue
     mode: str = "PULL"
@@ -45,25 +49,30 @@ class Assignment:
 
 @frozen(kw_only=True)
 class Assignments:
-    """The client's queues; None if the broker cannot tell at the moment, and the client keeps its
-    queues."""
+    """The queues that are assigned to a consumer.
+
+    The list is None if the broker cannot compute the assignment at the moment. The consumer then
+    keeps its current queues.
+    """
 
     message_queue_assignments: tuple[Assignment, ...] | None = None
 
 
 @frozen(kw_only=True)
 class SetRequestMode(Request[None]):
-    """Let a group get the messages of a topic by pull or by pop; body: RequestMode. Code 401."""
+    """Set whether a consumer group pulls or pops a topic. The request body is a `RequestMode`. Code
+    401.
+    """
 
     code = RequestCode.SET_MESSAGE_REQUEST_MODE
 
 
 @frozen(kw_only=True)
 class RequestMode:
-    """How a group gets the messages of one topic.
+    """The consumption mode of a consumer group for one topic.
 
-    By pop, a consumer also gets the queues of the `pop_share_queue_num` consumers that come after
-    it. With 0 or fewer, and if that would be all others, every consumer gets every queue.
+    In pop mode, each consumer also shares the queues of the next `pop_share_queue_num` consumers.
+    If that number is 0 or less, or covers all the other consumers, every consumer gets every queue.
     """
 
     topic: str
@@ -74,13 +83,13 @@ class RequestMode:
 
 @frozen(kw_only=True)
 class GetRequestModes(Request[None]):
-    """Every mode that was set; body of the answer: RequestModes. Code 402."""
+    """Get all configured consumption modes. The response body is a `RequestModes`. Code 402."""
 
     code = RequestCode.GET_ALL_MESSAGE_REQUEST_MODE
 
 
 @frozen(kw_only=True)
 class RequestModes:
-    """By topic, then by group."""
+    """The consumption modes, keyed by topic and then by consumer group."""
 
     message_request_mode_map: Mapping[str, Mapping[str, RequestMode]] = Factory(dict)

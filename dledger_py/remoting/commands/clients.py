@@ -1,4 +1,4 @@
-"""Heartbeats of clients, and notices about the members of a group."""
+"""Client heartbeats, and requests about the consumers in a consumer group."""
 
 from attrs import frozen
 
@@ -9,7 +9,10 @@ from dledger_py.remoting.wire.schema import Reply, Request, wire
 
 @frozen(kw_only=True)
 class HeartbeatReply(Reply):
-    """Clients also read the frame's version here. `supports_v2` may be left out."""
+    """The response to a heartbeat. `supports_v2` may be omitted.
+
+    Clients also read the broker's version from the frame of this response.
+    """
 
     supports_v2: bool | None = wire("IS_SUPPORT_HEART_BEAT_V2", default=None)
     subscription_changed: bool | None = wire("IS_SUB_CHANGE", default=None)
@@ -17,14 +20,18 @@ class HeartbeatReply(Reply):
 
 @frozen(kw_only=True)
 class Heartbeat(Request[HeartbeatReply]):
-    """Report that a client runs, with its groups; body: `heartbeats.HeartbeatData`. Code 34."""
+    """Report that a client is alive, and which groups it belongs to. The request body is a
+    `heartbeats.HeartbeatData`. Code 34.
+    """
 
     code = RequestCode.HEART_BEAT
 
 
 @frozen(kw_only=True)
 class UnregisterClient(Request[None]):
-    """Leave these groups. Go's clients do not send it: their connection just ends. Code 35."""
+    """Remove a client from the given groups. Go clients do not send this request and simply
+    disconnect. Code 35.
+    """
 
     code = RequestCode.UNREGISTER_CLIENT
     client_id: str = wire("clientID")
@@ -34,9 +41,11 @@ class UnregisterClient(Request[None]):
 
 @frozen(kw_only=True)
 class CheckClientConfig(Request[None]):
-    """Check whether a subscription can be served; body: CheckClientRequestBody. Code 46.
+    """Check that the broker can serve a subscription. The request body is a
+    `CheckClientRequestBody`. Code 46.
 
-    Java sends it before it consumes by anything but tags, and does not start if the check fails.
+    The Java client sends this request before it consumes with any filter other than tags, and does
+    not start if the check fails.
     """
 
     code = RequestCode.CHECK_CLIENT_CONFIG
@@ -51,9 +60,9 @@ class CheckClientRequestBody:
 
 @frozen(kw_only=True)
 class GetConsumerIds(Request[None]):
-    """The members of a consumer group; body: ConsumerIds. Code 38.
+    """List the consumers in a consumer group. The response body is a `ConsumerIds`. Code 38.
 
-    An unknown group is SYSTEM_ERROR, upon which clients keep the queues they have.
+    For an unknown group the broker returns SYSTEM_ERROR, and clients keep their current queues.
     """
 
     code = RequestCode.GET_CONSUMER_LIST_BY_GROUP
@@ -67,7 +76,9 @@ class ConsumerIds:
 
 @frozen(kw_only=True)
 class NotifyConsumersChanged(Request[None]):
-    """Server to client, one-way: rebalance now. Code 40."""
+    """Notify a consumer that it should rebalance. The broker sends this as a one-way request. Code
+    40.
+    """
 
     code = RequestCode.NOTIFY_CONSUMER_IDS_CHANGED
     consumer_group: str

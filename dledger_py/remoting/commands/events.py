@@ -1,4 +1,4 @@
-"""The request for what has happened in a broker group. Not RocketMQ's."""
+"""The request for a broker group's recent events. This is an extension to RocketMQ's protocol."""
 
 from attrs import frozen
 
@@ -8,31 +8,34 @@ from dledger_py.remoting.wire.schema import Request
 
 @frozen(kw_only=True)
 class GetEvents(Request[None]):
-    """Ask a member for the events that it remembers; the body is an EventList. Code 59005."""
+    """Get the events that a broker recorded. The response body is an `EventList`. Code 59005."""
 
     code = RequestCode.GET_EVENTS
 
 
 @frozen(kw_only=True)
 class Event:
-    """Something that an operator may act on; docs/operations/monitoring.md lists the keys."""
+    """An event that may need an operator's attention.
+
+    docs/operations/monitoring.md lists the keys.
+    """
 
     at_ms: int
-    """By the wall clock of `node`."""
+    """The time of the event, according to the wall clock of `node`."""
     key: str
     level: str
-    """info or warning."""
+    """Either `info` or `warning`."""
     text: str
     broker_name: str
     node: str
-    """The member that saw it."""
+    """The member that observed the event."""
     subject: str
-    """The member, consumer group or file that it is about."""
+    """The member, consumer group or file that the event concerns."""
     term: int
 
 
 @frozen(kw_only=True)
 class EventList:
-    """The oldest first."""
+    """A list of events, oldest first."""
 
     events: tuple[Event, ...] = ()

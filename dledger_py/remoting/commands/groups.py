@@ -1,4 +1,4 @@
-"""Consumer groups: their settings, how they are made, changed, listed and removed."""
+"""The settings of consumer groups, and requests that create, update, list and delete groups."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,10 +16,10 @@ def _customized() -> dict[str, Any]:
 
 @frozen(kw_only=True)
 class GroupConfig:
-    """One consumer group (RocketMQ: SubscriptionGroupConfig); defaults are Java's.
+    """The settings of a consumer group (RocketMQ's SubscriptionGroupConfig), with Java's defaults.
 
-    It is both the body of CreateGroup and the answer of GetGroup. `group_retry_policy` is kept as
-    it came.
+    This is the request body of `CreateGroup` and the response body of `GetGroup`.
+    `group_retry_policy` is stored exactly as it was received.
     """
 
     group_name: str
@@ -40,7 +40,7 @@ class GroupConfig:
 
 @frozen(kw_only=True)
 class GroupTable:
-    """All groups of a broker: the answer of GetAllGroups."""
+    """All consumer groups of a broker. This is the response body of `GetAllGroups`."""
 
     data_version: DataVersion = DataVersion()
     forbidden_table: Mapping[str, Mapping[str, int]] = Factory(dict)
@@ -49,14 +49,14 @@ class GroupTable:
 
 @frozen(kw_only=True)
 class CreateGroup(Request[None]):
-    """Make a group or change its settings; body: GroupConfig. Code 200."""
+    """Create or update a consumer group. The request body is a `GroupConfig`. Code 200."""
 
     code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP
 
 
 @frozen(kw_only=True)
 class CreateGroups(Request[None]):
-    """Make several groups or change their settings; body: GroupConfigs. Code 225."""
+    """Create or update several consumer groups. The request body is a `GroupConfigs`. Code 225."""
 
     code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
 
@@ -65,15 +65,16 @@ class CreateGroups(Request[None]):
 class GroupConfigs:
     group_config_list: tuple[GroupConfig, ...] = ()
     check_only: tuple[GroupConfig, ...] | None = None
-    """This project's extension: these are validated and not applied. They have a key of their own,
-    so that other brokers ignore them."""
+    """Groups to validate without applying them. This extension to RocketMQ's protocol uses a
+    separate key, so that other brokers ignore these groups.
+    """
     created_before: Int32 | None = None
-    """How many new ones would be created before those of `check_only`."""
+    """The number of new groups that would be created before the groups in `check_only`."""
 
 
 @frozen(kw_only=True)
 class DeleteGroup(Request[None]):
-    """Remove a group, and its offsets if asked. Code 207."""
+    """Delete a consumer group and, optionally, its offsets. Code 207."""
 
     code = RequestCode.DELETE_SUBSCRIPTIONGROUP
     group_name: str
@@ -82,14 +83,18 @@ class DeleteGroup(Request[None]):
 
 @frozen(kw_only=True)
 class GroupTableReply(Reply):
-    """Without a total the caller takes the body as complete, which it always is."""
+    """The response to `GetAllGroups`.
+
+    If the total is omitted, the caller assumes that the body is complete. This broker always sends
+    the complete table.
+    """
 
     total_group_num: Int32 | None = None
 
 
 @frozen(kw_only=True)
 class GetAllGroups(Request[GroupTableReply]):
-    """All group settings; body: GroupTable. Code 201."""
+    """Get the settings of all consumer groups. The response body is a `GroupTable`. Code 201."""
 
     code = RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG
     group_seq: Int32 | None = None
@@ -99,7 +104,7 @@ class GetAllGroups(Request[GroupTableReply]):
 
 @frozen(kw_only=True)
 class GetGroup(Request[None]):
-    """The settings of one group; body: GroupConfig. Code 352."""
+    """Get the settings of a consumer group. The response body is a `GroupConfig`. Code 352."""
 
     code = RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG
     group: str

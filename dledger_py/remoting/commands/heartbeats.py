@@ -1,8 +1,9 @@
-"""The heartbeat's body, and the subscriptions inside it, as every client writes them.
+"""The body of a heartbeat and the subscriptions that it contains.
 
-Enum members come as names (Java, Go, ali-ons) or ordinals (C++), versions as numbers or strings,
-code sets as numbers or strings, arrays as null or not at all: `json_bodies` takes them all. Tag
-codes are computed from the tags here, never taken over: Go hashes other units than Java.
+Clients encode the body in different ways, and `json_bodies` accepts all of them. Enum members
+arrive as names (Java, Go, ali-ons) or ordinals (C++). Versions and tag codes arrive as numbers or
+strings, and arrays may be null or missing. Tag codes are always recomputed from the tags, because
+the Go client hashes different code units than the Java client.
 """
 
 from enum import IntEnum
@@ -23,7 +24,7 @@ class ConsumeType(IntEnum):
 class MessageModel(IntEnum):
     BROADCASTING = 0
     CLUSTERING = 1
-    LITE_SELECTIVE = 2  # consumers of lite topics, which brokers refuse
+    LITE_SELECTIVE = 2  # Brokers reject this model, which is for lite topics.
 
 
 class ConsumeFromWhere(IntEnum):
@@ -41,12 +42,15 @@ SQL_EXPRESSION = "SQL92"
 
 @frozen(kw_only=True)
 class SubscriptionData:
-    """One topic of a consumer group. `sub_version` is comparable within one client only."""
+    """A consumer group's subscription to one topic.
+
+    Values of `sub_version` are comparable only if they come from the same client.
+    """
 
     topic: str
     sub_string: str = "*"
     sub_version: int = 0
-    tags_set: tuple[str, ...] = ()  # empty for all
+    tags_set: tuple[str, ...] = ()  # An empty set matches all tags.
     code_set: tuple[int, ...] = ()
     expression_type: str = TAG_EXPRESSION
     class_filter_mode: bool = False
@@ -71,7 +75,7 @@ class ProducerData:
 
 @frozen(kw_only=True)
 class HeartbeatData:
-    """All groups of one client."""
+    """The producer groups and consumer groups that a client belongs to."""
 
     client_id: str = wire("clientID")
     producer_data_set: tuple[ProducerData, ...] = ()
@@ -81,7 +85,10 @@ class HeartbeatData:
 
 
 def decode_heartbeat(body: bytes) -> HeartbeatData:
-    """A heartbeat's body, subscriptions normalised. Raises: MalformedBody."""
+    """Decode a heartbeat body and normalise its subscriptions.
+
+    **Raises** MalformedBody if the body is invalid.
+    """
     data = decode_body(HeartbeatData, body)
     consumers = tuple(
         evolve(
@@ -94,12 +101,12 @@ def decode_heartbeat(body: bytes) -> HeartbeatData:
 
 
 def encode_heartbeat(data: HeartbeatData) -> bytes:
-    """What our client sends."""
+    """Encode a heartbeat body, as the Python client sends it."""
     return encode_body(data)
 
 
 def normalised(subscription: SubscriptionData) -> SubscriptionData:
-    """With the expression type named and the codes computed from the tags."""
+    """Return the subscription with an explicit expression type and recomputed tag codes."""
     return evolve(
         subscription,
         expression_type=subscription.expression_type or TAG_EXPRESSION,
@@ -108,7 +115,7 @@ def normalised(subscription: SubscriptionData) -> SubscriptionData:
 
 
 def tag_subscription(topic: str, expression: str | None, version: int = 0) -> SubscriptionData:
-    """The subscription a tag expression means: `*`, nothing, or tags separated by `||`.
+    """Build a subscription from a tag expression: `*`, empty, or tags separated by `||`.
 
     Source: FilterAPI.buildSubscriptionData.
     """

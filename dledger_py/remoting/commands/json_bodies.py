@@ -1,4 +1,4 @@
-"""JSON bodies read and written by the attrs classes that describe them.
+"""Encodes and decodes JSON bodies according to the attrs classes that describe them.
 
     @frozen(kw_only=True)
     class TopicList:
@@ -7,16 +7,21 @@
 
     decode_body(TopicList, b'{"topicList":["T"]}')
 
-Writing is compact: no white space (Go cuts broker addresses out of the text), members in
-alphabetical order as Java's, None left out, map keys quoted. It is strict but for maps keyed by
-message queues: those keys are objects as they are (fastjson), since Java's clients from 5.5.0 on
-and Go's take no quoted ones.
+The output is compact. It has no whitespace, because the Go client extracts broker addresses from
+the raw text. Members are in alphabetical order as in Java, None values are omitted, and map keys
+are quoted. The output is strict JSON, except for maps that are keyed by message queue. Their keys
+are unquoted objects, as in fastjson, because the Go client and Java clients from 5.5.0 on do not
+accept quoted objects.
 
-Reading takes all dialects: unknown members are ignored; null and missing are the default; numbers
-as strings and strings as numbers; enum members by name or ordinal, and as the default if only newer
-releases have them; bare numeric map keys and objects as map keys (fastjson). What is missing
-without a default raises `MalformedBody`. What is no JSON is looked at token by token: bodies of
-requests only up to `DIALECT_BYTES_MAX`.
+The decoder accepts the dialects of all clients:
+- Unknown members are ignored.
+- A null or missing member gets its default. If it has none, `MalformedBody` is raised.
+- Numbers may be encoded as strings, and strings as numbers.
+- Enum members may be names or ordinals. A member from a newer release gets the default.
+- Map keys may be unquoted numbers or objects, as in fastjson.
+
+A body that is not strict JSON is rewritten token by token. For request bodies, this is done only up
+to `DIALECT_BYTES_MAX`.
 """
 
 import math
@@ -39,8 +44,9 @@ BodyT = TypeVar("BodyT")
 _decode_json: Final = Decoder().decode
 
 DIALECT_BYTES_MAX: Final = 1 << 20
-"""Of a body in fastjson's dialect. It takes 0.4 s; tools, which wait for one answer at a time, read
-more."""
+"""The size limit for a body in fastjson's dialect. A body of this size takes 0.4 s to parse. Admin
+tools, which wait for one response at a time, use a higher limit.
+"""
 
 NESTING_MAX: Final = 32
 """The depth limit for a member that is stored unchanged, so that writing it cannot exhaust the
@@ -48,32 +54,41 @@ stack. A retry policy has three levels."""
 
 
 class MalformedBody(Malformed):
-    """The body is not JSON, or lacks a member; the request was refused."""
+    """The body is not JSON, or a member is missing or invalid (refused: nothing was done)."""
 
 
 def encode_body(body: object) -> bytes:
-    """The JSON text of an attrs record."""
+    """Encode an attrs instance as JSON."""
     return json_encode(_writer(type(body))(body))
 
 
 def decode_body(
     body_type: type[BodyT], body: bytes, *, dialect_bytes_max: int = DIALECT_BYTES_MAX
 ) -> BodyT:
-    """`body` read as `body_type`. Raises: MalformedBody naming class and member."""
+    """Decode `body` as an instance of `body_type`.
+
+    **Raises** MalformedBody if the body is invalid. The message names the class and the member.
+    """
     return decode_parsed(body_type, parse(body, dialect_bytes_max))
 
 
 def decode_parsed(body_type: type[BodyT], value: Any) -> BodyT:
-    """The same for a value that `parse` has returned. Raises: MalformedBody."""
+    """Convert a value that `parse` returned to an instance of `body_type`.
+
+    **Raises** MalformedBody if a member is missing or invalid.
+    """
     try:
         result: BodyT = _reader(body_type)(value, body_type.__name__)
-    except RecursionError as error:  # `parse` accepts whatever fits on the stack
+    except RecursionError as error:  # `parse` accepts any depth that fits on the stack.
         raise MalformedBody(f"{body_type.__name__}: a member is nested too deeply") from error
     return result
 
 
 def parse(body: bytes, dialect_bytes_max: int = DIALECT_BYTES_MAX) -> Any:
-    """JSON in any dialect as plain values. Raises: MalformedBody."""
+    """Parse JSON in any supported dialect into plain Python values.
+
+    **Raises** MalformedBody if the body cannot be parsed.
+    """
     try:
         try:
             return _decode_json(body)
@@ -94,8 +109,11 @@ _WRITERS: dict[type, _Writer] = {}
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON knows it; a map keyed by records, which JSON does not know, as its text. What
-    is text already (`Raw`) stays as it is."""
+    """Convert `value` to types that the JSON encoder supports.
+
+    JSON cannot represent a map that is keyed by records, so such a map is returned already encoded,
+    as `Raw`. `Raw` values are returned unchanged.
+    """
     if value is None or isinstance(value, str | bool | float | Raw):
         return value
     if isinstance(value, IntEnum):
@@ -121,7 +139,7 @@ def _map_of_records(value: Mapping[Any, Any]) -> Raw:
 
 
 def _writer(body_type: type) -> _Writer:
-    """The writer of a class, made once."""
+    """Return the cached writer for a class, creating it on first use."""
     writer = _WRITERS.get(body_type)
     if writer is None:
         writer = _WRITERS[body_type] = _make_writer(body_type)
@@ -140,13 +158,13 @@ def _make_writer(body_type: type) -> _Writer:
 
 # --- reading -------------------------------------------------------------------------------------
 
-_Reader = Callable[[Any, str], Any]  # value, where it stands
+_Reader = Callable[[Any, str], Any]  # (value, path of the value for error messages)
 
 _READERS: dict[Any, _Reader] = {}
 
 
 def _reader(kind: Any) -> _Reader:
-    """The reader of a class or annotation, made once."""
+    """Return the cached reader for a class or annotation, creating it on first use."""
     reader = _READERS.get(kind)
     if reader is None:
         reader = _READERS[kind] = _make_reader(kind)
@@ -194,7 +212,7 @@ def _record_reader(kind: type) -> _Reader:
             if member is not None:
                 arguments[attribute] = member
             elif required:
-                raise MalformedBody(f"{where}.{name}: missing")
+                raise MalformedBody(f"{where}.{name} is missing")
         return kind(**arguments)
 
     return read
@@ -205,7 +223,7 @@ def _array_reader(kind: Any) -> _Reader:
 
     def read(value: Any, where: str) -> tuple[Any, ...]:
         if not isinstance(value, list):
-            raise MalformedBody(f"{where}: an array is expected")
+            raise MalformedBody(f"{where} must be an array")
         return tuple([read_item(item, where) for item in value if item is not None])
 
     return read
@@ -229,29 +247,29 @@ def _enum_reader(kind: type[IntEnum]) -> _Reader:
     values = frozenset(map(int, kind))
 
     def read(value: Any, where: str) -> IntEnum | None:
-        """None for a member that this release does not know: the record takes its default."""
+        """Return the enum member, or None if it is unknown, so that the default applies."""
         try:
             if isinstance(value, str) and not value.isdecimal():
                 return kind.__members__.get(value)
             return kind(int(value)) if int(value) in values else None
         except (ValueError, TypeError, OverflowError) as error:
-            raise MalformedBody(f"{where}: {value!r:.40} is no {kind.__name__}") from error
+            raise MalformedBody(f"{where}: {value!r:.40} is not a valid {kind.__name__}") from error
 
     return read
 
 
 def _object(value: Any, where: str) -> dict[str, Any]:
     if isinstance(value, str) and value.startswith("{"):
-        value = parse(value.encode())  # a message queue as map key, in quotes
+        value = parse(value.encode())  # a quoted message queue that is used as a map key
     if not isinstance(value, dict):
-        raise MalformedBody(f"{where}: an object is expected")
+        raise MalformedBody(f"{where} must be an object")
     return value
 
 
 def _read_int32(value: Any, where: str) -> int:
     number = _read_int(value, where)
     if not -(2**31) <= number < 2**31:
-        raise MalformedBody(f"{where}: {number} does not fit into 32 bits")
+        raise MalformedBody(f"{where}: {number} does not fit in 32 bits")
     return number
 
 
@@ -264,7 +282,7 @@ def _read_int(value: Any, where: str) -> int:
         except ValueError as error:
             raise MalformedBody(f"{where}: {value!r:.40} is not an integer") from error
     if not -(2**63) <= number < 2**63:
-        raise MalformedBody(f"{where}: {number} does not fit into 64 bits")
+        raise MalformedBody(f"{where}: {number} does not fit in 64 bits")
     return number
 
 
@@ -289,7 +307,7 @@ def _read_bool(value: Any, where: str) -> bool:
 def _read_any(value: Any, where: str, depth: int = 0) -> Any:
     if isinstance(value, dict | list):
         if depth >= NESTING_MAX:
-            raise MalformedBody(f"{where}: nested more than {NESTING_MAX} levels deep")
+            raise MalformedBody(f"{where} is nested more than {NESTING_MAX} levels deep")
         for item in value.values() if isinstance(value, dict) else value:
             _read_any(item, where, depth + 1)
     return value
@@ -302,32 +320,35 @@ _SIMPLE: Final[dict[Any, _Reader]] = {
     float: _read_float,
     bool: _read_bool,
     Any: _read_any,
-    object: _read_any,  # what we keep as it is and never look into
+    object: _read_any,  # an opaque value that is stored unchanged
 }
 
 
 # --- fastjson's map keys -------------------------------------------------------------------------
 
-# A string that does not end is one token to the end all the same: were it none, each quote in it
-# would be looked behind once more.
+# An unterminated string matches as one token up to the end of the input. Otherwise, the rest of the
+# input would be scanned again for every quote in it.
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"?|[{}\[\]:,]|[^\s{}\[\]:,"]+', re.DOTALL)
 
 
 def strict(body: bytes) -> bytes:
-    """Quote map keys that fastjson leaves bare: `{0:…}` and `{{"queueId":0}:…}`.
+    """Quote the map keys that fastjson leaves unquoted, as in `{0:…}` and `{{"queueId":0}:…}`.
 
-    Anything else that is not JSON is passed through for the parser to refuse. **Raises**
-    MalformedBody for an object that is a key within a key: no client writes one, and quoting nested
-    quotes would double the text each time.
+    Any other invalid JSON is passed through for the parser to reject.
+
+    **Raises** MalformedBody if an object key contains another object key. No client sends this, and
+    escaping the nested quotes would double the text at each level.
     """
     out: list[str] = []
-    open_braces: list[tuple[str, int]] = []  # bracket, where its text begins in `out`
+    open_braces: list[tuple[str, int]] = []  # each open bracket and its index in `out`
     key_next = within_key = False
     for token in _TOKEN.findall(body.decode(errors="replace")):
         if token in ("{", "["):
-            # An object where a key belongs: remember where it began, quote it when it ends.
+            # If this object is a key, record where it starts so it can be quoted when it ends.
             if key_next and within_key:
-                raise MalformedBody("body is not JSON: an object is a key within a key")
+                raise MalformedBody(
+                    "body is not JSON: an object used as a map key contains another such key"
+                )
             within_key = within_key or key_next
             open_braces.append(("key" if key_next else token, len(out)))
             out.append(token)

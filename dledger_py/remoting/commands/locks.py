@@ -1,4 +1,4 @@
-"""Locks on queues: consumers that work in order own the queues that they read."""
+"""Requests for queue locks, which give an ordered consumer exclusive use of its queues."""
 
 from attrs import frozen
 
@@ -9,8 +9,11 @@ from dledger_py.remoting.wire.schema import Request, wire
 
 @frozen(kw_only=True)
 class QueuesOfClient:
-    """A consumer of a group, and queues: the body of both requests. RocketMQ's `onlyThisBroker`
-    concerns copies that masters keep of each other's locks; here the group replicates them."""
+    """A consumer and a set of queues. This is the body of lock and unlock requests.
+
+    RocketMQ's `onlyThisBroker` field is omitted. It controls how masters copy each other's locks,
+    whereas here the broker group replicates them.
+    """
 
     client_id: str
     consumer_group: str
@@ -19,10 +22,10 @@ class QueuesOfClient:
 
 @frozen(kw_only=True)
 class LockQueues(Request[None]):
-    """Lock these queues for the client, or renew its locks; bodies: QueuesOfClient, QueuesLocked.
-    Code 41.
+    """Acquire or renew a consumer's locks on queues. The request body is a `QueuesOfClient`, and
+    the response body is a `QueuesLocked`. Code 41.
 
-    To be repeated every 20 s: a lock that is not renewed ends after 60 s.
+    Clients should repeat the request every 20 s. A lock expires after 60 s unless it is renewed.
     """
 
     code = RequestCode.LOCK_BATCH_MQ
@@ -30,13 +33,13 @@ class LockQueues(Request[None]):
 
 @frozen(kw_only=True)
 class QueuesLocked:
-    """Those of the queues in the request that the client owns."""
+    """The requested queues whose locks the consumer holds."""
 
     queues: tuple[MessageQueue, ...] = wire("lockOKMQSet", default=())
 
 
 @frozen(kw_only=True)
 class UnlockQueues(Request[None]):
-    """Release these queues, if the client owns them; body: QueuesOfClient. Code 42."""
+    """Release a consumer's locks on queues. The request body is a `QueuesOfClient`. Code 42."""
 
     code = RequestCode.UNLOCK_BATCH_MQ

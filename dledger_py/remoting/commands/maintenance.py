@@ -1,4 +1,4 @@
-"""Requests of operators about a broker's files and its replication."""
+"""Administrative requests about a broker's files and its replication status."""
 
 from attrs import frozen
 
@@ -8,42 +8,46 @@ from dledger_py.remoting.wire.schema import Request
 
 @frozen(kw_only=True)
 class CleanExpiredConsumeQueues(Request[None]):
-    """Delete the queues' files whose messages are gone. Code 306."""
+    """Delete the consume queue files whose messages have been deleted. Code 306."""
 
     code = RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE
 
 
 @frozen(kw_only=True)
 class CleanUnusedTopics(Request[None]):
-    """Delete the queues of topics that do not exist any more. Code 316."""
+    """Delete the consume queues of deleted topics. Code 316."""
 
     code = RequestCode.CLEAN_UNUSED_TOPIC
 
 
 @frozen(kw_only=True)
 class DeleteExpiredCommitLog(Request[None]):
-    """Delete messages that are older than the broker keeps them, at once. Code 329."""
+    """Immediately delete the messages that are older than the retention period. Code 329."""
 
     code = RequestCode.DELETE_EXPIRED_COMMITLOG
 
 
 @frozen(kw_only=True)
 class GetReplicationStatus(Request[None]):
-    """How far the copies of a broker's log are; body: `ReplicationStatus`. Code 907."""
+    """Get the replication progress of a broker's log. The response body is a `ReplicationStatus`.
+    Code 907.
+    """
 
     code = RequestCode.GET_BROKER_HA_STATUS
 
 
 @frozen(kw_only=True)
 class GetEpochs(Request[None]):
-    """Where in the log each leader began; body: `Epochs`. Code 1007."""
+    """Get the log position at which each leader started. The response body is an `Epochs`. Code
+    1007.
+    """
 
     code = RequestCode.GET_BROKER_EPOCH_CACHE
 
 
 @frozen(kw_only=True)
 class FollowerStatus:
-    """One follower, as its leader knows it. Positions are bytes of the commit log."""
+    """The leader's view of one follower. Positions are in bytes of the commit log."""
 
     addr: str
     slave_ack_offset: int
@@ -55,7 +59,7 @@ class FollowerStatus:
 
 @frozen(kw_only=True)
 class FollowingStatus:
-    """A follower, as it knows itself."""
+    """The replication status that a follower reports about itself."""
 
     master_addr: str = ""
     transferred_byte_in_second: int = 0
@@ -67,7 +71,10 @@ class FollowingStatus:
 
 @frozen(kw_only=True)
 class ReplicationStatus:
-    """The leader fills in its followers, a follower the last part."""
+    """The replication status of a broker.
+
+    The leader fills in the status of its followers. A follower fills in `ha_client_runtime_info`.
+    """
 
     master: bool
     master_commit_log_max_offset: int = 0
@@ -78,7 +85,7 @@ class ReplicationStatus:
 
 @frozen(kw_only=True)
 class Epoch:
-    """The part of the log that one leader wrote; `end_offset` is open for the last."""
+    """The part of the log that one leader wrote. The last epoch is open-ended."""
 
     epoch: int
     start_offset: int
@@ -87,7 +94,7 @@ class Epoch:
 
 @frozen(kw_only=True)
 class Epochs:
-    """All epochs of which the log still has entries."""
+    """The epochs that still have entries in the log."""
 
     cluster_name: str
     broker_name: str

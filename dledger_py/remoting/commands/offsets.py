@@ -1,4 +1,4 @@
-"""Offsets in queues: committed by consumers, or asked of a queue."""
+"""Requests that commit consumer offsets and query the offsets of a queue."""
 
 from attrs import frozen
 
@@ -13,18 +13,18 @@ class OffsetReply(Reply):
 
 @frozen(kw_only=True)
 class QueryConsumerOffset(Request[OffsetReply]):
-    """The committed offset of a group in a queue. Code 14."""
+    """Get a consumer group's committed offset in a queue. Code 14."""
 
     code = RequestCode.QUERY_CONSUMER_OFFSET
     consumer_group: str
     topic: str
     queue_id: Int32
-    set_zero_if_not_found: bool | None = None  # only an explicit false forbids rule "young queue"
+    set_zero_if_not_found: bool | None = None  # Only an explicit false disables the fallback to 0.
 
 
 @frozen(kw_only=True)
 class UpdateConsumerOffset(Request[None]):
-    """Commit the offset of the next message that a group is to consume. Code 15."""
+    """Commit the offset of the next message that a consumer group should consume. Code 15."""
 
     code = RequestCode.UPDATE_CONSUMER_OFFSET
     consumer_group: str
@@ -35,18 +35,20 @@ class UpdateConsumerOffset(Request[None]):
 
 @frozen(kw_only=True)
 class SearchOffset(Request[OffsetReply]):
-    """The first offset stored at or after a time, or the last before it. Code 29."""
+    """Find the offset of the first message stored at or after a given time, or of the last message
+    stored before it. Code 29.
+    """
 
     code = RequestCode.SEARCH_OFFSET_BY_TIMESTAMP
     topic: str
     queue_id: Int32
     timestamp: int
-    boundary_type: str = "LOWER"  # LOWER or UPPER, in any case
+    boundary_type: str = "LOWER"  # LOWER or UPPER, case-insensitive
 
 
 @frozen(kw_only=True)
 class GetMaxOffset(Request[OffsetReply]):
-    """The offset that the next message of a queue will get. Code 30."""
+    """Get the offset that the next message in a queue will have. Code 30."""
 
     code = RequestCode.GET_MAX_OFFSET
     topic: str
@@ -56,7 +58,7 @@ class GetMaxOffset(Request[OffsetReply]):
 
 @frozen(kw_only=True)
 class GetMinOffset(Request[OffsetReply]):
-    """The first offset that a queue still has. Code 31."""
+    """Get the offset of the oldest message in a queue. Code 31."""
 
     code = RequestCode.GET_MIN_OFFSET
     topic: str
@@ -65,12 +67,12 @@ class GetMinOffset(Request[OffsetReply]):
 
 @frozen(kw_only=True)
 class TimestampReply(Reply):
-    timestamp: int  # ms; -1 if there is no message
+    timestamp: int  # milliseconds, or -1 if the queue is empty
 
 
 @frozen(kw_only=True)
 class GetEarliestTime(Request[TimestampReply]):
-    """When the oldest message of a queue was stored. Code 32."""
+    """Get the store time of the oldest message in a queue. Code 32."""
 
     code = RequestCode.GET_EARLIEST_MSG_STORETIME
     topic: str

@@ -1,4 +1,4 @@
-"""Requests of operators to a broker: statistics, connections, state, settings, members."""
+"""Administrative requests about a broker's statistics, connections, settings and membership."""
 
 from attrs import frozen
 
@@ -8,22 +8,24 @@ from dledger_py.remoting.wire.schema import Reply, Request
 
 @frozen(kw_only=True)
 class GetBrokerConfigReply(Reply):
-    version: str  # the JSON of a DataVersion
-    now_ms: int | None = None  # the broker's time, for our proxy; RocketMQ's brokers omit it
+    version: str  # a DataVersion, encoded as JSON
+    now_ms: int | None = None  # The broker's clock, for the proxy. RocketMQ's brokers omit it.
 
 
 @frozen(kw_only=True)
 class GetBrokerConfig(Request[GetBrokerConfigReply]):
-    """The broker's settings; body: properties text, `key=value` by line. Code 26."""
+    """Get the broker's settings. The response body has one `key=value` pair per line. Code 26."""
 
     code = RequestCode.GET_BROKER_CONFIG
 
 
 @frozen(kw_only=True)
 class UpdateBrokerConfig(Request[None]):
-    """Change settings of a running broker; body: properties text, `key=value` by line. Code 25.
+    """Change the settings of a running broker. The request body has one `key=value` pair per line.
+    Code 25.
 
-    Of a group of members, all are changed. An empty value leaves the setting to the file again.
+    The change applies to every member of the broker group. An empty value restores the value from
+    the configuration file.
     """
 
     code = RequestCode.UPDATE_BROKER_CONFIG
@@ -31,14 +33,18 @@ class UpdateBrokerConfig(Request[None]):
 
 @frozen(kw_only=True)
 class GetBrokerRuntime(Request[None]):
-    """Counters and gauges; body: `statistics.KeyValueTable`. Code 28."""
+    """Get the broker's counters and gauges. The response body is a `statistics.KeyValueTable`. Code
+    28.
+    """
 
     code = RequestCode.GET_BROKER_RUNTIME_INFO
 
 
 @frozen(kw_only=True)
 class GetTopicStats(Request[None]):
-    """Offsets of a topic's queues; body: `statistics.TopicStats`. Code 202."""
+    """Get the offsets of a topic's queues. The response body is a `statistics.TopicStats`. Code
+    202.
+    """
 
     code = RequestCode.GET_TOPIC_STATS_INFO
     topic: str
@@ -46,7 +52,9 @@ class GetTopicStats(Request[None]):
 
 @frozen(kw_only=True)
 class GetConsumerConnections(Request[None]):
-    """A group's online members; body: `statistics.ConsumerConnections`. Code 203."""
+    """List the connected consumers of a consumer group. The response body is a
+    `statistics.ConsumerConnections`. Code 203.
+    """
 
     code = RequestCode.GET_CONSUMER_CONNECTION_LIST
     consumer_group: str
@@ -54,7 +62,9 @@ class GetConsumerConnections(Request[None]):
 
 @frozen(kw_only=True)
 class GetProducerConnections(Request[None]):
-    """A producer group's members; body: `statistics.ProducerConnections`. Code 204."""
+    """List the connected producers of a producer group. The response body is a
+    `statistics.ProducerConnections`. Code 204.
+    """
 
     code = RequestCode.GET_PRODUCER_CONNECTION_LIST
     producer_group: str
@@ -62,24 +72,28 @@ class GetProducerConnections(Request[None]):
 
 @frozen(kw_only=True)
 class GetAllProducers(Request[None]):
-    """Every producer that is connected; body: `statistics.ProducerTable`. Code 328."""
+    """List all connected producers. The response body is a `statistics.ProducerTable`. Code 328."""
 
     code = RequestCode.GET_ALL_PRODUCER_INFO
 
 
 @frozen(kw_only=True)
 class GetConsumeStats(Request[None]):
-    """How far a group is behind; body: `statistics.ConsumeStats`. Code 208."""
+    """Get the progress and lag of a consumer group. The response body is a
+    `statistics.ConsumeStats`. Code 208.
+    """
 
     code = RequestCode.GET_CONSUME_STATS
     consumer_group: str
     topic: str | None = None
-    topic_list: str | None = None  # joined by ";"
+    topic_list: str | None = None  # separated by ";"
 
 
 @frozen(kw_only=True)
 class QueryTopicGroups(Request[None]):
-    """Which groups consume a topic; body: `statistics.GroupList`. Code 300."""
+    """List the consumer groups that consume a topic. The response body is a `statistics.GroupList`.
+    Code 300.
+    """
 
     code = RequestCode.QUERY_TOPIC_CONSUME_BY_WHO
     topic: str
@@ -87,10 +101,11 @@ class QueryTopicGroups(Request[None]):
 
 @frozen(kw_only=True)
 class ViewStatistic(Request[None]):
-    """How many messages passed; body: `statistics.StatisticReply`. Code 315.
+    """Get a throughput statistic. The response body is a `statistics.StatisticReply`. Code 315.
 
-    Names: TOPIC_PUT_NUMS and TOPIC_PUT_SIZE of a topic; GROUP_GET_NUMS, GROUP_GET_SIZE and
-    SNDBCK_PUT_NUMS of `topic@group`; BROKER_PUT_NUMS and BROKER_GET_NUMS of a cluster.
+    The key is a topic for TOPIC_PUT_NUMS and TOPIC_PUT_SIZE. It is `topic@group` for
+    GROUP_GET_NUMS, GROUP_GET_SIZE and SNDBCK_PUT_NUMS, and a cluster for BROKER_PUT_NUMS and
+    BROKER_GET_NUMS.
     """
 
     code = RequestCode.VIEW_BROKER_STATS_DATA
@@ -100,45 +115,51 @@ class ViewStatistic(Request[None]):
 
 @frozen(kw_only=True)
 class GetSystemTopics(Request[None]):
-    """The broker's own topics; body: `routes.TopicList`. Code 305."""
+    """List the broker's system topics. The response body is a `routes.TopicList`. Code 305."""
 
     code = RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER
 
 
 @frozen(kw_only=True)
 class TransferLeadership(Request[None]):
-    """Let another member of the group lead; answered once it does. Code 51005."""
+    """Transfer leadership to another member of the broker group. The response is sent once that
+    member is the leader. Code 51005.
+    """
 
     code = RequestCode.LEADERSHIP_TRANSFER
-    transferee_id: str  # the node, such as n1
+    transferee_id: str  # a node name, such as n1
 
 
 @frozen(kw_only=True)
 class ChangeMembers(Request[None]):
-    """Let a member into a broker group or out of it; answered once that is committed. Code 59001.
+    """Add a member to a broker group, or remove one. The response is sent once the change is
+    committed. Code 59001.
 
-    Not RocketMQ's. A member that comes gets the log first, and has a vote once it has caught up.
+    This is an extension to RocketMQ's protocol. A new member first receives the log, and becomes a
+    voter once it has caught up.
     """
 
     code = RequestCode.CHANGE_MEMBERS
     change: str  # add or remove
     node: str  # such as n3
-    address: str = ""  # of a member to be added: where it listens for its peers, host:port
-    stays_learner: bool = False  # of a member to be added: whether it is never to have a vote
-    only_silent: bool = False  # of a member to be removed: refuse if it follows, or leads
+    address: str = ""  # For `add`: the host:port on which the member listens for its peers.
+    stays_learner: bool = False  # For `add`: never promote the member to a voter.
+    only_silent: bool = False  # For `remove`: fail if the member is an active follower or leader.
 
 
 @frozen(kw_only=True)
 class FeatureLevelReply(Reply):
-    level: int  # by which rules the group's state changes
-    highest: int  # what this member knows
+    level: int  # the feature level that the broker group uses
+    highest: int  # the highest level that this member supports
 
 
 @frozen(kw_only=True)
 class GetFeatureLevel(Request[FeatureLevelReply]):
-    """Which feature levels a member knows; answered by each member for itself. Code 59002.
+    """Get the current feature level and the highest level that the receiving member supports. Code
+    59002.
 
-    Not RocketMQ's. The leader asks the others before it raises the level of the group.
+    This is an extension to RocketMQ's protocol. The leader queries the other members before it
+    raises the feature level of the broker group.
     """
 
     code = RequestCode.GET_FEATURE_LEVEL
@@ -146,9 +167,10 @@ class GetFeatureLevel(Request[FeatureLevelReply]):
 
 @frozen(kw_only=True)
 class PrepareToLead(Request[None]):
-    """Announce a handover to its successor, which responds once it is prepared. Code 59008.
+    """Notify a member that leadership is about to be transferred to it. The member responds once it
+    is ready. Code 59008.
 
-    Not RocketMQ's.
+    This is an extension to RocketMQ's protocol.
     """
 
     code = RequestCode.PREPARE_TO_LEAD

@@ -1,10 +1,10 @@
-"""Pop consumption: messages that are invisible to other consumers for a while, and their handles.
+"""Requests for pop consumption, and the handles that identify popped messages.
 
-A consumer asks a broker for messages, not a queue. Other members of its group do not get them until
-the requested time is over. The consumer acknowledges each message by its *handle*, a text that the
-broker makes of the place of the message and the time of the pop. Clients keep it as property
-`POP_CK` and do not look into it, except for the topic: if a retry is popped, requests about it name
-the topic of the group's retries.
+In pop mode, a consumer requests messages from a broker without owning a queue. The messages are
+invisible to the other consumers in its group for the requested time. The consumer acknowledges each
+message with its *handle*, a string that encodes the location of the message and the time of the
+pop. Clients store the handle in the `POP_CK` property and treat it as opaque, with one exception:
+if the popped message is a retry, requests about it must name the group's retry topic.
 
 Source: docs/development/protocol/transactions-delays-pop.md; ExtraInfoUtil.java,
 MQClientAPIImpl.java (processPopResponse).
@@ -22,42 +22,49 @@ from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Malformed, Reply, Request, wire
 
 ANY_QUEUE: Final = -1
-"""Queue id of a pop that takes messages of any queue that the broker has of the topic."""
+"""The queue id that requests messages from any of the topic's queues on the broker."""
 
 IN_ORDER: Final = 999
-"""`revive_qid` of messages popped in order; any other value means without order."""
+"""The `revive_qid` of an ordered pop. Any other value means that the pop is unordered."""
 
 RENEWABLE: Final = 998
-"""`revive_qid` of a handle that stays valid when the invisible time of its message is changed. Our
-proxy sets it, as clients keep the first handle of a message that it renews."""
+"""The `revive_qid` of a handle that stays valid when the invisible time of its message changes. The
+proxy sets it, because clients keep the original handle while the proxy renews a message.
+"""
 
 OF_RETRY_V2: Final = 997
-"""`revive_qid` of a handle whose origin is `RETRY_V2`, whatever the handle says. Java's clients
-before 5.2 do not know that origin, and drop it when they build the handle after a change."""
+"""The `revive_qid` of a handle whose origin is `RETRY_V2`, regardless of its origin field. Java
+clients before 5.2 do not support that origin, and drop it when they rebuild a handle after changing
+the invisible time.
+"""
 
 FROM_FIRST, FROM_LAST = 0, 1
-"""`init_mode` of a pop: where a group begins that has never consumed a queue."""
+"""The values of `init_mode`, which sets where a group starts in a queue that it has never consumed.
+"""
 
 NUMBER_MAX: Final = 2**63 - 1
-"""Java's long. Numbers of handles and acknowledgements go into the log, which holds no larger
-ones."""
+"""The largest Java long. The numbers in handles and acknowledgements are written to the log, which
+cannot store larger values.
+"""
 
 BATCH_BYTES_MAX: Final = 1024
-"""Bytes of the bits in one BatchAck: 8192 offsets; brokers return 32 at a time."""
+"""The size limit for the bitmap of one `BatchAck`. It covers 8192 offsets, whereas brokers return
+32 messages at a time.
+"""
 
 
 class Origin(Enum):
-    """The topic in which a popped message is stored, as handles and offsets name it."""
+    """The kind of topic that stores a popped message, as encoded in handles and offset lists."""
 
     TOPIC = "0"
     RETRY = "1"
-    """`%RETRY%<group>_<topic>`, which several groups may share."""
+    """The topic `%RETRY%<group>_<topic>`, which several consumer groups may share."""
     RETRY_V2 = "2"
-    """`%RETRY%<group>+<topic>`."""
+    """The topic `%RETRY%<group>+<topic>`."""
 
 
 class MalformedHandle(Malformed):
-    """The text is not a handle; the request was refused."""
+    """The string is not a valid handle (refused: the request had no effect)."""
 
 
 @frozen(kw_only=True)
@@ -65,11 +72,11 @@ class Handle:
     """Identifies a popped message when it is acknowledged."""
 
     first_offset: int
-    """The first of the offsets that were popped of the queue together with the message."""
+    """The first offset that the same pop returned from this queue."""
     pop_ms: int
-    """The time of the pop, by the broker's clock."""
+    """The time of the pop, according to the broker's clock."""
     invisible_ms: int
-    """How long the messages are invisible to other members, from then on."""
+    """How long after the pop the message stays invisible to other consumers."""
     revive_qid: int
     origin: Origin
     broker_name: str
@@ -77,22 +84,27 @@ class Handle:
     offset: int
 
     def encode(self) -> str:
-        """The fields as text, separated by blanks."""
+        """Return the handle as a string of space-separated fields."""
         return (
             f"{self.first_offset} {self.pop_ms} {self.invisible_ms} {self.revive_qid}"
             f" {self.origin.value} {self.broker_name} {self.queue_id} {self.offset}"
         )
 
     def real_topic(self, group: str, topic: str) -> str:
-        """The topic in which a message is stored that *group* popped of *topic*. Requests that
-        acknowledge it or change its time name that topic."""
+        """Return the topic that stores the message, which *group* popped from *topic*.
+
+        Requests that acknowledge the message or change its invisible time must name this topic.
+        """
         return real_topic(group, topic, self.origin)
 
 
 def decode_handle(text: str) -> Handle:
-    """The inverse of `encode`. Raises: MalformedHandle.
+    """Parse a string that `Handle.encode` produced.
 
-    Fields behind the eighth are ignored: Apache's proxy appends the message's position in the log.
+    Fields after the eighth are ignored, because Apache's proxy appends the log position of the
+    message.
+
+    **Raises** MalformedHandle if a field is missing or invalid.
     """
     words = text.split(" ")
     try:
@@ -108,11 +120,11 @@ def decode_handle(text: str) -> Handle:
             offset=_number(offset),
         )
     except ValueError as error:
-        raise MalformedHandle(f"handle {text[:100]!r}: {error}") from error
+        raise MalformedHandle(f"invalid pop handle {text[:100]!r}: {error}") from error
 
 
 def real_topic(group: str, topic: str, origin: Origin) -> str:
-    """The topic that an origin means, for a group that pops `topic`."""
+    """Return the name of the topic that `origin` refers to when `group` pops `topic`."""
     match origin:
         case Origin.TOPIC:
             return topic
@@ -124,66 +136,73 @@ def real_topic(group: str, topic: str, origin: Origin) -> str:
 
 @frozen(kw_only=True)
 class PoppedQueue:
-    """The messages that a pop returns of one queue, in the order of the body."""
+    """The messages that a pop returns from one queue, in their order in the response body."""
 
     origin: Origin
     queue_id: int
     first_offset: int
     offsets: Sequence[int]
     counts: Sequence[int] = ()
-    """How many attempts of each have failed, if it was popped in order."""
+    """For an ordered pop, the number of failed delivery attempts of each message."""
 
 
 def start_offsets(queues: Iterable[PoppedQueue]) -> str:
-    """`start_offset_info` of a reply."""
-    return ";".join(f"{q.origin.value} {q.queue_id} {q.first_offset}" for q in queues)
+    """Format the `start_offset_info` field of a pop response."""
+    return ";".join(
+        f"{queue.origin.value} {queue.queue_id} {queue.first_offset}" for queue in queues
+    )
 
 
 def message_offsets(queues: Iterable[PoppedQueue]) -> str:
-    """`msg_offset_info` of a reply."""
+    """Format the `msg_offset_info` field of a pop response."""
     return ";".join(
         f"{q.origin.value} {q.queue_id} {','.join(map(str, q.offsets))}" for q in queues
     )
 
 
 def order_counts(queues: Iterable[PoppedQueue]) -> str:
-    """`order_count_info` of a reply: what was popped before, and the least of each queue, which is
-    all that old clients look at."""
+    """Format the `order_count_info` field of a pop response.
+
+    The field has a count for each redelivered message. It also has the lowest count of each queue,
+    which is the only one that old clients read.
+    """
     parts = []
-    for q in queues:
+    for queue in queues:
         parts += [
-            f"{q.origin.value} qo{q.queue_id}%{offset} {count}"
-            for offset, count in zip(q.offsets, q.counts, strict=True)
+            f"{queue.origin.value} qo{queue.queue_id}%{offset} {count}"
+            for offset, count in zip(queue.offsets, queue.counts, strict=True)
             if count
         ]
-        parts.append(f"{q.origin.value} {q.queue_id} {min(q.counts, default=0)}")
+        parts.append(f"{queue.origin.value} {queue.queue_id} {min(queue.counts, default=0)}")
     return ";".join(parts)
 
 
 def parse_popped(reply: "PopReply") -> Mapping[tuple[Origin, int], PoppedQueue]:
-    """The offsets in a reply, by origin and queue. Messages that have the property `POP_CK` are not
-    needed here: it is their handle.
+    """Return the offsets in a pop response, keyed by origin and queue id.
 
-    Raises: Malformed.
+    The offsets are not needed for messages with a `POP_CK` property, which already contains the
+    handle.
+
+    **Raises** Malformed if the offset fields cannot be parsed.
     """
     try:
-        firsts = {
+        first_offsets = {
             (Origin(origin), int(queue_id)): int(first)
             for origin, queue_id, first in _rows(reply.start_offset_info)
         }
-        listed = {
+        offsets_by_queue = {
             (Origin(origin), int(queue_id)): [int(offset) for offset in offsets.split(",")]
             for origin, queue_id, offsets in _rows(reply.msg_offset_info)
         }
         counts = {
-            (Origin(origin), place): int(count)
-            for origin, place, count in _rows(reply.order_count_info)
+            (Origin(origin), key): int(count)
+            for origin, key, count in _rows(reply.order_count_info)
         }
         return {
             (origin, queue_id): PoppedQueue(
                 origin=origin,
                 queue_id=queue_id,
-                first_offset=firsts[origin, queue_id],
+                first_offset=first_offsets[origin, queue_id],
                 offsets=offsets,
                 counts=[
                     counts.get(
@@ -192,22 +211,25 @@ def parse_popped(reply: "PopReply") -> Mapping[tuple[Origin, int], PoppedQueue]:
                     for offset in offsets
                 ],
             )
-            for (origin, queue_id), offsets in listed.items()
+            for (origin, queue_id), offsets in offsets_by_queue.items()
         }
     except (ValueError, KeyError) as error:
-        raise Malformed(f"the offsets of a pop cannot be read: {error}") from error
+        raise Malformed(f"cannot parse the offsets in a pop response: {error}") from error
 
 
 @frozen(kw_only=True)
 class PopReply(Reply):
-    """What was popped; body: stored messages. Of those that are retries the topic is the one that
-    was asked for, and their handles are their property `POP_CK`; of the others the handle is made
-    of the fields here. All but the texts are always filled: Java unboxes them without a look."""
+    """The response to a pop. The body contains the stored messages.
 
-    pop_time: int = 0  # ms, by the broker's clock
+    Retried messages carry the requested topic name, and their handle is in the `POP_CK` property.
+    For other messages, the client builds the handle from the fields of this response. The numeric
+    fields are always set, because the Java client unboxes them without a null check.
+    """
+
+    pop_time: int = 0  # ms, on the broker's clock
     invisible_time: int = 0  # ms
     revive_qid: Int32 = 0
-    rest_num: int = 0  # messages that are left, as far as was looked
+    rest_num: int = 0  # messages remaining in the queues that were examined
     start_offset_info: str | None = None
     msg_offset_info: str | None = None
     order_count_info: str | None = None
@@ -215,9 +237,11 @@ class PopReply(Reply):
 
 @frozen(kw_only=True)
 class PopMessage(Request[PopReply]):
-    """Take messages for a while, or wait up to `poll_time` for one. Code 200050.
+    """Receive messages and make them temporarily invisible to other consumers, waiting up to
+    `poll_time` if none are available. Code 200050.
 
-    Of one queue, or with -1 of any; retries of the group are among them.
+    The messages come from the given queue, or from any queue if the queue id is -1. They include
+    the consumer group's retries.
     """
 
     code = RequestCode.POP_MESSAGE
@@ -227,20 +251,20 @@ class PopMessage(Request[PopReply]):
     max_msg_nums: Int32  # at most 32
     invisible_time: int  # ms
     poll_time: int  # ms
-    born_time: int = 0  # ms, by the client's clock; only RocketMQ's brokers use it
+    born_time: int = 0  # ms, on the client's clock (used only by RocketMQ's brokers)
     init_mode: Int32 = FROM_FIRST
     exp_type: str | None = None  # null and "" mean TAG
     exp: str | None = None
     order: bool = False
-    attempt_id: str | None = None  # of a pop in order: the same again if no answer was heard
-    one_queue: bool | None = None  # ours: take the messages from a single queue
+    attempt_id: str | None = None  # An ordered pop reuses this id if the response was lost.
+    one_queue: bool | None = None  # Extension: pop all messages from a single queue.
 
 
 @frozen(kw_only=True)
 class AckMessage(Request[None]):
     """Acknowledge a popped message. Code 200051.
 
-    `topic` is the one in which it is stored: see `Handle.real_topic`.
+    `topic` is the topic that stores the message. See `Handle.real_topic`.
     """
 
     code = RequestCode.ACK_MESSAGE
@@ -253,9 +277,10 @@ class AckMessage(Request[None]):
 
 @frozen(kw_only=True)
 class BatchAck:
-    """Messages of one pop of one queue; its `topic` is the one that was popped, retry or not.
+    """An acknowledgement of messages that one pop returned from one queue.
 
-    Java's broker reads each member by a long name, too.
+    `topic` is the topic that the consumer popped, even for retries. Like the Java broker, this
+    class also accepts a long name for each field.
     """
 
     group: str = wire("c", also="consumerGroup")
@@ -267,21 +292,27 @@ class BatchAck:
     pop_ms: int = wire("pt", also="popTime")
     invisible_ms: int = wire("it", also="invisibleTime", default=0)
     bits: str = wire("b", also="bitSet", default="")
-    """Base64 of bytes, the lowest bit of the first first: bit *i* for the offset *i* behind the
-    first one."""
+    """A Base64-encoded bitmap, least significant bit first. Bit *i* represents the offset
+    `first_offset` + *i*.
+    """
 
     def offsets(self) -> list[int]:
-        """Those that the bits name. Raises: Malformed."""
+        """Return the acknowledged offsets.
+
+        **Raises** Malformed if the bitmap is invalid or too long.
+        """
         if len(self.bits) > 2 * BATCH_BYTES_MAX:
-            raise Malformed(f"an acknowledgement of {len(self.bits)} characters of bits")
+            raise Malformed(f"the acknowledgement bitmap is too long ({len(self.bits)} characters)")
         try:
             number = int.from_bytes(base64.b64decode(self.bits, validate=True), "little")
         except (binascii.Error, ValueError) as error:
-            raise Malformed(f"the bits of an acknowledgement are not Base64: {error}") from error
+            raise Malformed(f"the acknowledgement bitmap is not valid Base64: {error}") from error
         if self.first_offset + number.bit_length() > NUMBER_MAX:
-            raise Malformed(f"an acknowledgement of offsets behind {self.first_offset}")
+            raise Malformed(
+                f"the acknowledged offsets starting at {self.first_offset} do not fit in 64 bits"
+            )
         offsets: list[int] = []
-        while number:  # by the bits that are set: a batch has few, and may have thousands of rows
+        while number:  # Visit only the set bits, since a batch may have thousands of sparse rows.
             lowest = number & -number
             offsets.append(self.first_offset + lowest.bit_length() - 1)
             number ^= lowest
@@ -289,14 +320,14 @@ class BatchAck:
 
 
 def ack_bits(first_offset: int, offsets: Iterable[int]) -> str:
-    """`BatchAck.bits` of these offsets."""
+    """Encode the offsets as a bitmap for `BatchAck.bits`."""
     number = sum(1 << offset - first_offset for offset in offsets)
     return base64.b64encode(number.to_bytes((number.bit_length() + 7) // 8, "little")).decode()
 
 
 @frozen(kw_only=True)
 class BatchAcks:
-    """The body of AckMessages."""
+    """The request body of `AckMessages`."""
 
     broker_name: str | None = None
     acks: tuple[BatchAck, ...] = ()
@@ -304,14 +335,14 @@ class BatchAcks:
 
 @frozen(kw_only=True)
 class AckMessages(Request[None]):
-    """The consumer is done with several messages; body: BatchAcks. Code 200151."""
+    """Acknowledge several popped messages. The request body is a `BatchAcks`. Code 200151."""
 
     code = RequestCode.BATCH_ACK_MESSAGE
 
 
 @frozen(kw_only=True)
 class InvisibleTimeReply(Reply):
-    """What the next handle of the message is made of; its first offset is its own offset."""
+    """The fields of the message's new handle, whose first offset is the offset of the message."""
 
     pop_time: int
     invisible_time: int
@@ -320,9 +351,10 @@ class InvisibleTimeReply(Reply):
 
 @frozen(kw_only=True)
 class ChangeInvisibleTime(Request[InvisibleTimeReply]):
-    """Let a popped message be the consumer's for this time from now on. Code 200053.
+    """Keep a popped message invisible for the given time, counted from now. Code 200053.
 
-    Its handle is another then, and the old one void. `topic` as for AckMessage.
+    The message gets a new handle, and the old handle becomes invalid. `topic` has the same meaning
+    as in `AckMessage`.
     """
 
     code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
@@ -332,12 +364,12 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     extra_info: str  # the handle
     offset: int
     invisible_time: int  # ms
-    suspend: bool = False  # the message was not attempted, so its retry count stays as it is
+    suspend: bool = False  # The message was not processed, so do not increase its retry count.
 
 
 @frozen(kw_only=True)
 class PeekMessage(Request[PopReply]):
-    """Look at what a pop would take next, and take nothing. Code 200052."""
+    """Get the messages that a pop would return next, without popping them. Code 200052."""
 
     code = RequestCode.PEEK_MESSAGE
     consumer_group: str
@@ -348,7 +380,7 @@ class PeekMessage(Request[PopReply]):
 
 @frozen(kw_only=True)
 class NotificationReply(Reply):
-    """Whether a pop would find something."""
+    """Reports whether messages are available to pop."""
 
     has_msg: bool
     polling_full: bool = False
@@ -356,28 +388,30 @@ class NotificationReply(Reply):
 
 @frozen(kw_only=True)
 class Notification(Request[NotificationReply]):
-    """Wait until a pop would find something, for up to `poll_time`. Code 200054."""
+    """Wait up to `poll_time` until messages are available to pop. Code 200054."""
 
     code = RequestCode.NOTIFICATION
     consumer_group: str
     topic: str
     queue_id: Int32
     poll_time: int  # ms
-    born_time: int = 0  # ms, by the client's clock; only RocketMQ's brokers use it
+    born_time: int = 0  # ms, on the client's clock (used only by RocketMQ's brokers)
     order: bool = False
     attempt_id: str | None = None
 
 
 @frozen(kw_only=True)
 class PollingInfoReply(Reply):
-    """How many pops are waiting."""
+    """Reports the number of waiting pop requests."""
 
     polling_num: Int32
 
 
 @frozen(kw_only=True)
 class PollingInfo(Request[PollingInfoReply]):
-    """How many pops wait for messages here, with this group, topic and queue id. Code 200055."""
+    """Count the pop requests that are waiting on this broker for a consumer group, topic and queue
+    id. Code 200055.
+    """
 
     code = RequestCode.POLLING_INFO
     consumer_group: str
@@ -387,12 +421,15 @@ class PollingInfo(Request[PollingInfoReply]):
 
 def _number(word: str) -> int:
     if not word.isascii() or not word.isdecimal() or len(word) > 19 or int(word) > NUMBER_MAX:
-        raise ValueError(f"{word[:30]!r} is no number of 64 bits")
+        raise ValueError(f"{word[:30]!r} is not a non-negative 64-bit integer")
     return int(word)
 
 
 def _rows(text: str | None) -> list[tuple[str, str, str]]:
-    """The first three words of each row in one of a reply's texts. Raises: ValueError."""
+    """Split an offset field of a pop response into rows, and return three words from each.
+
+    **Raises** ValueError if a row has fewer than three words.
+    """
     rows = []
     for part in (text or "").split(";"):
         if part:

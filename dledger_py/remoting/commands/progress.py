@@ -1,6 +1,6 @@
-"""Requests of operators about consumer groups, and the bodies of their answers.
+"""Administrative requests about the progress of consumer groups, and their response bodies.
 
-See also: connections and the progress of one group (`operations`, `statistics`).
+See also: `operations` and `statistics` cover the connections and progress of a single group.
 """
 
 from collections.abc import Mapping
@@ -16,14 +16,14 @@ from dledger_py.remoting.wire.schema import Int32, Request
 
 @frozen(kw_only=True)
 class GetAllOffsets(Request[None]):
-    """Every offset of every group; body of the answer: OffsetTable. Code 43."""
+    """Get the offsets of all consumer groups. The response body is an `OffsetTable`. Code 43."""
 
     code = RequestCode.GET_ALL_CONSUMER_OFFSET
 
 
 @frozen(kw_only=True)
 class OffsetTable:
-    """Offsets by `topic@group` and queue id."""
+    """Consumer offsets, keyed by `topic@group` and then by queue id."""
 
     data_version: DataVersion = DataVersion()
     offset_table: Mapping[str, Mapping[int, int]] = Factory(dict)
@@ -31,15 +31,16 @@ class OffsetTable:
 
 @frozen(kw_only=True)
 class GetDelayOffsets(Request[None]):
-    """How far the queues of the levels of delay were delivered; body of the answer: DelayOffsets.
-    Code 45."""
+    """Get the delivery progress of each delay level. The response body is a `DelayOffsets`. Code
+    45.
+    """
 
     code = RequestCode.GET_ALL_DELAY_OFFSET
 
 
 @frozen(kw_only=True)
 class DelayOffsets:
-    """The next offset by level, from 1 on, of those that were ever used."""
+    """The next offset to deliver for each delay level that has been used. Levels start at 1."""
 
     data_version: DataVersion = DataVersion()
     offset_table: Mapping[int, int] = Factory(dict)
@@ -47,7 +48,9 @@ class DelayOffsets:
 
 @frozen(kw_only=True)
 class QueryGroupTopics(Request[None]):
-    """The topics a group has offsets of; body of the answer: `routes.TopicList`. Code 343."""
+    """List the topics in which a consumer group has offsets. The response body is a
+    `routes.TopicList`. Code 343.
+    """
 
     code = RequestCode.QUERY_TOPICS_BY_CONSUMER
     group: str
@@ -55,8 +58,9 @@ class QueryGroupTopics(Request[None]):
 
 @frozen(kw_only=True)
 class QuerySubscription(Request[None]):
-    """What a group's connected consumers want of a topic; body of the answer: GroupSubscription.
-    Code 345."""
+    """Get the subscription of a group's connected consumers to a topic. The response body is a
+    `GroupSubscription`. Code 345.
+    """
 
     code = RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER
     group: str
@@ -65,7 +69,7 @@ class QuerySubscription(Request[None]):
 
 @frozen(kw_only=True)
 class GroupSubscription:
-    """Without `subscription_data` if no connected consumer subscribes."""
+    """A group's subscription. `subscription_data` is None if no connected consumer subscribes."""
 
     group: str
     topic: str
@@ -74,8 +78,9 @@ class GroupSubscription:
 
 @frozen(kw_only=True)
 class QueryTimeSpans(Request[None]):
-    """When messages were stored that a group has consumed; body of the answer: TimeSpans.
-    Code 303."""
+    """Get the store times of the oldest, newest and last consumed message in each queue. The
+    response body is a `TimeSpans`. Code 303.
+    """
 
     code = RequestCode.QUERY_CONSUME_TIME_SPAN
     topic: str
@@ -84,8 +89,11 @@ class QueryTimeSpans(Request[None]):
 
 @frozen(kw_only=True)
 class TimeSpan:
-    """One queue. Store times in ms, -1 where there is no message: of the oldest message, of the
-    newest, of the last consumed; and how long the next one has waited by now."""
+    """The store times of the oldest, the newest and the last consumed message in a queue.
+
+    Times are in milliseconds, or -1 if there is no such message. `delay_time` is how long the next
+    unconsumed message has been waiting.
+    """
 
     message_queue: MessageQueue
     min_time_stamp: int
@@ -96,17 +104,17 @@ class TimeSpan:
 
 @frozen(kw_only=True)
 class TimeSpans:
-    """The answer of QueryTimeSpans."""
+    """The response body of `QueryTimeSpans`."""
 
     consume_time_span_set: tuple[TimeSpan, ...] = ()
 
 
 @frozen(kw_only=True)
 class QueryCorrectionOffsets(Request[None]):
-    """The least any group has consumed of a topic, where `compare_group` has an offset; body of
-    the answer: CorrectionOffsets. Code 308.
+    """Get the lowest offset of any consumer group in each queue in which `compare_group` has an
+    offset. The response body is a `CorrectionOffsets`. Code 308.
 
-    `filter_groups`, joined by commas, do not count.
+    `filter_groups` is a comma-separated list of groups to ignore.
     """
 
     code = RequestCode.QUERY_CORRECTION_OFFSET
@@ -117,22 +125,27 @@ class QueryCorrectionOffsets(Request[None]):
 
 @frozen(kw_only=True)
 class CorrectionOffsets:
-    """Offsets by queue id."""
+    """The lowest consumer offsets, keyed by queue id."""
 
     correction_offsets: Mapping[int, int] = Factory(dict)
 
 
 @frozen(kw_only=True)
 class GetAllConsumeStats(Request[None]):
-    """How far every group is behind; body of the answer: AllConsumeStats. Code 317."""
+    """Get the progress and lag of all consumer groups. The response body is an `AllConsumeStats`.
+    Code 317.
+    """
 
     code = RequestCode.GET_BROKER_CONSUME_STATS
-    is_order: bool = False  # only topics that are ordered
+    is_order: bool = False  # Include only ordered topics.
 
 
 @frozen(kw_only=True)
 class AllConsumeStats:
-    """One map for each group, with its name; one entry in it for each topic."""
+    """The progress of all consumer groups.
+
+    The list has one map per group, which maps the group's name to one entry per topic.
+    """
 
     broker_addr: str
     consume_stats_list: tuple[Mapping[str, tuple[ConsumeStats, ...]], ...] = ()
@@ -142,8 +155,9 @@ class AllConsumeStats:
 
 @frozen(kw_only=True)
 class QueryConsumeQueue(Request[None]):
-    """Entries of a queue's index from offset `index` on; body of the answer: QueueEntries.
-    Code 321."""
+    """Read the entries of a consume queue, starting at offset `index`. The response body is a
+    `QueueEntries`. Code 321.
+    """
 
     code = RequestCode.QUERY_CONSUME_QUEUE
     topic: str
@@ -155,7 +169,7 @@ class QueryConsumeQueue(Request[None]):
 
 @frozen(kw_only=True)
 class QueueEntry:
-    """Where one message lies in the log, its size there, the hash of its tag."""
+    """The log position, stored size and tag hash of one message."""
 
     physic_offset: int
     physic_size: int
@@ -165,7 +179,10 @@ class QueueEntry:
 
 @frozen(kw_only=True)
 class QueueEntries:
-    """The answer of QueryConsumeQueue; `filter_data` has a remark if the group is not online."""
+    """The response body of `QueryConsumeQueue`.
+
+    `filter_data` contains a remark if the consumer group is offline.
+    """
 
     min_queue_index: int
     max_queue_index: int

@@ -1,4 +1,4 @@
-"""Reading messages of one queue, at once or by waiting for the first."""
+"""The pull request, which reads messages from one queue and can wait for new messages."""
 
 from typing import Final
 
@@ -7,7 +7,7 @@ from attrs import define
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Reply, Request, spelled
 
-# sys_flag of a pull
+# The bits in the `sys_flag` of a pull request.
 COMMITS_OFFSET: Final = 1
 MAY_SUSPEND: Final = 2
 CARRIES_SUBSCRIPTION: Final = 4
@@ -15,8 +15,11 @@ CARRIES_SUBSCRIPTION: Final = 4
 
 @define(kw_only=True)
 class PullReply(Reply):
-    """The next offset; body: stored messages. The first four fields are always filled: Java unboxes
-    them without a check, so a missing one becomes a NullPointerException and a pause of 3 s."""
+    """The response to a pull, with the next offset to read. The body contains the stored messages.
+
+    The first four fields are always set. The Java client unboxes them without a null check, so a
+    missing field causes a NullPointerException and a pause of 3 s.
+    """
 
     next_begin_offset: int
     min_offset: int
@@ -30,17 +33,19 @@ class PullReply(Reply):
 
 @define(kw_only=True)
 class PullMessage(Request[PullReply]):
-    """Read up to `max_msg_nums` messages, or wait for the first. Code 11, or 361 (lite pull)."""
+    """Read up to `max_msg_nums` messages from a queue, optionally waiting until one is available.
+    Code 11, or 361 for a lite pull.
+    """
 
     code = RequestCode.PULL_MESSAGE
     consumer_group: str
     topic: str
     queue_id: Int32
-    queue_offset: int  # the first logical offset wanted
+    queue_offset: int  # the first queue offset to read
     max_msg_nums: Int32
     sys_flag: Int32 = 0
-    commit_offset: int = 0  # counts only with COMMITS_OFFSET
-    suspend_timeout_millis: int = 0  # how long the broker may hold the request
+    commit_offset: int = 0  # ignored unless COMMITS_OFFSET is set
+    suspend_timeout_millis: int = 0  # how long the broker may suspend the request
     subscription: str | None = None
     sub_version: int = 0
     expression_type: str | None = None  # null and "" mean TAG

@@ -1,4 +1,4 @@
-"""Finding single messages: by position or by key."""
+"""Requests that look up messages by log position or by key."""
 
 from typing import Final
 
@@ -9,12 +9,12 @@ from dledger_py.remoting.wire.schema import Int32, Reply, Request, wire
 
 BY_UNIQUE_KEY: Final = "U"
 BY_TAG: Final = "T"
-"""What `index_type` may be, besides "K" and nothing, which both mean by any key."""
+"""Values of `index_type`. The value "K", or no value, searches all keys."""
 
 
 @frozen(kw_only=True)
 class QueryReply(Reply):
-    """How far the index reaches; body: stored messages."""
+    """Reports how much of the log is indexed. The body contains the stored messages."""
 
     index_last_update_timestamp: int = 0
     index_last_update_phyoffset: int = 0
@@ -22,7 +22,7 @@ class QueryReply(Reply):
 
 @frozen(kw_only=True)
 class QueryMessage(Request[QueryReply]):
-    """Messages with a key, newest first, by store time. Code 12."""
+    """Find the messages with a given key in a range of store times, newest first. Code 12."""
 
     code = RequestCode.QUERY_MESSAGE
     topic: str
@@ -32,15 +32,17 @@ class QueryMessage(Request[QueryReply]):
     end_timestamp: int
     by_unique_key: bool = wire("_UNIQUE_KEY_QUERY", default=False)
     index_type: str | None = None
-    """What newer clients (5.5.0) send."""
+    """The index to search. Newer clients (5.5.0) send this field."""
     before_offset: int | None = None
-    """Only messages at log positions below this one, such as that of the oldest message of the
-    previous page. RocketMQ's brokers do not know it, and its tools do not send it."""
+    """Return only messages below this log position. To get the next page, pass the position of the
+    oldest message on the previous page. RocketMQ's brokers ignore this field, and its tools do not
+    send it.
+    """
 
 
 @frozen(kw_only=True)
 class ViewMessage(Request[None]):
-    """The one message at a physical offset; body: the stored message. Code 33."""
+    """Get the message at a log position. The response body is the stored message. Code 33."""
 
     code = RequestCode.VIEW_MESSAGE_BY_ID
     offset: int

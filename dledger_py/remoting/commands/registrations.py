@@ -1,7 +1,9 @@
-"""The body of a broker's registration: plain JSON, or a compressed binary layout.
+"""The body of a broker registration, which is either plain JSON or a compressed binary format.
 
-Source: RegisterBrokerBody. Java 5.3 compresses the body although its header has compressed=false,
-so the first byte decides which form it is. The text form has no order and sysFlag, as in Java.
+Java 5.3 compresses the body even though its header says compressed=false, so the format is detected
+from the first byte. As in Java, the compressed format omits each topic's `order` and `sysFlag`.
+
+Source: RegisterBrokerBody.
 """
 
 import zlib
@@ -19,7 +21,7 @@ from dledger_py.remoting.commands.json_bodies import (
 )
 from dledger_py.remoting.commands.topics import DataVersion, TopicConfig, TopicTable
 
-# What a body may inflate to: some 100,000 topics. Java has no limit.
+# The size limit for a decompressed body, enough for about 100,000 topics. Java has no limit.
 INFLATED_SIZE_MAX: Final = 16 * 1024 * 1024
 
 _LENGTH = Layout(">i")
@@ -28,44 +30,48 @@ _TOPIC_WORDS: Final = ("topicName", "readQueueNums", "writeQueueNums", "perm", "
 
 @frozen(kw_only=True)
 class RegisterBody:
-    """What a broker serves."""
+    """The topics that a broker serves."""
 
     topic_config_serialize_wrapper: TopicTable = TopicTable()
     filter_server_list: tuple[str, ...] = ()
     changed_topics: tuple[str, ...] | None = None
-    """This project's extension. If it is present, the registration is partial: the table holds only
-    these topics, and those of them that it does not hold were deleted."""
+    """An extension to RocketMQ's protocol. If this field is present, the registration is partial
+    and covers only these topics. A listed topic that is missing from the table has been deleted.
+    """
 
 
 def encode_registration(body: RegisterBody) -> bytes:
-    """The plain form, which every name server reads."""
+    """Encode a registration as plain JSON, which every name server can read."""
     return encode_body(body)
 
 
 def decode_registration(body: bytes) -> RegisterBody:
-    """Decode either form, whatever the header has. Raises: MalformedBody."""
+    """Decode a registration in either format, regardless of the `compressed` header field.
+
+    **Raises** MalformedBody if the body is invalid.
+    """
     if not body:
         return RegisterBody()
     if body[:1] != b"{":
         return _decode_compressed(body)
     if b'"topicConfigSerializeWrapper"' not in body and b'"topicConfigTable"' in body:
-        # Brokers before 3.0.11 send the table alone.
+        # Brokers before 3.0.11 send only the topic table.
         return RegisterBody(topic_config_serialize_wrapper=decode_body(TopicTable, body))
     return decode_body(RegisterBody, body)
 
 
 def crc_of(body: bytes) -> int:
-    """The header's bodyCrc32, over the body as sent."""
+    """Return the value of the bodyCrc32 header field for a body as it is sent."""
     return zlib.crc32(body) & 0x7FFFFFFF
 
 
 def _decode_compressed(body: bytes) -> RegisterBody:
-    reader = _Pieces(_inflate(body))
-    version = decode_body(DataVersion, reader.piece())
-    topics = [_topic(reader.piece()) for _ in range(reader.length())]
-    listed = parse(reader.piece())
+    reader = _SectionReader(_inflate(body))
+    version = decode_body(DataVersion, reader.section())
+    topics = [_topic(reader.section()) for _ in range(reader.length())]
+    listed = parse(reader.section())
     filters = decode_parsed(tuple[str, ...], listed if isinstance(listed, list) else [])
-    # A section about static topics may follow; we have none.
+    # A section about static topics may follow. It is ignored, because they are not supported.
     return RegisterBody(
         topic_config_serialize_wrapper=TopicTable(
             data_version=version,
@@ -80,16 +86,19 @@ def _inflate(body: bytes) -> bytes:
     try:
         data = inflater.decompress(body, INFLATED_SIZE_MAX)
     except zlib.error as error:
-        raise MalformedBody(f"registration is not a zlib stream: {error}") from error
+        raise MalformedBody(f"the registration is not a zlib stream: {error}") from error
     if inflater.unconsumed_tail or not inflater.eof:
-        raise MalformedBody(f"registration is cut off or inflates beyond {INFLATED_SIZE_MAX} bytes")
+        raise MalformedBody(
+            f"the registration is truncated, or larger than {INFLATED_SIZE_MAX} bytes when "
+            "decompressed"
+        )
     return data
 
 
 def _topic(text: bytes) -> TopicConfig:
     words = text.decode(errors="replace").split(" ", 5)
     if len(words) < len(_TOPIC_WORDS):
-        raise MalformedBody(f"topic settings {text[:80]!r}: five words are expected")
+        raise MalformedBody(f"the topic settings {text[:80]!r} have fewer than five fields")
     members: dict[str, object] = dict(zip(_TOPIC_WORDS, words, strict=False))
     attributes = parse(words[5].encode()) if len(words) > 5 and words[5] else None
     if isinstance(attributes, dict):
@@ -97,27 +106,34 @@ def _topic(text: bytes) -> TopicConfig:
     return decode_parsed(TopicConfig, members)
 
 
-class _Pieces:
-    """Length-prefixed pieces of an inflated body."""
+class _SectionReader:
+    """Reads the length-prefixed sections of a decompressed body."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._position = 0
 
     def length(self) -> int:
-        if self._at + 4 > len(self._data):
-            raise MalformedBody(f"registration ends at {len(self._data)}, a length is missing")
-        (value,) = _LENGTH.unpack_from(self._data, self._at)
-        self._at += 4
+        if self._position + 4 > len(self._data):
+            raise MalformedBody(
+                f"the registration ends at byte {len(self._data)}, where a length was expected"
+            )
+        (value,) = _LENGTH.unpack_from(self._data, self._position)
+        self._position += 4
         if value < 0:
-            raise MalformedBody(f"registration: length {value} at {self._at - 4}")
+            raise MalformedBody(
+                f"the registration has a negative length {value} at byte {self._position - 4}"
+            )
         return int(value)
 
-    def piece(self) -> bytes:
+    def section(self) -> bytes:
         size = self.length()
-        end = self._at + size
+        end = self._position + size
         if end > len(self._data):
-            raise MalformedBody(f"registration: {size} bytes at {self._at} of {len(self._data)}")
-        piece = self._data[self._at : end]
-        self._at = end
-        return piece
+            raise MalformedBody(
+                f"a section of {size} bytes at byte {self._position} extends past the end of the "
+                f"registration ({len(self._data)} bytes)"
+            )
+        section = self._data[self._position : end]
+        self._position = end
+        return section

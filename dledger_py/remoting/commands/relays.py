@@ -1,8 +1,7 @@
-"""Requests that a broker relays between two clients: replies, and questions of an operator to a
-consumer.
+"""Requests that a broker relays between two clients.
 
-The questions use the same code twice: from the tool to the broker, and from the broker to the
-consumer.
+These are reply messages, and queries from an admin tool to a consumer. A query uses the same
+request code on both hops: from the tool to the broker, and from the broker to the consumer.
 """
 
 from collections.abc import Mapping
@@ -18,7 +17,9 @@ from dledger_py.remoting.wire.schema import Int32, Request, spelled
 
 @define(kw_only=True)
 class SendReplyMessage(SendMessage):
-    """Relay a reply to the client that sent the request; body: the reply's. Code 324."""
+    """Relay a reply message to the client that sent the request message. The request body is the
+    body of the reply. Code 324.
+    """
 
     code = RequestCode.SEND_REPLY_MESSAGE
 
@@ -28,9 +29,11 @@ spelled(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **LETTERS)
 
 @frozen(kw_only=True)
 class PushReply(Request[None]):
-    """Server to client: the reply to a request of this client; body: the reply's. Code 326.
+    """Deliver a reply message from the broker to the client that is waiting for it. The request
+    body is the body of the reply. Code 326.
 
-    The hosts are host:port. Success means that the client has accepted the reply.
+    The host fields have the form host:port. A successful response means that the client has
+    accepted the reply.
     """
 
     code = RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT
@@ -52,7 +55,9 @@ class PushReply(Request[None]):
 
 @frozen(kw_only=True)
 class GetConsumerRunningInfo(Request[None]):
-    """What a consumer is doing; answered by the consumer, as its language writes it. Code 307."""
+    """Get the runtime state of a consumer. The consumer writes the response, so its format depends
+    on the client library. Code 307.
+    """
 
     code = RequestCode.GET_CONSUMER_RUNNING_INFO
     consumer_group: str
@@ -62,7 +67,7 @@ class GetConsumerRunningInfo(Request[None]):
 
 @frozen(kw_only=True)
 class RunningInfo:
-    """What a proxy answers for a consumer (RocketMQ: ConsumerRunningInfo)."""
+    """The runtime state that a proxy reports for a consumer (RocketMQ's ConsumerRunningInfo)."""
 
     properties: Mapping[str, str]
     subscription_set: tuple[SubscriptionData, ...]
@@ -71,7 +76,7 @@ class RunningInfo:
 
 @frozen(kw_only=True)
 class ConsumeResult:
-    """The answer to ConsumeDirectly (RocketMQ: ConsumeMessageDirectlyResult)."""
+    """The response body of `ConsumeDirectly` (RocketMQ's ConsumeMessageDirectlyResult)."""
 
     consume_result: str
     remark: str
@@ -80,9 +85,10 @@ class ConsumeResult:
 
 @frozen(kw_only=True)
 class ConsumeDirectly(Request[None]):
-    """Let a consumer consume one message now; answered by the consumer. Code 309.
+    """Make a consumer process one message immediately and report the result. Code 309.
 
-    The tool names the message by its offset message id; the broker sends it along as the body.
+    The tool identifies the message by its offset message id. The broker forwards the request with
+    the stored message as its body.
     """
 
     code = RequestCode.CONSUME_MESSAGE_DIRECTLY
@@ -97,8 +103,10 @@ class ConsumeDirectly(Request[None]):
 
 @frozen(kw_only=True)
 class ConsumerStatus:
-    """The offsets of consumers: a client fills the first table, a broker the second, by client
-    id."""
+    """The current offsets of consumers.
+
+    A client fills in `message_queue_table`. A broker fills in `consumer_table`, keyed by client id.
+    """
 
     message_queue_table: Mapping[MessageQueue, int] = Factory(dict)
     consumer_table: Mapping[str, Mapping[MessageQueue, int]] = Factory(dict)
@@ -106,9 +114,10 @@ class ConsumerStatus:
 
 @frozen(kw_only=True)
 class GetConsumerStatus(Request[None]):
-    """The offsets of a group's consumers in a topic; body: ConsumerStatus. Code 223.
+    """Get the offsets that a group's consumers have reached in a topic. The response body is a
+    `ConsumerStatus`. Code 223.
 
-    `client_addr` is a client id, despite its name; without it all consumers are asked.
+    Despite its name, `client_addr` is a client id. If it is omitted, all consumers are queried.
     """
 
     code = RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS
@@ -119,7 +128,9 @@ class GetConsumerStatus(Request[None]):
 
 @frozen(kw_only=True)
 class GetStatusFromClient(Request[None]):
-    """Server to client: the client's offsets in a topic; body: ConsumerStatus. Code 221."""
+    """Get a consumer's offsets in a topic. The broker sends this request to the consumer, and the
+    response body is a `ConsumerStatus`. Code 221.
+    """
 
     code = RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT
     topic: str

@@ -1,7 +1,7 @@
-"""Offsets set by an operator: resets, and copies of another group's offsets.
+"""Administrative requests that reset a consumer group's offsets or copy them from another group.
 
-The broker keeps a reset, and consumers learn of it by their next pull. The older way notifies the
-clients, each in the form that it can read.
+The broker stores a reset, and consumers pick it up with their next pull. In the older, client-side
+kind of reset, the broker notifies each client in a format that the client can read.
 """
 
 from collections.abc import Mapping
@@ -16,12 +16,12 @@ from dledger_py.remoting.wire.schema import Int32, Request
 
 @frozen(kw_only=True)
 class ResetOffsets(Request[None]):
-    """Move a group to a point in time, or to an offset of one queue; answer: OffsetsByQueue. Code
-    222.
+    """Reset a consumer group to a point in time, or to an offset in one queue. The response body is
+    an `OffsetsByQueue`. Code 222.
 
-    A negative `timestamp` means the end. Without `queue_id`, or with -1, the reset is for every
-    queue, and `offset` is ignored. `is_force` matters for the older way only: without it, no queue
-    moves forward.
+    A negative `timestamp` means the end of the queue. If `queue_id` is omitted or -1, every queue
+    is reset and `offset` is ignored. `is_force` affects only client-side resets, which never move
+    an offset forward unless it is set.
     """
 
     code = RequestCode.INVOKE_BROKER_TO_RESET_OFFSET
@@ -35,8 +35,9 @@ class ResetOffsets(Request[None]):
 
 @frozen(kw_only=True)
 class ResetClientOffsets(Request[None]):
-    """Server to client, one-way: continue at these offsets; body: OffsetsByQueue, in the form that
-    `offsets_for` makes. Code 220."""
+    """Notify a consumer that it must continue from new offsets. The broker sends this as a one-way
+    request, with a body encoded by `offsets_for`. Code 220.
+    """
 
     code = RequestCode.RESET_CONSUMER_CLIENT_OFFSET
     group: str
@@ -54,7 +55,7 @@ class OffsetsByQueue:
 
 @frozen(kw_only=True)
 class QueueOffset:
-    """One queue as the C++ client reads it."""
+    """The offset of one queue, in the format that the C++ client expects."""
 
     topic: str
     broker_name: str
@@ -64,17 +65,22 @@ class QueueOffset:
 
 @frozen(kw_only=True)
 class OffsetList:
-    """OffsetsByQueue as the C++ client reads it."""
+    """The equivalent of `OffsetsByQueue` in the format that the C++ client expects."""
 
     offset_table: tuple[QueueOffset, ...] = ()
 
 
 def offsets_for(language: str, offsets: Mapping[MessageQueue, int]) -> bytes:
-    """OffsetsByQueue as clients of this language read it."""
+    """Encode the offsets in the format that clients written in `language` expect."""
     if language == "CPP":
         rows = tuple(
-            QueueOffset(topic=q.topic, broker_name=q.broker_name, queue_id=q.queue_id, offset=o)
-            for q, o in offsets.items()
+            QueueOffset(
+                topic=queue.topic,
+                broker_name=queue.broker_name,
+                queue_id=queue.queue_id,
+                offset=offset,
+            )
+            for queue, offset in offsets.items()
         )
         return encode_body(OffsetList(offset_table=rows))
     return encode_body(OffsetsByQueue(offset_table=offsets))
@@ -82,10 +88,11 @@ def offsets_for(language: str, offsets: Mapping[MessageQueue, int]) -> bytes:
 
 @frozen(kw_only=True)
 class CloneOffsets(Request[None]):
-    """Copy the offsets of one group to another: in one topic, or in all it has consumed. Code 314.
+    """Copy the offsets of one consumer group to another, for one topic or for all topics that it
+    has consumed. Code 314.
 
-    Unless `offline`, topics are left out to which connected consumers of the source group do not
-    subscribe.
+    Unless `offline` is set, the broker skips topics that the source group's connected consumers do
+    not subscribe to.
     """
 
     code = RequestCode.CLONE_GROUP_OFFSET

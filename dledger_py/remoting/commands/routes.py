@@ -1,7 +1,8 @@
-"""Bodies of name server answers: routes, clusters, lists of topics.
+"""The bodies of name server responses: routes, cluster information and topic lists.
 
-Written in the strict compact form of `json_bodies`, which every client reads; Java's older unquoted
-keys are never needed. Go cuts `brokerAddrs` out of the text, so there must be no white space in it.
+They are written in the strict, compact format of `json_bodies`, which every client can read, so
+Java's older unquoted keys are never needed. The Go client extracts `brokerAddrs` from the raw text,
+so that field must not contain whitespace.
 """
 
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from attrs import Factory, frozen
 
 @frozen(kw_only=True)
 class BrokerData:
-    """A broker group and its members' addresses by id; 0 is the one that takes sends."""
+    """A broker group and the addresses of its members, keyed by broker id. Id 0 accepts sends."""
 
     broker_name: str
     cluster: str = ""
@@ -19,18 +20,19 @@ class BrokerData:
     enable_acting_master: bool = False
     zone_name: str | None = None
     member_addrs: Mapping[int, str] | None = None
-    """Our extension to cluster information: the members of a group whose `broker_addrs` has only
-    its stable address."""
+    """The addresses of the members, if `broker_addrs` contains only the group's stable address.
+    This is an extension to RocketMQ's cluster information.
+    """
 
     @property
     def members(self) -> Mapping[int, str]:
-        """The addresses of the members themselves by id; 0 is the leader."""
+        """The direct address of each member, keyed by broker id. The leader has id 0."""
         return self.broker_addrs if self.member_addrs is None else self.member_addrs
 
 
 @frozen(kw_only=True)
 class QueueData:
-    """What one broker group offers of a topic."""
+    """The queue counts and permissions of a topic in one broker group."""
 
     broker_name: str
     read_queue_nums: int
@@ -41,8 +43,10 @@ class QueueData:
 
 @frozen(kw_only=True)
 class TopicRoute:
-    """The brokers of a topic. Includes groups without a member 0: consumers continue to read
-    there."""
+    """The broker groups that serve a topic.
+
+    Groups without a leader (id 0) are included, because consumers continue to read from them.
+    """
 
     broker_datas: tuple[BrokerData, ...] = ()
     queue_datas: tuple[QueueData, ...] = ()
@@ -52,18 +56,20 @@ class TopicRoute:
 
 @frozen(kw_only=True)
 class ClusterInfo:
-    """All broker groups, and which of them form a cluster."""
+    """All broker groups, and the clusters that they belong to."""
 
     broker_addr_table: Mapping[str, BrokerData] = Factory(dict)
     cluster_addr_table: Mapping[str, tuple[str, ...]] = Factory(dict)
     lost_groups: Mapping[str, BrokerData] | None = None
-    """Not RocketMQ's, and left out if there are none: groups whose last member vanished without
-    unregistering, with the addresses of their members. The ids only number them."""
+    """The broker groups whose last member disappeared without unregistering, with the addresses of
+    their members. The ids are only sequence numbers. This is an extension to RocketMQ's protocol,
+    and is omitted if there are no such groups.
+    """
 
 
 @frozen(kw_only=True)
 class TopicList:
-    """Topic names; for system topics also a broker to ask for its own."""
+    """A list of topic names. A list of system topics also names a broker to query for more."""
 
     topic_list: tuple[str, ...] = ()
     broker_addr: str | None = None
@@ -78,6 +84,6 @@ class BrokerMemberGroup:
 
 @frozen(kw_only=True)
 class BrokerMembers:
-    """The answer of GetBrokerMembers."""
+    """The response body of `GetBrokerMembers`."""
 
     broker_member_group: BrokerMemberGroup | None = None

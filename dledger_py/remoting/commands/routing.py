@@ -8,7 +8,9 @@ from dledger_py.remoting.wire.schema import Int32, Reply, Request, wire
 
 @frozen(kw_only=True)
 class GetRoute(Request[None]):
-    """The brokers of a topic; body: `routes.TopicRoute`. Code 105."""
+    """Get the broker groups that serve a topic. The response body is a `routes.TopicRoute`. Code
+    105.
+    """
 
     code = RequestCode.GET_ROUTEINFO_BY_TOPIC
     topic: str
@@ -17,21 +19,23 @@ class GetRoute(Request[None]):
 
 @frozen(kw_only=True)
 class GetClusterInfo(Request[None]):
-    """All brokers; body: `routes.ClusterInfo`. Code 106."""
+    """List all brokers. The response body is a `routes.ClusterInfo`. Code 106."""
 
     code = RequestCode.GET_BROKER_CLUSTER_INFO
 
 
 @frozen(kw_only=True)
 class GetAllTopicNames(Request[None]):
-    """All topics, retry, dead-letter and system topics too; body: `routes.TopicList`. Code 206."""
+    """List all topics, including retry, dead-letter and system topics. The response body is a
+    `routes.TopicList`. Code 206.
+    """
 
     code = RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER
 
 
 @frozen(kw_only=True)
 class GetTopicsOfCluster(Request[None]):
-    """The topics of one cluster; body: `routes.TopicList`. Code 224."""
+    """List the topics of a cluster. The response body is a `routes.TopicList`. Code 224."""
 
     code = RequestCode.GET_TOPICS_BY_CLUSTER
     cluster: str
@@ -39,47 +43,55 @@ class GetTopicsOfCluster(Request[None]):
 
 @frozen(kw_only=True)
 class GetSystemTopicNames(Request[None]):
-    """Cluster and broker names, which are topics too; body: `routes.TopicList`. Code 304."""
+    """List the cluster names and broker names, which are also topics. The response body is a
+    `routes.TopicList`. Code 304.
+    """
 
     code = RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS
 
 
 @frozen(kw_only=True)
 class GetUnitTopics(Request[None]):
-    """Topics marked as belonging to a unit; body: `routes.TopicList`. Code 311."""
+    """List the topics that are flagged as belonging to a unit. The response body is a
+    `routes.TopicList`. Code 311.
+    """
 
     code = RequestCode.GET_UNIT_TOPIC_LIST
 
 
 @frozen(kw_only=True)
 class GetUnitSubscribedTopics(Request[None]):
-    """Topics marked as consumed by a unit; body: `routes.TopicList`. Code 312."""
+    """List the topics that are flagged as consumed by a unit. The response body is a
+    `routes.TopicList`. Code 312.
+    """
 
     code = RequestCode.GET_HAS_UNIT_SUB_TOPIC_LIST
 
 
 @frozen(kw_only=True)
 class GetForeignUnitSubscribedTopics(Request[None]):
-    """Those of 312 that belong to no unit; body: `routes.TopicList`. Code 313."""
+    """List the topics that are consumed by a unit but do not belong to one. The response body is a
+    `routes.TopicList`. Code 313.
+    """
 
     code = RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST
 
 
 @frozen(kw_only=True)
 class GetBrokerMembers(Request[None]):
-    """The members of one broker group; body: `routes.BrokerMembers`. Code 901."""
+    """List a broker group's members. The response body is a `routes.BrokerMembers`. Code 901."""
 
     code = RequestCode.GET_BROKER_MEMBER_GROUP
     cluster_name: str
     broker_name: str
 
 
-# --- settings kept by name servers ---------------------------------------------------------------
+# --- name server settings ------------------------------------------------------------------------
 
 
 @frozen(kw_only=True)
 class PutSetting(Request[None]):
-    """Keep a value under namespace and key. Code 100."""
+    """Store a value under a namespace and key. Code 100."""
 
     code = RequestCode.PUT_KV_CONFIG
     namespace: str
@@ -94,7 +106,7 @@ class SettingReply(Reply):
 
 @frozen(kw_only=True)
 class GetSetting(Request[SettingReply]):
-    """Read what is kept under namespace and key. Code 101."""
+    """Get the value that is stored under a namespace and key. Code 101."""
 
     code = RequestCode.GET_KV_CONFIG
     namespace: str
@@ -103,7 +115,7 @@ class GetSetting(Request[SettingReply]):
 
 @frozen(kw_only=True)
 class DeleteSetting(Request[None]):
-    """Forget what is kept under namespace and key. Code 102."""
+    """Delete the value that is stored under a namespace and key. Code 102."""
 
     code = RequestCode.DELETE_KV_CONFIG
     namespace: str
@@ -112,7 +124,9 @@ class DeleteSetting(Request[None]):
 
 @frozen(kw_only=True)
 class GetSettings(Request[None]):
-    """All of a namespace; body: `statistics.KeyValueTable`. Code 219."""
+    """Get all keys and values in a namespace. The response body is a `statistics.KeyValueTable`.
+    Code 219.
+    """
 
     code = RequestCode.GET_KVLIST_BY_NAMESPACE
     namespace: str
@@ -120,33 +134,43 @@ class GetSettings(Request[None]):
 
 @frozen(kw_only=True)
 class UpdateNamesrvConfig(Request[None]):
-    """Change the name server's own settings; body: properties text. Code 318."""
+    """Change the name server's settings. The request body has one `key=value` pair per line. Code
+    318.
+    """
 
     code = RequestCode.UPDATE_NAMESRV_CONFIG
 
 
 @frozen(kw_only=True)
 class GetNamesrvConfig(Request[None]):
-    """The name server's own settings; body: properties text. Code 319."""
+    """Get the name server's settings. The response body has one `key=value` pair per line. Code
+    319.
+    """
 
     code = RequestCode.GET_NAMESRV_CONFIG
 
 
-# --- brokers coming and going --------------------------------------------------------------------
+# --- broker registration -------------------------------------------------------------------------
 
 
 @frozen(kw_only=True)
 class RegisterReply(Reply):
-    """For a slave whose master is registered; body: ORDER_TOPIC_CONFIG as KeyValueTable, if any."""
+    """The response to a registration.
+
+    The addresses are set for a slave whose master is registered. The body is the ORDER_TOPIC_CONFIG
+    namespace as a `KeyValueTable`, if it exists.
+    """
 
     ha_server_addr: str | None = None
     master_addr: str | None = None
-    ledger_has_all_topics: bool | None = None  # our extension: the next one may be partial
+    ledger_has_all_topics: bool | None = None  # Extension: the next registration may be partial.
 
 
 @frozen(kw_only=True)
 class RegisterBroker(Request[RegisterReply]):
-    """A broker and its topics; body: see `registrations`. Code 103."""
+    """Register a broker and its topics. The `registrations` module defines the request body. Code
+    103.
+    """
 
     code = RequestCode.REGISTER_BROKER
     broker_name: str
@@ -157,17 +181,17 @@ class RegisterBroker(Request[RegisterReply]):
     heartbeat_timeout_millis: int | None = None
     enable_acting_master: bool | None = None
     compressed: bool = False
-    body_crc32: Int32 = 0  # 0: not checked
+    body_crc32: Int32 = 0  # 0 disables the check.
     zone_name: str | None = wire("__ZONE_NAME", default=None)
-    # Ours alone; RocketMQ's name servers pass over fields that they do not know.
+    # The remaining fields are extensions. RocketMQ's name servers ignore unknown fields.
     ledger_cluster: str | None = None
-    ledger_folders: str = ""  # hexadecimal, with commas
+    ledger_folders: str = ""  # comma-separated hexadecimal numbers
     ledger_stable_address: str | None = None
 
 
 @frozen(kw_only=True)
 class UnregisterBroker(Request[None]):
-    """Remove a broker that shuts down. Code 104."""
+    """Unregister a broker that is shutting down. Code 104."""
 
     code = RequestCode.UNREGISTER_BROKER
     broker_name: str
@@ -183,8 +207,9 @@ class QueryDataVersionReply(Reply):
 
 @frozen(kw_only=True)
 class QueryDataVersion(Request[QueryDataVersionReply]):
-    """Whether the name server has this version of the broker's topics; body both ways:
-    `topics.DataVersion`. Code 322."""
+    """Check whether the name server has the given version of a broker's topic table. The request
+    and response bodies are both a `topics.DataVersion`. Code 322.
+    """
 
     code = RequestCode.QUERY_DATA_VERSION
     broker_name: str
@@ -195,7 +220,10 @@ class QueryDataVersion(Request[QueryDataVersionReply]):
 
 @frozen(kw_only=True)
 class BrokerHeartbeat(Request[None]):
-    """A registered broker is still alive. Code 904. (The misspelt name is the protocol's.)"""
+    """Report that a registered broker is still alive. Code 904.
+
+    The misspelling in `heartbeat_timeout_mills` is part of the protocol.
+    """
 
     code = RequestCode.BROKER_HEARTBEAT
     cluster_name: str
@@ -216,7 +244,7 @@ class WipePermReply(Reply):
 
 @frozen(kw_only=True)
 class WipeWritePerm(Request[WipePermReply]):
-    """Route no more sends to a broker. Code 205."""
+    """Stop routing sends to a broker group. Code 205."""
 
     code = RequestCode.WIPE_WRITE_PERM_OF_BROKER
     broker_name: str
@@ -229,7 +257,7 @@ class AddPermReply(Reply):
 
 @frozen(kw_only=True)
 class AddWritePerm(Request[AddPermReply]):
-    """Route sends to a broker again. Code 327."""
+    """Resume routing sends to a broker group. Code 327."""
 
     code = RequestCode.ADD_WRITE_PERM_OF_BROKER
     broker_name: str
@@ -237,7 +265,7 @@ class AddWritePerm(Request[AddPermReply]):
 
 @frozen(kw_only=True)
 class DeleteTopicRoute(Request[None]):
-    """Forget a topic, everywhere or in one cluster. Code 216."""
+    """Delete a topic's route, in all clusters or in one. Code 216."""
 
     code = RequestCode.DELETE_TOPIC_IN_NAMESRV
     topic: str
@@ -246,7 +274,9 @@ class DeleteTopicRoute(Request[None]):
 
 @frozen(kw_only=True)
 class RegisterTopicRoute(Request[None]):
-    """Add queues of a topic; body: `routes.TopicRoute`, of which queue_datas count. Code 217."""
+    """Add queues to a topic's route. The request body is a `routes.TopicRoute`, of which only
+    `queue_datas` is used. Code 217.
+    """
 
     code = RequestCode.REGISTER_TOPIC_IN_NAMESRV
     topic: str

@@ -1,6 +1,7 @@
-"""Sending messages: one class, three codes.
+"""The requests that send and recall messages.
 
-SEND_MESSAGE has whole field names; SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE have single letters.
+Three request codes share the class `SendMessage`. SEND_MESSAGE uses full field names, whereas
+SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE use single letters.
 """
 
 from typing import Final
@@ -14,10 +15,12 @@ from dledger_py.remoting.wire.schema import Int32, Reply, Request, spelled, wire
 
 @frozen(kw_only=True)
 class SendReply(Reply):
-    """Where the message was stored. Filled for the codes 0, 10, 11 and 12 alike.
+    """Reports where a message was stored.
 
-    `msg_id` is the offset message id, for a batch all of them joined by commas; `transaction_id` is
-    the UNIQ_KEY. `trace_on` absent means on for Java and off for Go.
+    The fields are set for SUCCESS, FLUSH_DISK_TIMEOUT, SLAVE_NOT_AVAILABLE and FLUSH_SLAVE_TIMEOUT.
+    `msg_id` is the offset message id, or a comma-separated list of them for a batch.
+    `transaction_id` is the UNIQ_KEY. If `trace_on` is absent, the Java client enables tracing and
+    the Go client disables it.
     """
 
     msg_id: str
@@ -32,9 +35,11 @@ class SendReply(Reply):
 
 @define(kw_only=True)
 class SendMessage(Request[SendReply]):
-    """Store one message, or a batch of them; body: the message's, or a batch body. Code 10.
+    """Store a message or a batch of messages. The request body is the message body or the encoded
+    batch. Code 10.
 
-    Not frozen: it is made once per message, and freezing costs 0.8 µs.
+    This class is not frozen, because an instance is created for every message and freezing costs
+    0.8 µs.
     """
 
     code = RequestCode.SEND_MESSAGE
@@ -76,14 +81,16 @@ spelled(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
 
 @frozen(kw_only=True)
 class RecallReply(Reply):
-    """The unique id of the message that will not be delivered."""
+    """Contains the unique id of the recalled message."""
 
     msg_id: str
 
 
 @frozen(kw_only=True)
 class RecallMessage(Request[RecallReply]):
-    """Do not deliver a timed message; the handle came with the answer to its send. Code 370."""
+    """Cancel the delivery of a timed message, using the recall handle from the send response. Code
+    370.
+    """
 
     code = RequestCode.RECALL_MESSAGE
     topic: str
@@ -93,30 +100,33 @@ class RecallMessage(Request[RecallReply]):
 
 
 def send_reply_template(region: str, trace_on: bool) -> bytes:
-    """The constant part of the answers to sends, for `render_send_reply`."""
+    """Return the constant part of a send response, as a template for `render_send_reply`."""
     head = b'{"MSG_REGION":%b,"TRACE_ON":"%b","msgId":"' % (
         json_encode(region),
         b"true" if trace_on else b"false",
     )
-    # The region is text of ours that ends up in a %-template.
+    # The region becomes part of a %-format template, so percent signs must be escaped.
     return head.replace(b"%", b"%%") + b'%b","queueId":"%d","queueOffset":"%d","transactionId":%b}'
 
 
 def render_send_reply(
     template: bytes, msg_id: bytes, queue_id: int, queue_offset: int, transaction_id: str
 ) -> bytes:
-    """The fields of a SendReply as JSON, for `Answer(rendered=…)`: 0.4 µs instead of 2.
+    """Render the fields of a `SendReply` as JSON, for `Answer(rendered=…)`.
 
-    `msg_id` is ASCII made by this broker and is not escaped; the transaction id came from the
-    client.
+    This takes 0.4 µs, compared with 2 µs for the generic encoder. The transaction id comes from the
+    client and is escaped. `msg_id` is not, because the broker generates it as ASCII.
     """
     return template % (msg_id, queue_id, queue_offset, json_encode(transaction_id))
 
 
 def plain_answer_fields(region: str, trace_on: bool, store_host: bytes) -> bytes:
-    """The fields of the answer to a send, as a %-template of the ids without the first one's host,
-    queue id, queue offset and unique id. The unique id is not escaped."""
+    """Return the fields of a send response as a %-format template.
+
+    The template's arguments are the offset message ids (without the host part of the first id), the
+    queue id, the queue offset and the unique id. The unique id is not escaped.
+    """
     template = send_reply_template(region, trace_on)
-    msg_id, rest = f"{store_host.hex().upper()}%s".encode(), b"%b"
-    at, end = template.index(rest), template.rindex(rest)
-    return template[:at] + msg_id + template[at + 2 : end] + b'"%s"' + template[end + 2 :]
+    msg_id, placeholder = f"{store_host.hex().upper()}%s".encode(), b"%b"
+    start, end = template.index(placeholder), template.rindex(placeholder)
+    return template[:start] + msg_id + template[start + 2 : end] + b'"%s"' + template[end + 2 :]

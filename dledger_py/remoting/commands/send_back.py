@@ -1,4 +1,4 @@
-"""Sending a message back to the broker that a consumer could not handle."""
+"""The request with which a consumer returns a message that it failed to process."""
 
 from attrs import frozen
 
@@ -8,17 +8,19 @@ from dledger_py.remoting.wire.schema import Int32, Request, wire
 
 @frozen(kw_only=True)
 class SendBack(Request[None]):
-    """Deliver this message to the group again later, or move it to its dead letters. Code 36.
+    """Redeliver a message to a consumer group later, or move it to the group's dead-letter topic.
+    Code 36.
 
-    `offset` is the physical one of the message as it was consumed.
+    `offset` is the log position of the consumed message.
     """
 
     code = RequestCode.CONSUMER_SEND_MSG_BACK
     offset: int
     group: str
     delay_level: Int32
-    """Below 0: to the dead letters; 0: a delay that grows with the number of retries; else this
-    level."""
+    """The delay level of the retry. A negative value moves the message to the dead-letter topic,
+    and 0 selects a delay that grows with the number of retries.
+    """
     origin_msg_id: str | None = None
     origin_topic: str | None = None
     unit_mode: bool = False

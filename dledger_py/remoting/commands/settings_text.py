@@ -1,7 +1,8 @@
-"""Settings as text, one `key=value` per line: the body of the requests that read and change them.
+"""The text format of the requests that read and change settings: one `key=value` pair per line.
 
-This is a small part of Java's properties syntax: comments, blanks around the key, `=` or `:`
-between. Line continuations and \\u escapes are not supported; RocketMQ's servers do not use them.
+This is a small subset of Java's properties syntax. It supports comments, spaces around the key, and
+`=` or `:` as the separator. Line continuations and Unicode escapes are not supported, and
+RocketMQ's servers do not use them.
 """
 
 from collections.abc import Mapping
@@ -10,28 +11,31 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody
 
 
 def encode_settings(settings: Mapping[str, object]) -> bytes:
-    """The text, sorted by key; booleans as Java spells them."""
-    lines = (f"{key}={_spelled(value)}\n" for key, value in sorted(settings.items()))
+    """Encode the settings, sorted by key. Booleans are written in lower case, as in Java."""
+    lines = (f"{key}={_format_value(value)}\n" for key, value in sorted(settings.items()))
     return "".join(lines).encode()
 
 
 def decode_settings(body: bytes) -> dict[str, str]:
-    """Values by key, later lines win. Raises: MalformedBody."""
+    """Parse settings into a dictionary. If a key is repeated, its last value is used.
+
+    **Raises** MalformedBody if the body is not UTF-8 or a line has no separator.
+    """
     try:
         lines = body.decode().splitlines()
     except UnicodeDecodeError as error:
-        raise MalformedBody(f"settings are not UTF-8: {error}") from error
+        raise MalformedBody(f"the settings are not valid UTF-8: {error}") from error
     settings = {}
     for line in map(str.strip, lines):
         if not line or line[0] in "#!":
             continue
         separators = [at for at in (line.find("="), line.find(":")) if at > 0]
         if not separators:
-            raise MalformedBody(f"settings line {line[:60]!r}: key=value is expected")
+            raise MalformedBody(f"the settings line {line[:60]!r} does not have the form key=value")
         at = min(separators)
         settings[line[:at].rstrip()] = line[at + 1 :].lstrip()
     return settings
 
 
-def _spelled(value: object) -> str:
+def _format_value(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)

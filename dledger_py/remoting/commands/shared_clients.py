@@ -1,4 +1,7 @@
-"""Requests by which the members of a group share their clients. They are not RocketMQ's."""
+"""Requests with which the members of a broker group share their connected clients.
+
+These requests are extensions to RocketMQ's protocol.
+"""
 
 from enum import IntEnum
 
@@ -10,27 +13,29 @@ from dledger_py.remoting.wire.schema import Int32, Reply, Request
 
 
 class Presence(IntEnum):
-    """What is known about a client's connection."""
+    """The known state of a client's connection."""
 
     CONNECTED = 0
-    UNCERTAIN = 1  # its member is out of reach, so the client is probably reconnecting
+    UNCERTAIN = 1  # The client's broker is unreachable, so the client is probably reconnecting.
     DISCONNECTED = 2
     UNREGISTERED = 3
 
 
 @frozen(kw_only=True)
 class SharedClient:
-    """One client in one producer group or consumer group."""
+    """A client's membership in one producer group or consumer group."""
 
     client_id: str
     group: str
     is_consumer: bool
     producer_user: str = ""
-    """Under access control, the user that has announced this producer. Producers of different users
-    are kept apart, so that every member can refuse replies to a client id that both claim."""
+    """The user that registered this producer, if access control is enabled. Producers of different
+    users are tracked separately, so that every member can reject replies to a client id that two
+    users claim.
+    """
     presence: Presence
     connection: str
-    """Identifies the connection among those of all members, across restarts."""
+    """An id for the connection that is unique across all members and across restarts."""
     host: str = ""
     port: int = 0
     language: str = ""
@@ -55,8 +60,9 @@ class SharedClients:
 
 @frozen(kw_only=True)
 class GetSharedClients(Request[None]):
-    """The clients that have changed after a position; 0 requests all of them. The member holds the
-    request for a moment if none has changed. Code 59006."""
+    """Get the clients that have changed since a given position, or all clients if the position is
+    0. If nothing has changed, the member waits briefly before it responds. Code 59006.
+    """
 
     code = RequestCode.GET_SHARED_CLIENTS
     after: int
@@ -64,7 +70,7 @@ class GetSharedClients(Request[None]):
 
 @frozen(kw_only=True)
 class SharedClientReply(Reply):
-    """The code and remark of the client's response; the body is the client's too."""
+    """Carries the code and remark of the client's response. The body is also the client's."""
 
     client_code: Int32 = 0
     client_remark: str | None = None
@@ -72,7 +78,9 @@ class SharedClientReply(Reply):
 
 @frozen(kw_only=True)
 class CallSharedClient(Request[SharedClientReply]):
-    """Send a request, with this body, to a client of the member. Code 59007."""
+    """Forward a request, including its body, to a client that is connected to the receiving member.
+    Code 59007.
+    """
 
     code = RequestCode.CALL_SHARED_CLIENT
     connection: str

@@ -1,7 +1,7 @@
-"""Bodies of answers to operators: offsets, lags, connections, tables of text.
+"""Response bodies of administrative requests: offsets, lag, connections and key-value tables.
 
-Maps by queue are written with quoted JSON as keys, which mqadmin and the dashboard read as well as
-fastjson's own inline objects.
+In maps that are keyed by queue, each key is written as quoted JSON. mqadmin and the dashboard
+accept this format as well as fastjson's inline objects.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from dledger_py.remoting.wire.schema import wire
 
 @frozen(kw_only=True, order=True)
 class MessageQueue:
-    """One queue of one broker group."""
+    """Identifies a queue in a broker group."""
 
     topic: str
     broker_name: str
@@ -28,23 +28,23 @@ class MessageQueue:
 
 @frozen(kw_only=True)
 class KeyValueTable:
-    """Text by name: the broker's running state, a namespace of settings."""
+    """A table of strings, such as a broker's runtime statistics or a namespace of settings."""
 
     table: Mapping[str, str] = Factory(dict)
 
 
 @frozen(kw_only=True)
 class QueueOffsets:
-    """One queue in TopicStats."""
+    """The offsets of one queue in `TopicStats`."""
 
     min_offset: int
     max_offset: int
-    last_update_timestamp: int = 0  # store time of the last message, ms; 0 if the queue is empty
+    last_update_timestamp: int = 0  # store time of the last message in ms, or 0 if there is none
 
 
 @frozen(kw_only=True)
 class TopicStats:
-    """The answer of GetTopicStats."""
+    """The response body of `GetTopicStats`."""
 
     offset_table: Mapping[MessageQueue, QueueOffsets] = Factory(dict)
     topic_put_tps: float = 0.0
@@ -52,17 +52,17 @@ class TopicStats:
 
 @frozen(kw_only=True)
 class QueueProgress:
-    """One queue in ConsumeStats."""
+    """A consumer group's progress in one queue of `ConsumeStats`."""
 
     broker_offset: int
     consumer_offset: int
     pull_offset: int = 0
-    last_timestamp: int = 0  # store time of the last consumed message, ms
+    last_timestamp: int = 0  # store time of the last consumed message in ms
 
 
 @frozen(kw_only=True)
 class ConsumeStats:
-    """The answer of GetConsumeStats."""
+    """The response body of `GetConsumeStats`."""
 
     offset_table: Mapping[MessageQueue, QueueProgress] = Factory(dict)
     consume_tps: float = 0.0
@@ -70,7 +70,7 @@ class ConsumeStats:
 
 @frozen(kw_only=True)
 class ClientConnection:
-    """One connected client; `client_addr` is host:port."""
+    """A connected client. `client_addr` has the form host:port."""
 
     client_id: str
     client_addr: str
@@ -80,14 +80,14 @@ class ClientConnection:
 
 @frozen(kw_only=True)
 class ProducerConnections:
-    """The answer of GetProducerConnections."""
+    """The response body of `GetProducerConnections`."""
 
     connection_set: tuple[ClientConnection, ...] = ()
 
 
 @frozen(kw_only=True)
 class ProducerInfo:
-    """One connected producer; the address is host:port, the time that of its last heartbeat."""
+    """A connected producer, with its host:port address and the time of its last heartbeat."""
 
     client_id: str
     remote_address: str = wire("remoteIP")
@@ -98,14 +98,14 @@ class ProducerInfo:
 
 @frozen(kw_only=True)
 class ProducerTable:
-    """The answer of GetAllProducers: producers by group."""
+    """The response body of `GetAllProducers`, keyed by producer group."""
 
     data: Mapping[str, tuple[ProducerInfo, ...]] = Factory(dict)
 
 
 @frozen(kw_only=True)
 class ConsumerConnections:
-    """The answer of GetConsumerConnections."""
+    """The response body of `GetConsumerConnections`."""
 
     connection_set: tuple[ClientConnection, ...] = ()
     consume_type: ConsumeType = ConsumeType.CONSUME_PASSIVELY
@@ -113,21 +113,25 @@ class ConsumerConnections:
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
     subscription_table: Mapping[str, SubscriptionData] = Factory(dict)
     subscription_differences: Mapping[str, Mapping[str, tuple[str, ...]]] | None = None
-    """Not RocketMQ's, and left out if there are none: topics to which members subscribe unlike,
-    each with expression → client ids; the expression is empty for members that do not subscribe."""
+    """The topics for which the group's consumers have different subscriptions. Each topic maps
+    filter expressions to client ids, and consumers that do not subscribe have an empty expression.
+    This is an extension to RocketMQ's protocol, and is omitted if there are no differences.
+    """
 
 
 @frozen(kw_only=True)
 class GroupList:
-    """The answer of QueryTopicGroups."""
+    """The response body of `QueryTopicGroups`."""
 
     group_list: tuple[str, ...] = ()
 
 
 @frozen(kw_only=True)
 class Sum:
-    """The sum of a time span, and the average per second. Calls are not counted, so `avgpt`, the
-    mean of a call, is always 0."""
+    """The total over a period, and the average per second.
+
+    `avgpt`, the average per call, is always 0 because calls are not counted.
+    """
 
     sum: int
     tps: float
@@ -136,7 +140,7 @@ class Sum:
 
 @frozen(kw_only=True)
 class StatisticReply:
-    """The answer of ViewStatistic: the last minute, hour and day."""
+    """The response body of `ViewStatistic`, covering the last minute, hour and day."""
 
     stats_minute: Sum
     stats_hour: Sum

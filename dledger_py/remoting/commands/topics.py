@@ -1,4 +1,4 @@
-"""Topics: their settings, how they are made, changed, listed and removed."""
+"""The settings of topics, and requests that create, update, list and delete topics."""
 
 from collections.abc import Mapping
 
@@ -14,9 +14,11 @@ PERM_READ = 4
 
 @frozen(kw_only=True)
 class DataVersion:
-    """The version of a table; equal only if all three fields are. The state version is the term of
-    the leader that wrote it, so the registration of a deposed leader does not replace that of its
-    successor."""
+    """The version of a table. Two versions are equal only if all three fields match.
+
+    `state_version` is the term of the leader that wrote the table, so a registration from a deposed
+    leader does not replace the registration from its successor.
+    """
 
     state_version: int = 0
     timestamp: int = 0
@@ -25,7 +27,10 @@ class DataVersion:
 
 @frozen(kw_only=True)
 class TopicConfig:
-    """One topic as brokers, tools and name servers exchange it; defaults are Java's."""
+    """The settings of a topic, as exchanged by brokers, tools and name servers.
+
+    The defaults are the same as in Java.
+    """
 
     topic_name: str
     read_queue_nums: Int32 = 16
@@ -39,10 +44,10 @@ class TopicConfig:
 
 @frozen(kw_only=True)
 class TopicTable:
-    """All topics of a broker: the answer of GET_ALL_TOPIC_CONFIG, and part of a registration.
+    """All topics of a broker, as returned by `GetAllTopics` and included in a registration.
 
-    The mapping members belong to static topics, which this broker does not have; tools accept them
-    empty.
+    The mapping fields describe static topics, which this broker does not support. Tools accept
+    empty values for them.
     """
 
     data_version: DataVersion = DataVersion()
@@ -54,7 +59,7 @@ class TopicTable:
 
 @frozen(kw_only=True)
 class CreateTopic(Request[None]):
-    """Make a topic or change its settings. Code 17."""
+    """Create or update a topic. Code 17."""
 
     code = RequestCode.UPDATE_AND_CREATE_TOPIC
     topic: str
@@ -71,9 +76,10 @@ class CreateTopic(Request[None]):
 
 @frozen(kw_only=True)
 class CreateTopics(Request[None]):
-    """Make several topics or change their settings; body: TopicConfigs. Code 18.
+    """Create or update several topics. The request body is a `TopicConfigs`. Code 18.
 
-    As in CreateTopic, attributes are changes: `+key` with a value, or `-key`.
+    As in `CreateTopic`, attributes are given as changes: `+key` sets a value, and `-key` removes
+    it.
     """
 
     code = RequestCode.UPDATE_AND_CREATE_TOPIC_LIST
@@ -83,15 +89,16 @@ class CreateTopics(Request[None]):
 class TopicConfigs:
     topic_config_list: tuple[TopicConfig, ...] = ()
     check_only: tuple[TopicConfig, ...] | None = None
-    """This project's extension: these are validated and not applied. They have a key of their own,
-    so that other brokers ignore them."""
+    """Topics to validate without applying them. This extension to RocketMQ's protocol uses a
+    separate key, so that other brokers ignore these topics.
+    """
     created_before: Int32 | None = None
-    """How many new ones would be created before those of `check_only`."""
+    """The number of new topics that would be created before the topics in `check_only`."""
 
 
 @frozen(kw_only=True)
 class DeleteTopic(Request[None]):
-    """Remove a topic from this broker. Code 215."""
+    """Delete a topic from a broker. Code 215."""
 
     code = RequestCode.DELETE_TOPIC_IN_BROKER
     topic: str
@@ -99,16 +106,21 @@ class DeleteTopic(Request[None]):
 
 @frozen(kw_only=True)
 class TopicTableReply(Reply):
-    """Without a total the caller takes the body as complete, which it always is."""
+    """The response to `GetAllTopics`.
+
+    If the total is omitted, the caller assumes that the body is complete. This broker always sends
+    the complete table.
+    """
 
     total_topic_num: Int32 | None = None
 
 
 @frozen(kw_only=True)
 class GetAllTopics(Request[TopicTableReply]):
-    """All topic settings; body: TopicTable. Code 21.
+    """Get the settings of all topics. The response body is a `TopicTable`. Code 21.
 
-    Newer tools page by `topic_seq`; the whole table at once is a legal answer.
+    Newer tools request pages with `topic_seq`, but they also accept the complete table in one
+    response.
     """
 
     code = RequestCode.GET_ALL_TOPIC_CONFIG
@@ -119,7 +131,7 @@ class GetAllTopics(Request[TopicTableReply]):
 
 @frozen(kw_only=True)
 class GetTopic(Request[None]):
-    """The settings of one topic; body: TopicConfig. Code 351."""
+    """Get the settings of a topic. The response body is a `TopicConfig`. Code 351."""
 
     code = RequestCode.GET_TOPIC_CONFIG
     topic: str

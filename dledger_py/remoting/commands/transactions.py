@@ -1,4 +1,4 @@
-"""Ending transactions, and checks of their outcome."""
+"""Requests that end transactions and check their outcome."""
 
 from typing import Final
 
@@ -12,15 +12,17 @@ COMMIT: Final = 8
 ROLLBACK: Final = 12
 
 NOT_PENDING: Final = "find prepared transaction message failed: none is pending at log position"
-"""A remark; the position follows, and how the transaction has ended if the broker knows that."""
+"""The start of the remark for a transaction that is not pending. It is followed by the log position
+and, if the broker knows it, the outcome of the transaction. The proxy matches this text.
+"""
 
 
 @frozen(kw_only=True)
 class EndTransaction(Request[None]):
-    """The outcome of a transaction: `UNKNOWN`, `COMMIT` or `ROLLBACK`. Code 37.
+    """Report the outcome of a transaction, which is `UNKNOWN`, `COMMIT` or `ROLLBACK`. Code 37.
 
-    RocketMQ's clients do not wait for the answer. The two offsets are those of the half message:
-    from the answer to its send, or from the check.
+    RocketMQ's clients do not wait for the response. The two offsets identify the half message, and
+    come from the send response or from the check request.
     """
 
     code = RequestCode.END_TRANSACTION
@@ -37,8 +39,9 @@ class EndTransaction(Request[None]):
 
 @frozen(kw_only=True)
 class CheckTransactionState(Request[None]):
-    """Server to client, one-way: report the outcome of this transaction; body: the half message,
-    with its real topic and queue. Code 39."""
+    """Request the outcome of a transaction from a producer. The broker sends this as a one-way
+    request whose body is the half message, with its real topic and queue. Code 39.
+    """
 
     code = RequestCode.CHECK_TRANSACTION_STATE
     tran_state_table_offset: int
@@ -52,8 +55,9 @@ class CheckTransactionState(Request[None]):
 
 @frozen(kw_only=True)
 class ResumeCheck(Request[None]):
-    """Check an expired half message with its producer again; `msg_id` is the offset message id of
-    its copy. Code 323."""
+    """Resume transaction checks for an expired half message. `msg_id` is the offset message id of
+    the expired copy. Code 323.
+    """
 
     code = RequestCode.RESUME_CHECK_HALF_MESSAGE
     msg_id: str

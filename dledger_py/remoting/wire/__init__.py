@@ -1,1 +1,1 @@
-"""Bytes and nothing else: frames, headers, stored messages. Pure: no clock, no I/O, no log."""
+"""Encodes and decodes frames, headers and stored messages, without I/O, clocks or logging."""

@@ -1,15 +1,16 @@
-"""Numbers of the protocol: request codes, result codes, languages, versions.
+"""The protocol's numeric constants: request codes, response codes, languages and versions.
 
-Source: RocketMQ's RequestCode, ResponseCode, RemotingSysResponseCode, LanguageCode, MQVersion. Only
-codes that this project sends or handles are listed; a frame with another code is legal, and the
-server answers it with REQUEST_CODE_NOT_SUPPORTED.
+Only the codes that this project sends or handles are listed. A frame with any other code is still
+valid, and the server responds to it with REQUEST_CODE_NOT_SUPPORTED.
+
+Source: RocketMQ's RequestCode, ResponseCode, RemotingSysResponseCode, LanguageCode, MQVersion.
 """
 
 from enum import IntEnum
 
 
 class RequestCode(IntEnum):
-    """What a peer asks for. Responses carry a `ResponseCode` in the same header field."""
+    """The type of a request. Responses carry a `ResponseCode` in the same header field."""
 
     SEND_MESSAGE = 10
     PULL_MESSAGE = 11
@@ -116,15 +117,15 @@ class RequestCode(IntEnum):
     AUTH_DELETE_ACL = 3008
     AUTH_GET_ACL = 3009
     AUTH_LIST_ACL = 3010
-    LEADERSHIP_TRANSFER = 51005  # DLedger's own number; there it is spoken between peers
-    CHANGE_MEMBERS = 59001  # ours: RocketMQ's groups have no members to change
-    GET_FEATURE_LEVEL = 59002  # ours: between the members of a group
-    REGISTER_USERS = 59003  # ours: from brokers to name servers
-    GET_USER_TABLE = 59004  # ours: from proxies to brokers
-    GET_EVENTS = 59005  # ours: from operators to brokers
-    GET_SHARED_CLIENTS = 59006  # ours: between the members of a group
-    CALL_SHARED_CLIENT = 59007  # ours: between the members of a group
-    PREPARE_TO_LEAD = 59008  # ours: from a leader to its successor
+    LEADERSHIP_TRANSFER = 51005  # DLedger's code, which it uses between peers
+    CHANGE_MEMBERS = 59001  # extension: RocketMQ's broker groups have a fixed membership
+    GET_FEATURE_LEVEL = 59002  # extension: between the members of a broker group
+    REGISTER_USERS = 59003  # extension: from brokers to name servers
+    GET_USER_TABLE = 59004  # extension: from proxies to brokers
+    GET_EVENTS = 59005  # extension: from admin tools to brokers
+    GET_SHARED_CLIENTS = 59006  # extension: between the members of a broker group
+    CALL_SHARED_CLIENT = 59007  # extension: between the members of a broker group
+    PREPARE_TO_LEAD = 59008  # extension: from a leader to its successor
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
@@ -135,26 +136,29 @@ class RequestCode(IntEnum):
 
 
 class ResponseCode(IntEnum):
-    """How a request ended. A comment describes how clients react, where that decides which code is
-    used."""
+    """The outcome of a request.
+
+    The comments describe how clients react to a code, where that affects which code a server
+    chooses.
+    """
 
     SUCCESS = 0
-    SYSTEM_ERROR = 1  # every client retries a send elsewhere; a pull pauses for 3 s
-    SYSTEM_BUSY = 2  # flow control; Go, ali-ons and Java 4.9 do *not* retry it
+    SYSTEM_ERROR = 1  # All clients retry a send on another broker. A pull pauses for 3 s.
+    SYSTEM_BUSY = 2  # Flow control. Go, ali-ons and Java 4.9 clients do *not* retry.
     REQUEST_CODE_NOT_SUPPORTED = 3
     TRANSACTION_FAILED = 4
-    FLUSH_DISK_TIMEOUT = 10  # 10-12: the send succeeded; the header is filled as for SUCCESS
+    FLUSH_DISK_TIMEOUT = 10  # Codes 10 to 12 mean that the send succeeded, with a normal header.
     SLAVE_NOT_AVAILABLE = 11
     FLUSH_SLAVE_TIMEOUT = 12
-    MESSAGE_ILLEGAL = 13  # refused for good, never retried
-    SERVICE_NOT_AVAILABLE = 14  # retried by all producers: "not leader now"
+    MESSAGE_ILLEGAL = 13  # Clients treat this as permanent and never retry.
+    SERVICE_NOT_AVAILABLE = 14  # All producers retry, so it is used for "not the leader".
     VERSION_NOT_SUPPORTED = 15
     NO_PERMISSION = 16
     TOPIC_NOT_EXIST = 17
     TOPIC_EXIST_ALREADY = 18
-    PULL_NOT_FOUND = 19  # nothing new; the client pulls again at once
-    PULL_RETRY_IMMEDIATELY = 20  # nothing matched; continue from nextBeginOffset
-    PULL_OFFSET_MOVED = 21  # the client takes nextBeginOffset as its position
+    PULL_NOT_FOUND = 19  # There are no new messages. The client pulls again immediately.
+    PULL_RETRY_IMMEDIATELY = 20  # Nothing matched. The client continues from nextBeginOffset.
+    PULL_OFFSET_MOVED = 21  # The client moves its offset to nextBeginOffset.
     QUERY_NOT_FOUND = 22
     SUBSCRIPTION_PARSE_FAILED = 23
     SUBSCRIPTION_NOT_EXIST = 24
@@ -186,19 +190,23 @@ class ResponseCode(IntEnum):
 
 
 LASTING = "__lasting"
-"""Field of a refusal that another leader would not change: a member that forwarded the request does
-not repeat it."""
+"""A header field that marks an error as permanent, even if the leader changes. A member that
+forwarded the request does not retry it.
+"""
 
 CLOSING = "__closing"
-"""Field of a refusal by a member that is about to close the connection: a client should send its
-next requests on a new one."""
+"""A header field in an error response from a member that is about to close the connection. The
+client should send further requests on a new connection.
+"""
 
 OUTCOME_UNKNOWN = "leadership changed while the request was under way: it may have been carried out"
-"""The remark of the one SYSTEM_ERROR after which a proxy tries again."""
+"""The remark of the only SYSTEM_ERROR that a proxy retries. Proxies and other members match this
+text, so it must not change.
+"""
 
 
 class LanguageCode(IntEnum):
-    """The sender's language: its *name* in JSON headers, its number in binary ones."""
+    """The sender's language. JSON headers carry its *name*, and binary headers its number."""
 
     JAVA = 0
     CPP = 1
@@ -216,16 +224,16 @@ class LanguageCode(IntEnum):
     NODE_JS = 13
 
 
-# What we announce: the ordinal of 5.3.3. Clients read it from the heartbeat's answer and switch
-# features on by it; it must fit Go's int16.
+# The version that this project reports, which is the ordinal of 5.3.3. Clients read it from the
+# heartbeat response to decide which features to enable. It must fit in the Go client's int16.
 OUR_VERSION = 479
 
-# Thresholds at which a peer's version changes an answer (MQVersion ordinals).
-VERSION_3_0_7 = 28  # below: no reset-offset push
-VERSION_MAX_RECONSUME_TIMES = 121  # below: the header's maxReconsumeTimes is not honoured
+# The peer versions (MQVersion ordinals) at which the server's behaviour changes.
+VERSION_3_0_7 = 28  # Older clients are not notified of offset resets.
+VERSION_MAX_RECONSUME_TIMES = 121  # For older clients, maxReconsumeTimes is ignored.
 
-# Binary headers carry the code in 16 bits, so the codes of the pop family arrive truncated. Java
-# does not map them back, so popping over binary headers fails there; here it works.
+# Binary headers store the code in 16 bits, so the pop-related codes arrive truncated. This table
+# restores them. Java does not, so popping with binary headers fails on RocketMQ's brokers.
 TRUNCATED_CODES = {
     code - 65536 * 3: code for code in (200050, 200051, 200052, 200053, 200054, 200055, 200151)
 }

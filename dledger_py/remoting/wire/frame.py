@@ -1,17 +1,21 @@
-"""Frames: length, serialisation, header, body. Whole, byte by byte, or many at once.
+"""Encodes frames, and splits a byte stream into frames.
 
-Layout (big endian): u32 length of all that follows · u8 serialisation · u24 header length ·
-header · body. Source: RemotingCommand, NettyDecoder, RocketMQSerializable.
+A frame consists of the following big-endian fields: a u32 length of everything that follows, a u8
+serialisation type, a u24 header length, the header and the body.
+
+Source: RemotingCommand, NettyDecoder, RocketMQSerializable.
 
 Invariants:
-- `Framer.feed` copies what it keeps: the caller may reuse its receive buffer at once.
-- Memory is bounded by what was really received plus one frame; a length prefix allocates nothing.
-- The header a peer sees is strict JSON with every extFields value a *string* (Go's reader drops
-  the whole frame otherwise), in Java's member order.
-- A peer that wrote a JSON header is never sent a binary one (C++ and ali-ons cannot read it).
+- `Framer.feed` copies the data that it keeps, so the caller can reuse its buffer immediately.
+- Memory use is bounded by the data actually received plus one frame. A length prefix never causes
+  an allocation.
+- An outgoing JSON header is strict JSON with its members in Java's order. Every extFields value is
+  a *string*, because the Go client otherwise drops the whole frame.
+- A peer that sent a JSON header never receives a binary header, which the C++ and ali-ons clients
+  cannot read.
 
-The typed view of `Frame.fields` is `schema`; the JSON dialects of old clients are `headers_json`,
-the binary header is `headers_binary`.
+See also: `schema` provides typed access to `Frame.fields`, `headers_json` handles the JSON dialects
+of old clients, and `headers_binary` handles the binary header.
 """
 
 import re
@@ -45,22 +49,22 @@ __all__ = [
     "request_renderer",
 ]
 
-# The whole frame, its four length bytes included; Java refuses more on both sides
-# (com.rocketmq.remoting.frameMaxLength).
+# The size limit for a frame, including its four length bytes. Java clients and servers both reject
+# larger frames (com.rocketmq.remoting.frameMaxLength).
 FRAME_SIZE_MAX: Final = 16 * 1024 * 1024
 
 RESPONSE: Final = 1  # flag bit 0
-ONE_WAY: Final = 2  # flag bit 1: no answer wanted, not even an error
+ONE_WAY: Final = 2  # flag bit 1: the sender wants no response, not even an error
 
 _PREFIX = Layout(">II")
 _TLS_HANDSHAKE = 0x16
 
 
 class Framer:
-    """Splits what a connection receives into frames, and keeps the incomplete rest.
+    """Splits the data from a connection into frames, and buffers an incomplete final frame.
 
-    While the rest of a large frame arrives, pieces are appended and not parsed until enough bytes
-    are there.
+    While a large frame is arriving, its data is only appended to the buffer. Parsing resumes once
+    enough bytes are available.
     """
 
     __slots__ = ("_needed", "_rest")
@@ -71,95 +75,99 @@ class Framer:
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the incomplete frame held back."""
+        """The number of buffered bytes that belong to an incomplete frame."""
         return len(self._rest)
 
     def first_frame_bytes(self, data: memoryview) -> int:
-        """How many bytes from the start of `data` on belong to the next frame, as its length says.
-        They may be more than `data` has."""
-        held = self._rest
-        length = (held[:4] + data[:4])[:4]
-        return max(1, 4 + int.from_bytes(length) - len(held))
+        """Return how many bytes at the start of `data` belong to the next frame.
+
+        The result comes from the frame's length prefix, so it can exceed the length of `data`.
+        """
+        buffered = self._rest
+        length = (buffered[:4] + data[:4])[:4]
+        return max(1, 4 + int.from_bytes(length) - len(buffered))
 
     def take_completed(self, data: memoryview) -> memoryview | None:
-        """The bytes of the incomplete frame, if `data` is exactly what it lacks."""
+        """Return the buffered frame's bytes if `data` completes it exactly, and None otherwise."""
         if len(self._rest) < 8 or len(self._rest) + len(data) != self._needed:
             return None
-        whole, self._rest, self._needed = self._rest, bytearray(), 8
-        whole += data
-        return memoryview(whole)
+        completed, self._rest, self._needed = self._rest, bytearray(), 8
+        completed += data
+        return memoryview(completed)
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Frame]:
-        """All frames that are complete with `data`.
+        """Add `data` to the stream, and return the frames that it completes.
 
-        Raises: FrameError for bytes that are no frame; its `frames` are those complete before
-        them. The connection is of no use afterwards.
+        **Raises** FrameError if the data is not a valid frame. The error's `frames` attribute
+        contains the preceding valid frames. The connection is unusable afterwards.
         """
         rest = self._rest
         if rest:
             rest += data
             if len(rest) < self._needed:
                 return []
-            whole = bytes(rest)
+            buffer = bytes(rest)
             rest.clear()
         else:
-            whole = bytes(data)
+            buffer = bytes(data)
         frames: list[Frame] = []
-        used = self._parse(whole, frames)
-        if used < len(whole):
-            rest += whole[used:] if used else whole
+        used = self._parse(buffer, frames)
+        if used < len(buffer):
+            rest += buffer[used:] if used else buffer
         return frames
 
     def _parse(self, data: bytes, frames: list[Frame]) -> int:
-        """Append the complete frames in `data`; return how many bytes they took.
+        """Append the complete frames in `data` to `frames`, and return the bytes consumed.
 
-        Slices of bytes are cheaper than those of a memoryview, the one copy up front included.
+        Slicing bytes is cheaper than slicing a memoryview, even counting the initial copy.
         """
-        at = 0
+        position = 0
         end = len(data)
         unpack = _PREFIX.unpack_from
         decode_json = headers_json.decode
-        while end - at >= 8:
-            length, second = unpack(data, at)
+        while end - position >= 8:
+            length, second = unpack(data, position)
             if length > FRAME_SIZE_MAX - 4 or (second & 0xFFFFFF) + 4 > length:
-                raise FrameError(_why_not(length, second & 0xFFFFFF), frames)
-            stop = at + 4 + length
+                raise FrameError(_explain_invalid_prefix(length, second & 0xFFFFFF), frames)
+            stop = position + 4 + length
             if stop > end:
-                self._needed = stop - at
-                return at
+                self._needed = stop - position
+                return position
             try:
                 if second <= 0xFFFFFF:
-                    body = at + 8 + second
-                    frame = decode_json(data[at + 8 : body])
+                    body = position + 8 + second
+                    frame = decode_json(data[position + 8 : body])
                     frame.serialization = JSON
                 elif second >> 24 == BINARY:
-                    body = at + 8 + (second & 0xFFFFFF)
-                    frame = headers_binary.decode(memoryview(data)[at + 8 : body])
+                    body = position + 8 + (second & 0xFFFFFF)
+                    frame = headers_binary.decode(memoryview(data)[position + 8 : body])
                     frame.serialization = BINARY
                 else:
-                    raise FrameError(f"header serialisation {second >> 24}: only 0 and 1 exist")
+                    raise FrameError(
+                        f"unknown header serialisation {second >> 24}; it must be 0 or 1"
+                    )
             except FrameError as error:
                 error.frames = frames
                 raise
             frame.size = length + 4
             frame.body = data[body:stop]
             frames.append(frame)
-            at = stop
+            position = stop
         self._needed = 8
-        return at
+        return position
 
 
-def _why_not(length: int, header_size: int) -> str:
+def _explain_invalid_prefix(length: int, header_size: int) -> str:
     if length > FRAME_SIZE_MAX - 4:
         if length >> 24 == _TLS_HANDSHAKE:
-            return "a TLS handshake, and tls.mode is disabled here"
+            return "received a TLS handshake, but tls.mode is disabled"
         if starts_header(length.to_bytes(4)):
             return UNEXPECTED_HEADER
-        return f"frame of {length + 4} bytes: at most {FRAME_SIZE_MAX} are allowed"
-    return f"header of {header_size} bytes in a frame of {length} bytes after its length"
+        return f"the frame has {length + 4} bytes, but at most {FRAME_SIZE_MAX} are allowed"
+    return f"a header of {header_size} bytes does not fit in a frame of length {length}"
 
 
-# Members in Java's order (alphabetical). The language is our own: LanguageCode.PYTHON.
+# The members are in alphabetical order, as in Java. The language is LanguageCode.PYTHON.
 _TAIL = b'"language":"PYTHON","opaque":%%d,%b"serializeTypeCurrentRPC":"JSON","version":%d}'
 _PLAIN_TAIL = _TAIL % (b"", OUR_VERSION)
 _REMARK_TAIL = _TAIL % (b'"remark":%b,', OUR_VERSION)
@@ -170,7 +178,7 @@ _HEAD_FIELDS_REMARK = b'{"code":%d,"extFields":%b,"flag":%d,' + _REMARK_TAIL
 
 
 def render_fields(fields: dict[str, str]) -> bytes:
-    """`fields` as the JSON object that `encode_head` takes; b"" when there are none."""
+    """Render `fields` as a JSON object for `encode_head`, or as b"" if there are no fields."""
     return json_encode(fields) if fields else b""
 
 
@@ -183,10 +191,11 @@ def encode_head(
     body_size: int,
     serialization: int = JSON,
 ) -> bytes:
-    """Everything of a frame before its body, of which only the size is needed.
+    """Encode the part of a frame that precedes its body.
 
-    `fields` is a rendered JSON object (or b""): the hot answers render it from a template and
-    never build a dictionary. A binary peer pays for the detour.
+    `fields` is a rendered JSON object, or b"". This lets hot paths render it from a template
+    without building a dictionary. For a binary header, the JSON has to be parsed again, which is
+    slower.
     """
     if serialization == BINARY:
         header = headers_binary.encode(code, flag, opaque, fields, remark)
@@ -206,13 +215,16 @@ def encode_head(
 
 
 def head_renderer(fields: bytes) -> Callable[..., bytes]:
-    """What `encode_head` makes of answers that succeed and have no body, for fields that are one
-    %-template: a function of the template's values (text as str) and the request's opaque."""
-    whole = _head_template(0, RESPONSE, fields).decode()
+    """Return a fast equivalent of `encode_head` for successful responses without a body.
+
+    `fields` is a %-format template. The returned function takes the template's values, with text as
+    str, followed by the request's opaque.
+    """
+    template = _head_template(0, RESPONSE, fields).decode()
     prefix = _PREFIX.pack
 
     def render(*values: object) -> bytes:
-        header = (whole % values).encode()
+        header = (template % values).encode()
         size = len(header)
         return prefix(size + 4, size) + header
 
@@ -220,19 +232,22 @@ def head_renderer(fields: bytes) -> Callable[..., bytes]:
 
 
 def head_parts(fields: bytes) -> tuple[bytes, ...]:
-    """The text around the values in the header that `head_renderer` renders."""
+    """Return the constant parts between the values of the header that `head_renderer` renders."""
     assert b"%%" not in fields
     return tuple(re.split(rb"%\d*[dsX]", _head_template(0, RESPONSE, fields)))
 
 
 def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes]:
-    """What `encode_head` makes of requests whose fields are one %-template: a function of the
-    body's size, the template's values (text as bytes) and the opaque."""
-    whole = _head_template(code, flag, fields)
+    """Return a fast equivalent of `encode_head` for requests.
+
+    `fields` is a %-format template. The returned function takes the body size, the template's
+    values, with text as bytes, and the opaque.
+    """
+    template = _head_template(code, flag, fields)
     prefix = _PREFIX.pack
 
     def render(body_size: int, *values: object) -> bytes:
-        header = whole % values
+        header = template % values
         size = len(header)
         return prefix(size + body_size + 4, size) + header
 
@@ -240,7 +255,7 @@ def request_renderer(code: int, flag: int, fields: bytes) -> Callable[..., bytes
 
 
 def _head_template(code: int, flag: int, fields: bytes) -> bytes:
-    """A header as a %-template: the values of `fields`, then the opaque."""
+    """Return a %-format header template that takes the values of `fields` and then the opaque."""
     before, _, after = (_HEAD_FIELDS % (code, b"\0", flag, 0)).partition(b"\0")
     after = after.replace(b"%", b"%%").replace(b'"opaque":0', b'"opaque":%d')
     return before.replace(b"%", b"%%") + fields + after
@@ -255,7 +270,10 @@ def encode_request(
     one_way: bool = False,
     serialization: int = JSON,
 ) -> bytes:
-    """One whole request. Requests *we* start with opaque 1: ali-ons takes 0 for "absent"."""
+    """Encode a complete request frame.
+
+    Callers number their requests from 1, because ali-ons treats an opaque of 0 as missing.
+    """
     flag = ONE_WAY if one_way else 0
     rendered = render_fields(fields) if fields else b""
     return encode_head(code, flag, opaque, rendered, None, len(body), serialization) + body
@@ -268,14 +286,14 @@ def encode_response(
     body: bytes = b"",
     remark: str | None = None,
 ) -> bytes:
-    """One whole response to the request `to`, in the serialisation it used."""
+    """Encode a complete response frame, using the same serialisation as the request `to`."""
     rendered = render_fields(fields) if fields else b""
     head = encode_head(code, RESPONSE, to.opaque, rendered, remark, len(body), to.serialization)
     return head + body
 
 
 def encode_frame(frame: Frame) -> bytes:
-    """`frame` as it is, with its own version and language: what a relay or a test sends."""
+    """Encode `frame` unchanged, keeping its version and language. Relays and tests use this."""
     encode = headers_binary.encode_frame if frame.serialization == BINARY else headers_json.encode
     header = encode(frame)
     size = len(header)

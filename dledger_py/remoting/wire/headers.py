@@ -1,8 +1,9 @@
-"""The header of a frame, independent of its encoding.
+"""The decoded form of a frame, which is independent of the header's serialisation.
 
-`Frame` is a msgspec Struct and not an attrs class: the JSON decoder fills it directly, which is the
-cheapest way measured (a separate envelope costs another 0.35 µs per message). It is mutable for the
-same reason; a frame is not changed after the framer has returned it.
+`Frame` is a msgspec Struct rather than an attrs class so that the JSON decoder can fill it
+directly. This was the fastest option measured: a separate envelope costs another 0.35 µs per
+message. `Frame` is mutable for the same reason, but it is never modified after the framer has
+returned it.
 """
 
 from typing import Annotated, Final
@@ -12,14 +13,14 @@ from msgspec import Meta, Struct, field
 JSON: Final = 0
 BINARY: Final = 1
 
-# Java's int; a wider opaque could not be answered in a binary header.
+# The range of Java's int. A larger opaque would not fit in the binary header of a response.
 _Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class FrameError(Exception):
-    """These bytes are no frame; the connection cannot go on (refused: nothing was done).
+    """The data is not a valid frame, and the connection is unusable (refused: nothing was done).
 
-    `frames` are the frames that were complete before the bad bytes.
+    `frames` contains the complete frames that preceded the invalid data.
     """
 
     def __init__(self, reason: str, frames: "list[Frame] | None" = None) -> None:
@@ -29,7 +30,7 @@ class FrameError(Exception):
 
 
 class Frame(Struct, gc=False):
-    """One request or response. `fields` (extFields on the wire) holds strings only."""
+    """A request or a response. `fields` (extFields on the wire) contains only strings."""
 
     code: _Int32 = 0
     flag: _Int32 = 0
@@ -40,7 +41,7 @@ class Frame(Struct, gc=False):
     fields: dict[str, str] = field(name="extFields", default_factory=dict)
     body: bytes = b""
     serialization: int = JSON
-    size: int = 0  # bytes it took on the wire, for quotas
+    size: int = 0  # the size on the wire in bytes, for quotas
 
     @property
     def is_response(self) -> bool:

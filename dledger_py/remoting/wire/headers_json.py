@@ -1,9 +1,11 @@
-"""The JSON header: one strict fast path, one tolerant slow path.
+"""The JSON header, with a strict fast decoder and a tolerant fallback.
 
-The fast path decodes straight into `Frame` and fails on any dialect; then the tolerant path
-reads the same bytes untyped. Dialects it serves: raw numbers and booleans in extFields (ali-ons,
-some of C++), null members (Go's empty header), language as a number, numbers as strings.
-Source: RemotingCommand.decode on fastjson, which accepts all of these.
+The fast decoder decodes directly into `Frame`, and fails on any non-standard dialect. The fallback
+then decodes the same bytes without a schema. It accepts unquoted numbers and booleans in extFields
+(ali-ons and some C++ clients), null members (the Go client's empty header), a numeric language, and
+numbers encoded as strings.
+
+Source: RemotingCommand.decode with fastjson, which accepts all of these.
 """
 
 from contextlib import suppress
@@ -21,9 +23,9 @@ _decode_untyped: Final = Decoder().decode
 
 
 def decode(header: bytes | memoryview) -> Frame:
-    """The frame a JSON header describes, without its body.
+    """Decode a JSON header into a frame without a body.
 
-    Raises: FrameError for what is not a JSON object, or numbers beyond 32 bits.
+    **Raises** FrameError if the header is not a JSON object, or a number does not fit in 32 bits.
     """
     try:
         return _decode_strict(header)
@@ -34,7 +36,7 @@ def decode(header: bytes | memoryview) -> Frame:
 
 
 def encode(frame: Frame) -> bytes:
-    """The header of `frame`, members in Java's order, absent ones left out."""
+    """Encode the header of `frame` with its members in Java's order, omitting absent members."""
     members: dict[str, Any] = {"code": frame.code}
     if frame.fields:
         members["extFields"] = frame.fields
@@ -71,11 +73,11 @@ def _int32(members: dict[str, Any], name: str) -> int:
             value = int(value)
     if isinstance(value, int) and not isinstance(value, bool) and -(2**31) <= value < 2**31:
         return value
-    raise FrameError(f"header member {name} is {str(value)[:40]!r}: a 32-bit integer is expected")
+    raise FrameError(f"header member {name} must be a 32-bit integer, not {str(value)[:40]!r}")
 
 
 def _language(value: Any) -> str:
-    """The language by name or number; unknown ones are accepted, as in Java."""
+    """Return the name of a language given by name or number. As in Java, any value is accepted."""
     if isinstance(value, str):
         return value
     if isinstance(value, int) and 0 <= value < len(LanguageCode):
@@ -92,7 +94,7 @@ def _fields(value: Any) -> dict[str, str]:
 
 
 def text(value: Any) -> str:
-    """A JSON value in Java's textual form: decimal integers, `true` and `false` in lower case."""
+    """Convert a JSON value to a string as Java does, with `true` and `false` in lower case."""
     if isinstance(value, str):
         return value
     if value is True:

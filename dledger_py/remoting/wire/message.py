@@ -1,14 +1,15 @@
-"""The stored message: the same bytes in the log, in the answer to a pull and in a transaction
-check.
+"""The format of a stored message, which is the same in the log, in pulls and in transaction checks.
 
 Invariants:
-- A record is built once. Its reader fills in the two offsets (`patch_offsets`), at fixed positions
-  outside the body's CRC. Nothing else changes.
-- The IPv6 bits of sysFlag follow the actual hosts, not what a client sends.
-- A topic longer than 127 bytes makes a V2 record, which Go, ali-ons and C++ cannot read. So the
-  broker limits the length of group names, after which topics are named.
+- A record is encoded once. Afterwards only its two offsets change: `patch_offsets` writes them at
+  fixed positions that the body's CRC does not cover.
+- The IPv6 bits of sysFlag reflect the actual host addresses, regardless of what the client sent.
+- A topic name longer than 127 bytes requires a V2 record, which the Go, ali-ons and C++ clients
+  cannot read. Some topics are named after consumer groups, so the broker limits the length of group
+  names.
 
-Properties are a string here; `properties` decodes them. Compressed bodies are not decompressed.
+This module treats the properties as one string, which `properties` can decode. It does not
+decompress bodies.
 
 Source: MessageDecoder, MessageExtEncoder, MessageSysFlag, MessageClientIDSetter, HookUtils.
 """
@@ -32,7 +33,7 @@ QUEUE_OFFSET_AT: Final = 20
 SYS_FLAG_AT: Final = 36
 BORN_HOST_AT: Final = 48
 
-# sysFlag
+# The bits of sysFlag.
 COMPRESSED: Final = 1
 MULTI_TAGS: Final = 2
 TRANSACTION_MASK: Final = 12
@@ -45,50 +46,52 @@ _HOST_IPV6: Final = BORN_HOST_IPV6 | STORE_HOST_IPV6
 COMPRESSION_TYPE_MASK: Final = 0x700
 
 PORT_MAX: Final = 0xFFFF
-_TAG_REMEMBERED_MAX: Final = 128  # characters; a tag may have thousands
+_CACHED_TAG_CHARS_MAX: Final = 128  # the longest tag whose hash is cached, in characters
 TOPIC_SIZE_V1_MAX: Final = 127
 TOPIC_SIZE_MAX: Final = 255
 BODY_CRC_MASK: Final = 0x7FFFFFFF
-RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # what the field holds; a producer may begin with it
+RECONSUME_TIMES_MAX: Final = 0x7FFFFFFF  # the field's maximum, which a producer may already send
 
-_HEAD_V4 = Layout(">IIIiiqqiq8sq8siqi")  # up to and with the body's length
+_HEAD_V4 = Layout(">IIIiiqqiq8sq8siqi")  # up to and including the body length
 _HEAD = {
     (False, False): _HEAD_V4,
     (True, False): Layout(">IIIiiqqiq20sq8siqi"),
     (False, True): Layout(">IIIiiqqiq8sq20siqi"),
     (True, True): Layout(">IIIiiqqiq20sq20siqi"),
 }
-_BODY_AT: Final = (88, 100, 100, 112)  # by which hosts are IPv6, as in sysFlag
+_BODY_AT: Final = (88, 100, 100, 112)  # indexed by the two IPv6 bits of sysFlag
 _OFFSETS = Layout(">qq")
 _SIZE_AND_MAGIC = Layout(">II")
 _INT = Layout(">i")
 _MAGIC_AND_FLAG = Layout(">4xI28xi")
 _LONG = Layout(">q")
-_CHECKED = Layout(">i4xi24xi44xi")  # size, body CRC, system flag; body size between IPv4 hosts
+_CHECKED = Layout(">i4xi24xi44xi")  # size, body CRC, sysFlag, body size (with IPv4 hosts)
 _BATCH_ITEM = Layout(">iiiii")  # size, magic, crc, flag, body length
 
 assert _HEAD_V4.size == 88
-RECORD_OVERHEAD: Final = 91  # of a V1 record between IPv4 hosts: all but topic, properties, body
+RECORD_OVERHEAD: Final = 91  # the fixed part of a V1 record with IPv4 hosts
 
 _LENGTH_1: Final = [bytes((size,)) for size in range(256)]
 _LENGTH_2 = Layout(">H")
 
 
 class MalformedRecord(Malformed):
-    """Bytes that are no message, or no batch of them."""
+    """The data is not a valid message or batch of messages."""
 
 
 # --- hosts ----------------------------------------------------------------------------------------
 
 
 def pack_host(host: str, port: int) -> bytes:
-    """Address and port as records hold them: 8 bytes, or 20 for IPv6 (mapped ones become IPv4).
+    """Encode an address and port in the record format: 8 bytes for IPv4, or 20 for IPv6.
 
-    Raises: ValueError for a name instead of an address, and for what is no port: consumers in Java
-    cannot read a message of a host that has none.
+    IPv4-mapped addresses are converted to IPv4.
+
+    **Raises** ValueError if `host` is not an IP address or `port` is out of range. Java consumers
+    cannot read a message with an invalid port.
     """
     if not 0 <= port <= PORT_MAX:
-        raise ValueError(f"port {port}: 0 to {PORT_MAX} are possible")
+        raise ValueError(f"port {port} is outside the range 0 to {PORT_MAX}")
     address = ip_address(host.partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
         address = address.ipv4_mapped
@@ -96,7 +99,7 @@ def pack_host(host: str, port: int) -> bytes:
 
 
 def unpack_host(packed: bytes) -> tuple[str, int]:
-    """The inverse of `pack_host`."""
+    """Decode an address and port that `pack_host` encoded."""
     return str(ip_address(packed[:-4])), int.from_bytes(packed[-4:], "big")
 
 
@@ -120,9 +123,11 @@ def encode_record(
     queue_offset: int = 0,
     physical_offset: int = 0,
 ) -> bytes:
-    """One record; hosts as `pack_host` gives them. The two offsets are usually patched in later.
+    """Encode a record. The hosts must be encoded with `pack_host`.
 
-    Raises: MalformedRecord if topic or properties are too long for their length fields.
+    The two offsets are usually filled in later with `patch_offsets`.
+
+    **Raises** MalformedRecord if the topic or the properties are too long for their length fields.
     """
     layout = _HEAD_V4
     if len(born_host) != 8 or len(store_host) != 8:
@@ -137,7 +142,9 @@ def encode_record(
     body_size = len(body)
     properties_size = len(properties)
     if properties_size > property_text.PROPERTIES_SIZE_MAX:
-        raise MalformedRecord(f"properties of {properties_size} bytes: at most 32767 fit")
+        raise MalformedRecord(
+            f"the properties have {properties_size} bytes, but at most 32767 are allowed"
+        )
     magic = MAGIC_V1
     if name_size <= TOPIC_SIZE_V1_MAX:
         name_length = _LENGTH_1[name_size]
@@ -145,7 +152,9 @@ def encode_record(
         magic = MAGIC_V2
         name_length = _LENGTH_2.pack(name_size)
     else:
-        raise MalformedRecord(f"topic of {name_size} bytes: at most {TOPIC_SIZE_MAX} fit")
+        raise MalformedRecord(
+            f"the topic name has {name_size} bytes, but at most {TOPIC_SIZE_MAX} are allowed"
+        )
     size = layout.size + body_size + len(name_length) + name_size + 2 + properties_size
     head = layout.pack(
         size,
@@ -181,11 +190,11 @@ def encode_plain_record(
     topic: bytes,
     properties: bytes,
 ) -> bytes:
-    """The same bytes as from `encode_record`, at two thirds of its cost, for common messages.
+    """Encode a typical message like `encode_record`, at two thirds of the cost.
 
-    `body_crc` is the body's CRC-32 under `BODY_CRC_MASK`. The hosts are IPv4 and `sys_flag` says
-    so; `topic` has its length byte in front, at most 127; `properties` are at most 32767 bytes.
-    None of this is checked.
+    The following requirements are not checked. `body_crc` must be the body's CRC-32 masked with
+    `BODY_CRC_MASK`. The hosts must be IPv4, and `sys_flag` must agree. `topic` must have at most
+    127 bytes and be prefixed with its length byte. `properties` must have at most 32767 bytes.
     """
     body_size = len(body)
     properties_size = len(properties)
@@ -210,28 +219,40 @@ def encode_plain_record(
 
 
 def patch_offsets(buffer: bytearray, at: int, queue_offset: int, physical_offset: int) -> None:
-    """Fill in the offsets of the record that begins at `at`."""
+    """Fill in the offsets of the record that starts at position `at`."""
     _OFFSETS.pack_into(buffer, at + QUEUE_OFFSET_AT, queue_offset, physical_offset)
 
 
 def record_size(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
-    """The size of the record at `at`. Raises: MalformedRecord if none begins there."""
+    """Return the size of the record that starts at position `at`.
+
+    **Raises** MalformedRecord if no complete record starts there.
+    """
     if len(buffer) - at < RECORD_OVERHEAD:
-        raise MalformedRecord(f"{len(buffer) - at} bytes at {at}: too few for a record")
+        raise MalformedRecord(
+            f"the {len(buffer) - at} bytes at position {at} are too few for a record"
+        )
     size, magic = _SIZE_AND_MAGIC.unpack_from(buffer, at)
     if magic not in (MAGIC_V1, MAGIC_V2):
-        raise MalformedRecord(f"magic {magic:#010x} at {at} is none of a record's")
+        raise MalformedRecord(
+            f"the record at position {at} has an invalid magic number {magic:#010x}"
+        )
     if size < RECORD_OVERHEAD or at + size > len(buffer):
-        raise MalformedRecord(f"record of {size} bytes at {at}, but the data ends at {len(buffer)}")
+        raise MalformedRecord(
+            f"the record at position {at} has an invalid size {size} (the data ends at "
+            f"{len(buffer)})"
+        )
     return int(size)
 
 
 def is_intact(buffer: memoryview, at: int, size: int) -> bool:
-    """Whether a record of this size begins at `at`, with the body that was stored: the one its CRC
-    is of. False for bytes that are no record."""
+    """Check whether a record of the given size starts at `at` and its body matches its CRC.
+
+    Return False if the data is not a record.
+    """
     if size < RECORD_OVERHEAD or at + size > len(buffer):
         return False
-    found, crc, sys_flag, body_size = _CHECKED.unpack_from(buffer, at)
+    stored_size, crc, sys_flag, body_size = _CHECKED.unpack_from(buffer, at)
     body_at = _HEAD_V4.size
     if sys_flag & _HOST_IPV6:
         body_at = _BODY_AT[sys_flag >> 4 & 3]
@@ -240,23 +261,27 @@ def is_intact(buffer: memoryview, at: int, size: int) -> bool:
         (body_size,) = _INT.unpack_from(buffer, at + body_at - 4)
     body_at += at
     return bool(
-        found == size
+        stored_size == size
         and 0 <= body_size <= at + size - body_at
         and crc32(buffer[body_at : body_at + body_size]) & BODY_CRC_MASK == crc
     )
 
 
 def store_timestamp_ms(buffer: bytes | bytearray | memoryview, at: int = 0) -> int:
-    """When the record at `at` was stored."""
+    """Return the store time of the record at position `at`."""
     (sys_flag,) = _INT.unpack_from(buffer, at + SYS_FLAG_AT)
     host_size = 20 if sys_flag & BORN_HOST_IPV6 else 8
-    (stamp,) = _LONG.unpack_from(buffer, at + BORN_HOST_AT + host_size)
-    return int(stamp)
+    (timestamp_ms,) = _LONG.unpack_from(buffer, at + BORN_HOST_AT + host_size)
+    return int(timestamp_ms)
 
 
 def properties_of(buffer: bytes | bytearray | memoryview, at: int, size: int) -> str:
-    """The properties of a record that is intact, and nothing else of it: a third of the cost of
-    `decode_record`. What is not UTF-8 is replaced. Raises: MalformedRecord."""
+    """Decode only the properties of an intact record, at a third of the cost of `decode_record`.
+
+    Invalid UTF-8 is replaced.
+
+    **Raises** MalformedRecord if the topic extends past the end of the record.
+    """
     magic, sys_flag = _MAGIC_AND_FLAG.unpack_from(buffer, at)
     body_at = at + _BODY_AT[sys_flag >> 4 & 3]
     (body_size,) = _INT.unpack_from(buffer, body_at - 4)
@@ -267,14 +292,19 @@ def properties_of(buffer: bytes | bytearray | memoryview, at: int, size: int) ->
     else:
         start = topic_at + 3 + (buffer[topic_at] if topic_at < end else size)
     if start > end:
-        raise MalformedRecord(f"record at {at}: its topic ends at {start}, the record at {end}")
+        raise MalformedRecord(
+            f"the record at position {at} ends at {end}, but its topic ends at {start}"
+        )
     return str(buffer[start:end], "utf-8", "replace")
 
 
 @define(kw_only=True)
 class Record:
-    """A decoded stored message. Treated as immutable, but not frozen: consumers make one per
-    message, and freezing costs 1 µs."""
+    """A decoded stored message.
+
+    Treat instances as immutable. The class is not frozen, because consumers create an instance for
+    every message and freezing costs 1 µs.
+    """
 
     size: int
     body_crc: int
@@ -299,18 +329,18 @@ class Record:
 
     @property
     def reconsume_times_again(self) -> int:
-        """How often it has come back with its next try, as far as can be counted."""
+        """The retry count for the next delivery, capped at the largest value that can be stored."""
         return min(self.reconsume_times + 1, RECONSUME_TIMES_MAX)
 
     def property(self, key: str) -> str | None:
-        """One property; None if absent or empty."""
+        """Return the value of a property, or None if it is absent or empty."""
         return property_text.find(self.properties, key)
 
 
 def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record:
-    """The record at `at`. The CRC is not checked: `is_intact` does.
+    """Decode the record at position `at`. Use `is_intact` to check its CRC.
 
-    Raises: MalformedRecord.
+    **Raises** MalformedRecord if the record is invalid.
     """
     size = record_size(buffer, at)
     (sys_flag,) = _INT.unpack_from(buffer, at + SYS_FLAG_AT)
@@ -318,13 +348,18 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
     if sys_flag & _HOST_IPV6:
         layout = _HEAD[bool(sys_flag & BORN_HOST_IPV6), bool(sys_flag & STORE_HOST_IPV6)]
         if layout.size > size:
-            raise MalformedRecord(f"record of {size} bytes at {at}: too few for its hosts")
+            raise MalformedRecord(
+                f"the record at position {at} has {size} bytes, too few for its IPv6 hosts"
+            )
     fields = layout.unpack_from(buffer, at)
     end = at + size
     body_at = at + layout.size
     topic_at = body_at + fields[14]
     if fields[14] < 0 or topic_at + 2 > end:
-        raise MalformedRecord(f"record at {at}: body of {fields[14]} bytes in {size}")
+        raise MalformedRecord(
+            f"the record at position {at} has {size} bytes, but declares a body of {fields[14]} "
+            "bytes"
+        )
     if fields[1] == MAGIC_V2:
         (topic_size,) = _LENGTH_2.unpack_from(buffer, topic_at)
         topic_at += 2
@@ -333,10 +368,16 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
         topic_at += 1
     properties_at = topic_at + topic_size + 2
     if properties_at > end:
-        raise MalformedRecord(f"record at {at}: topic of {topic_size} bytes in {size}")
+        raise MalformedRecord(
+            f"the record at position {at} has {size} bytes, too few for its topic of "
+            f"{topic_size} bytes"
+        )
     (properties_size,) = _LENGTH_2.unpack_from(buffer, properties_at - 2)
     if properties_at + properties_size > end:
-        raise MalformedRecord(f"record at {at}: properties of {properties_size} bytes in {size}")
+        raise MalformedRecord(
+            f"the record at position {at} has {size} bytes, too few for its properties of "
+            f"{properties_size} bytes"
+        )
     try:
         return Record(
             size=size,
@@ -357,11 +398,16 @@ def decode_record(buffer: bytes | bytearray | memoryview, at: int = 0) -> Record
             properties=str(buffer[properties_at : properties_at + properties_size], "utf-8"),
         )
     except UnicodeDecodeError as error:
-        raise MalformedRecord(f"record at {at}: {error}") from error
+        raise MalformedRecord(
+            f"the record at position {at} contains invalid text: {error}"
+        ) from error
 
 
 def decode_records(data: bytes | bytearray | memoryview) -> list[Record]:
-    """All records in the body of a pull. Raises: MalformedRecord, also for a truncated record."""
+    """Decode all records in the body of a pull response.
+
+    **Raises** MalformedRecord if a record is invalid or truncated.
+    """
     records = []
     at = 0
     while at < len(data):
@@ -376,7 +422,7 @@ def decode_records(data: bytes | bytearray | memoryview) -> list[Record]:
 
 @frozen
 class BatchItem:
-    """One message of a batch as its producer wrote it."""
+    """One message in a batch, as the producer encoded it."""
 
     flag: int
     body: bytes
@@ -384,39 +430,50 @@ class BatchItem:
 
 
 def split_batch_body(body: bytes) -> list[BatchItem]:
-    """The messages of a SEND_BATCH_MESSAGE body.
+    """Split the body of a SEND_BATCH_MESSAGE request into its messages.
 
-    Raises: MalformedRecord for lengths that do not fit into each other.
+    **Raises** MalformedRecord if the length fields are inconsistent.
     """
     return [BatchItem(*item) for item in batch_items(body)]
 
 
 def batch_items(body: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """The same without an object for each: flag, body and properties.
+    """Yield the flag, body and properties of each message in a batch, without a `BatchItem`.
 
-    Raises: MalformedRecord once it comes to lengths that do not fit.
+    **Raises** MalformedRecord on reaching an item whose length fields are inconsistent.
     """
     unpack_item, unpack_size = _BATCH_ITEM.unpack_from, _LENGTH_2.unpack_from
-    at, whole = 0, len(body)
-    while at < whole:
-        if whole - at < _BATCH_ITEM.size + 2:
-            raise MalformedRecord(f"batch item at {at}: only {whole - at} bytes are left")
+    at, total = 0, len(body)
+    while at < total:
+        if total - at < _BATCH_ITEM.size + 2:
+            raise MalformedRecord(
+                f"the batch item at position {at} is truncated: only {total - at} bytes are left"
+            )
         size, _magic, _crc, flag, body_size = unpack_item(body, at)
-        if size < _BATCH_ITEM.size + 2 or at + size > whole:
-            raise MalformedRecord(f"batch item at {at}: size {size}, {whole - at} are left")
+        if size < _BATCH_ITEM.size + 2 or at + size > total:
+            raise MalformedRecord(
+                f"the batch item at position {at} has an invalid size {size} ({total - at} bytes "
+                "are left)"
+            )
         body_at = at + _BATCH_ITEM.size
-        middle, end = body_at + body_size, at + size
-        if body_size < 0 or middle + 2 > end:
-            raise MalformedRecord(f"batch item at {at}: body of {body_size} bytes in {size}")
-        (properties_size,) = unpack_size(body, middle)
-        if middle + 2 + properties_size != end:
-            raise MalformedRecord(f"batch item at {at}: properties of {properties_size} bytes")
-        yield flag, body[body_at:middle], body[middle + 2 : end]
+        body_end, end = body_at + body_size, at + size
+        if body_size < 0 or body_end + 2 > end:
+            raise MalformedRecord(
+                f"the batch item at position {at} has {size} bytes, but declares a body of "
+                f"{body_size} bytes"
+            )
+        (properties_size,) = unpack_size(body, body_end)
+        if body_end + 2 + properties_size != end:
+            raise MalformedRecord(
+                f"the batch item at position {at} has an invalid properties length "
+                f"{properties_size}"
+            )
+        yield flag, body[body_at:body_end], body[body_end + 2 : end]
         at = end
 
 
 def encode_batch_body(items: Iterable[BatchItem]) -> bytes:
-    """The body of a batch; what a producer sends."""
+    """Encode the body of a batch, as a producer sends it."""
     parts: list[bytes] = []
     for item in items:
         size = _BATCH_ITEM.size + len(item.body) + 2 + len(item.properties)
@@ -433,35 +490,39 @@ def encode_batch_body(items: Iterable[BatchItem]) -> bytes:
 
 
 def offset_message_id(host: bytes, position: int) -> str:
-    """The id from which a client can find the message again: store host and physical offset.
+    """Return the id that a client can use to look up a message by store host and log position.
 
-    Go's transaction producer panics on a malformed one, so every send answer carries it.
+    Every send response includes this id, because the Go transaction producer panics if it is
+    malformed.
     """
     return f"{host.hex().upper()}{position:016X}"
 
 
 def offset_message_ids(host: bytes, positions: Iterable[int]) -> str:
-    """The ids of a batch's messages, with commas between them."""
+    """Return the offset message ids of the messages in a batch, separated by commas."""
     return (host + host.join(map(_LONG.pack, positions))).hex(",", len(host) + 8).upper()
 
 
 def parse_offset_message_id(text: str) -> tuple[str, int, int]:
-    """Host, port and physical offset. Raises: MalformedRecord."""
+    """Return the host, port and log position that an offset message id encodes.
+
+    **Raises** MalformedRecord if the id is invalid.
+    """
     try:
         raw = bytes.fromhex(text)
     except ValueError as error:
         raise MalformedRecord(f"message id {text[:60]!r} is not hexadecimal") from error
     if len(raw) not in (16, 28):
-        raise MalformedRecord(f"message id {text[:60]!r}: 32 or 56 characters are expected")
+        raise MalformedRecord(f"message id {text[:60]!r} must have 32 or 56 characters")
     host, port = unpack_host(raw[:-8])
     return host, port, int.from_bytes(raw[-8:], "big")
 
 
 def unique_key(host: bytes, process_id: int, salt: int, since_month_ms: int, counter: int) -> str:
-    """A client-side message id (UNIQ_KEY), for those who send none.
+    """Generate a client-side message id (UNIQ_KEY) for a message that was sent without one.
 
-    `host` is packed, its port is not used; `since_month_ms` counts from the first day of the
-    month, which is how tools estimate the time of sending from it.
+    `host` is a packed host, whose port is ignored. `since_month_ms` is the time since the start of
+    the month, which tools use to estimate when the message was sent.
     """
     return (
         f"{host[:-4].hex().upper()}{process_id & 0xFFFF:04X}{salt & 0xFFFFFFFF:08X}"
@@ -470,11 +531,11 @@ def unique_key(host: bytes, process_id: int, salt: int, since_month_ms: int, cou
 
 
 def tags_code(tag: str) -> int:
-    """Java's String.hashCode of a tag, what subscriptions are matched by; no tag is 0."""
-    return _short_code(tag) if len(tag) <= _TAG_REMEMBERED_MAX else _code(tag)
+    """Return the hash that subscriptions match on: Java's String.hashCode, or 0 for no tag."""
+    return _cached_java_hash(tag) if len(tag) <= _CACHED_TAG_CHARS_MAX else _java_hash(tag)
 
 
-def _code(tag: str) -> int:
+def _java_hash(tag: str) -> int:
     units = tag.encode("utf-16-be", "surrogatepass")
     code = 0
     for at in range(0, len(units), 2):
@@ -482,4 +543,4 @@ def _code(tag: str) -> int:
     return code - ((code & 0x80000000) << 1)
 
 
-_short_code = lru_cache(maxsize=4096)(_code)  # tags repeat; the loop costs 0.1 µs a character
+_cached_java_hash = lru_cache(maxsize=4096)(_java_hash)  # Hashing costs 0.1 µs per character.

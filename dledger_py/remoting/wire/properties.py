@@ -1,10 +1,10 @@
-"""The properties of a message: `key 0x01 value 0x02`, repeated, as one string.
+"""Message properties, which are encoded as one string of repeated `key 0x01 value 0x02` pairs.
 
-Reading follows Java: a missing last 0x02 is tolerated, the key ends at the first 0x01, pairs with
-an empty key or value are dropped, the last of equal keys wins.
+Decoding follows Java. The final 0x02 is optional, a key ends at the first 0x01, and pairs with an
+empty key or value are dropped. If a key is repeated, its last value is used.
 
-The names are those that this project reads or writes. The broker's handlers decide which of them a
-producer may set, and which the broker adds.
+The constants name the properties that this project reads or writes. The broker's handlers decide
+which of them a producer may set and which the broker adds.
 
 Source: MessageDecoder.string2messageProperties, MessageConst.
 """
@@ -50,45 +50,48 @@ POP_CK: Final = "POP_CK"
 FIRST_POP_TIME: Final = "1ST_POP_TIME"
 SHARDING_KEY: Final = "__SHARDINGKEY"
 
-# The record gives their length as a signed 16-bit number.
+# A record stores the length of its properties as a signed 16-bit number.
 PROPERTIES_SIZE_MAX: Final = 32767
 
-KEY_SEPARATOR: Final = " "  # between the words of KEYS
+KEY_SEPARATOR: Final = " "  # separates the keys in KEYS
 
 _KEY_END: Final = "\x01"
 _PAIR_END: Final = "\x02"
 
 
 def decode(text: str) -> dict[str, str]:
-    """All properties."""
+    """Decode all properties into a dictionary."""
     pairs = (piece.partition(_KEY_END) for piece in text.split(_PAIR_END))
     return {key: value for key, _, value in pairs if key and value}
 
 
 def encode(properties: Mapping[str, str]) -> str:
-    """*properties* as a string; pairs with an empty key or value are left out, since readers drop
-    them.
+    """Encode *properties* as a string.
 
-    Raises: ValueError for a key or value that holds one of the two separators.
+    Pairs with an empty key or value are omitted, because readers drop them.
+
+    **Raises** ValueError if a key or value contains a separator character.
     """
     pieces = []
     for key, value in properties.items():
         if _PAIR_END in key or _PAIR_END in value or _KEY_END in key:
-            raise ValueError(f"property {key!r}: 0x01 and 0x02 separate properties")
+            raise ValueError(
+                f"property {key!r} must not contain the separator characters 0x01 or 0x02"
+            )
         if key and value:
             pieces.append(f"{key}{_KEY_END}{value}{_PAIR_END}")
     return "".join(pieces)
 
 
 def append(text: str, key: str, value: str) -> str:
-    """`text` with one more property at its end; an older one of that key loses."""
+    """Return `text` with a property appended, which overrides any earlier value for the key."""
     if text and not text.endswith(_PAIR_END):
         text += _PAIR_END
     return f"{text}{key}{_KEY_END}{value}{_PAIR_END}"
 
 
 def find(text: str, key: str) -> str | None:
-    """One property without reading the others (0.2 µs against 1 µs for five)."""
+    """Return one property without decoding the others (0.2 µs, compared with 1 µs for five)."""
     at = text.rfind(f"{_PAIR_END}{key}{_KEY_END}")
     if at >= 0:
         start = at + len(key) + 2
@@ -98,5 +101,5 @@ def find(text: str, key: str) -> str | None:
         return None
     end = text.find(_PAIR_END, start)
     value = text[start:] if end < 0 else text[start:end]
-    # An empty value counts as absent, so an older one of the same key would show again.
+    # An empty value counts as absent, so an earlier value for the same key may apply.
     return value or decode(text).get(key)

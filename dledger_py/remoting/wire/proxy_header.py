@@ -1,10 +1,11 @@
-"""The header of the PROXY protocol, in which a load balancer names the client of a connection.
+"""Parses the PROXY protocol header, in which a load balancer reports a client's address.
 
-Version 1 is a line of text. Version 2 is binary: a signature of 12 bytes · u8 version and command ·
-u8 address family and transport · u16 length of the rest · addresses · ports · extensions (TLVs).
-The extensions are skipped, including the optional checksum.
+Version 1 is a line of text. Version 2 is binary, and consists of a 12-byte signature, a u8 version
+and command, a u8 address family and transport, a u16 length of the remainder, the addresses, the
+ports and extensions (TLVs). The extensions are skipped, including the optional checksum.
 
 Source: "The PROXY protocol, versions 1 & 2" (HAProxy's doc/proxy-protocol.txt), section 2.
+
 See also: `dledger_py.remoting.proxy_protocol`, which reads the header from a socket.
 """
 
@@ -16,15 +17,15 @@ from typing import Final, NamedTuple
 V1_SIGNATURE: Final = b"PROXY "
 V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 
-V1_BYTES_MAX: Final = 107  # by the specification
-HEADER_BYTES_MAX: Final = 4096  # senders should stay within one TCP segment, extensions included
+V1_BYTES_MAX: Final = 107  # from the specification
+HEADER_BYTES_MAX: Final = 4096  # A header with its extensions should fit in one TCP segment.
 
 RECOGNISED_BYTES: Final = 4
-"""These many bytes distinguish a header from a frame, from TLS and from HTTP."""
+"""The number of bytes needed to distinguish a header from a frame, TLS or HTTP."""
 
 UNEXPECTED_HEADER: Final = (
-    "a PROXY protocol header, which is accepted only from the addresses in proxy_protocol_from, and"
-    " only once, at the start of a connection"
+    "unexpected PROXY protocol header; it is accepted only from the addresses in "
+    "proxy_protocol_from, and only once, at the start of a connection"
 )
 
 _V1_LINE: Final = re.compile(
@@ -43,25 +44,25 @@ class ProxyHeaderError(ValueError):
 
 
 class Endpoints(NamedTuple):
-    """The two ends of the client's connection to the balancer, each as IP address and port."""
+    """The IP addresses and ports of the client's connection to the load balancer."""
 
     source: tuple[str, int]
     destination: tuple[str, int]
 
 
 class ProxyHeader(NamedTuple):
-    """A complete header."""
+    """A parsed PROXY protocol header."""
 
     size_bytes: int
     endpoints: Endpoints | None
-    """None if it names no TCP client, as in the balancer's own health checks."""
+    """None if the header does not identify a TCP client, as in a load balancer's health checks."""
 
 
 NO_HEADER: Final = ProxyHeader(0, None)
 
 
 def starts_header(data: bytes) -> bool:
-    """Whether these are the first bytes of a header, of which there are enough to be sure."""
+    """Check whether the data starts like a header and is long enough to be certain."""
     return data[:RECOGNISED_BYTES] in (
         V1_SIGNATURE[:RECOGNISED_BYTES],
         V2_SIGNATURE[:RECOGNISED_BYTES],
@@ -69,8 +70,12 @@ def starts_header(data: bytes) -> bool:
 
 
 def parse_header(data: bytes) -> ProxyHeader | None:
-    """The header at the start of a stream: `NO_HEADER` if there is none, None if it is too early
-    to tell or the header is incomplete. **Raises** ProxyHeaderError."""
+    """Parse the header at the start of a stream.
+
+    Return `NO_HEADER` if the stream has no header, or None if more data is needed.
+
+    **Raises** ProxyHeaderError if the header is malformed.
+    """
     if data.startswith(V1_SIGNATURE):
         return _parse_v1(data)
     if data.startswith(V2_SIGNATURE):
@@ -93,7 +98,7 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
         return ProxyHeader(size_bytes, None)
     match = _V1_LINE.fullmatch(line)
     if match is None:
-        raise _malformed("TCP4 or TCP6, two addresses and two ports are expected")
+        raise _malformed("expected TCP4 or TCP6, two addresses and two ports")
     family, source, destination, source_port, destination_port = match.groups()
     address_type = IPv4Address if family == b"4" else IPv6Address
     try:
@@ -120,7 +125,7 @@ def _parse_v2(data: bytes) -> ProxyHeader | None:
     if command == _V2_LOCAL:
         return ProxyHeader(size_bytes, None)
     if protocol >> 4 > _V2_FAMILY_MAX or protocol & 0xF > _V2_TRANSPORT_MAX:
-        raise _malformed(f"address family and transport {protocol:#04x} do not exist")
+        raise _malformed(f"the address family and transport {protocol:#04x} are unknown")
     layout = _V2_TCP_ADDRESSES.get(protocol)
     if layout is None:  # UDP, a Unix socket, or unspecified
         return ProxyHeader(size_bytes, None)
@@ -135,13 +140,16 @@ def _parse_v2(data: bytes) -> ProxyHeader | None:
 
 
 def _endpoint(address: IPv4Address | IPv6Address, port: int) -> tuple[str, int]:
-    """A balancer that listens on IPv6 reports its IPv4 clients with mapped addresses."""
+    """Return the address and port, converting an IPv4-mapped address to IPv4.
+
+    A load balancer that listens on IPv6 reports its IPv4 clients with mapped addresses.
+    """
     if port > 0xFFFF:
-        raise ValueError(f"port {port} does not exist")
+        raise ValueError(f"port {port} is out of range")
     mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
     return str(address if mapped is None else mapped), port
 
 
 def _malformed(problem: str) -> ProxyHeaderError:
-    """The text quotes no addresses, because the log is limited for each distinct reason."""
-    return ProxyHeaderError(f"a malformed PROXY protocol header: {problem}")
+    """Build the error. It must not quote addresses, because logging is rate-limited per reason."""
+    return ProxyHeaderError(f"malformed PROXY protocol header: {problem}")

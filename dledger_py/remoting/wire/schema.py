@@ -1,4 +1,4 @@
-"""Headers declared once: an attrs class per request and reply, with its reader and its writer.
+"""Declares request and response headers as attrs classes, and generates their codecs.
 
     @frozen(kw_only=True)
     class QueryOffset(Request[OffsetReply]):
@@ -8,15 +8,17 @@
         set_zero_if_not_found: bool = True
 
 Invariants:
-- Wire names are derived (`queue_id` → `queueId`); exceptions sit in the field: `wire("clientID")`.
-- A field without a default must be there; a missing or unreadable one raises `MalformedHeader`,
-  which names class and field. Values are strings on the wire, whatever their type here.
-- One code, one class: a second class for a code fails at import. `spelled` adds a further code to
-  a class, with other names if need be (SEND_MESSAGE_V2 is a spelling of SendMessage, no command).
-- Readers and writers are generated functions, one per class and spelling, as attrs generates
-  `__init__`: a loop over fields costs three times as much, and this runs for every message.
+- Wire names are derived from attribute names (`queue_id` becomes `queueId`). A field can override
+  its wire name, as in `wire("clientID")`.
+- A field without a default is required. A missing or invalid field raises `MalformedHeader`, which
+  names the class and the field. All values are strings on the wire, regardless of their type here.
+- Each code belongs to one class, and declaring a second class for it fails at import. `spelled`
+  registers another code for a class, optionally with different wire names. For example,
+  SEND_MESSAGE_V2 is another *spelling* of `SendMessage` rather than a separate command.
+- A decoder and an encoder are generated for each class and spelling, much as attrs generates
+  `__init__`. They run for every message, and a loop over the fields would be three times as slow.
 
-What a JSON *body* looks like is not here but in one module per subject under `commands`.
+JSON *bodies* are defined in the modules under `commands`.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -40,7 +42,7 @@ from attrs import define, frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
 
-# Java's int and long; mypy sees plain int. An unmarked `int` is a long.
+# Java's int and long, which mypy treats as plain int. An unannotated `int` is a long.
 Int32 = Annotated[int, 32]
 Int64 = Annotated[int, 64]
 
@@ -52,11 +54,11 @@ Encode = Callable[[Any], dict[str, str]]
 
 
 class Malformed(Exception):
-    """A request that cannot be understood; it was refused, nothing happened."""
+    """The request cannot be parsed (refused: it had no effect)."""
 
 
 class MalformedHeader(Malformed):
-    """A header field is missing or unreadable."""
+    """A header field is missing or invalid."""
 
     def __init__(self, header: type, wire_name: str, problem: str) -> None:
         super().__init__(f"{header.__name__}.{wire_name}: {problem}")
@@ -66,15 +68,15 @@ class MalformedHeader(Malformed):
 
 @define(kw_only=True)
 class Header:
-    """The named fields of a request or a reply.
+    """The named fields of a request or a response.
 
-    The bases are not frozen, so that the two hot requests need not be: a frozen class of 14 fields
-    takes 0.8 µs longer to make. All other headers are frozen.
+    The base classes are not frozen, so that the two most frequent requests can be mutable: a frozen
+    class with 14 fields takes 0.8 µs longer to instantiate. All other headers are frozen.
     """
 
     @classmethod
     def __attrs_init_subclass__(cls) -> None:
-        """Runs once per class, after attrs built it."""
+        """Register a request class under its code. attrs calls this for each new subclass."""
         if "code" in cls.__dict__:
             _register(cls)
 
@@ -85,7 +87,7 @@ HeaderT = TypeVar("HeaderT", bound=Header)
 
 @define(kw_only=True)
 class Request(Header, Generic[ReplyT_co]):
-    """A request header; `Request[None]` is answered without header fields."""
+    """A request header. The response to a `Request[None]` has no header fields."""
 
     code: ClassVar[RequestCode]
 
@@ -97,7 +99,7 @@ class Reply(Header):
 
 @frozen
 class Spelling:
-    """A code under which a request class travels, with its wire names by attribute."""
+    """One code of a request class, with the wire name that each attribute has under that code."""
 
     code: int
     request: type[Request[Any]]
@@ -111,8 +113,10 @@ _PLAIN: dict[type, tuple[Decode, Encode]] = {}
 
 
 def wire(name: str, *, also: str = "", default: Any = attrs.NOTHING) -> Any:
-    """A field whose name on the wire cannot be derived from ours. In a JSON body it is read as
-    `also`, too."""
+    """Declare a field whose wire name cannot be derived from its attribute name.
+
+    In a JSON body, the field is also accepted under the name `also`.
+    """
     return attrs.field(default=default, metadata={_WIRE_NAME: name, _OTHER_NAME: also})
 
 
@@ -123,65 +127,76 @@ def spelled(
     /,
     **names: str,
 ) -> None:
-    """Let `code` mean `request` too.
+    """Register `code` as an additional code for `request`.
 
-    `names` gives attributes by wire name (`a="producer_group"`); the others keep their own.
-    `fixed` gives attributes that the code itself decides, whatever the fields say.
+    `names` maps wire names to attributes (`a="producer_group"`), and other attributes keep their
+    usual wire names. `fixed` contains attribute values that the code implies, regardless of the
+    fields in the request.
     """
     _add(code, request, {attribute: name for name, attribute in names.items()}, fixed or {})
 
 
 def spelling(code: int) -> Spelling | None:
-    """How requests of this code are read; None for an unknown code."""
+    """Return the spelling that is registered for a code, or None if the code is unknown."""
     return _SPELLINGS.get(code)
 
 
 def spellings() -> Iterator[Spelling]:
-    """All declared codes in ascending order: what the protocol table is printed from."""
+    """Iterate over all registered spellings in ascending order of their codes."""
     return iter(sorted(_SPELLINGS.values(), key=lambda spelling: spelling.code))
 
 
 def decode(header: type[HeaderT], fields: Mapping[str, str]) -> HeaderT:
-    """`fields` read as `header` under its own names. Raises: MalformedHeader."""
+    """Decode `fields` as an instance of `header`, using the default wire names.
+
+    **Raises** MalformedHeader if a field is missing or invalid.
+    """
     result: HeaderT = _plain(header)[0](fields)
     return result
 
 
 def decode_request(code: int, fields: Mapping[str, str]) -> Request[Any]:
-    """`fields` read as the class declared for `code`. Raises: MalformedHeader, KeyError."""
+    """Decode `fields` as the request class that is registered for `code`.
+
+    **Raises** MalformedHeader if a field is missing or invalid, and KeyError if the code is
+    unknown.
+    """
     result: Request[Any] = _SPELLINGS[code].decode(fields)
     return result
 
 
 def encode(header: Header, code: int | None = None) -> dict[str, str]:
-    """The fields of `header` as strings, None ones left out; in the spelling of `code` if given."""
+    """Encode the fields of `header` as strings, omitting None values.
+
+    If `code` is given, use the wire names of that code.
+    """
     if code is not None:
         return _SPELLINGS[code].encode(header)
     return _plain(type(header))[1](header)
 
 
 def reply_type(request: type[Request[Any]]) -> type[Header] | None:
-    """The class between the brackets of `Request[...]`."""
+    """Return the response class that is given as the type argument of `Request[...]`."""
     for base in getattr(request, "__orig_bases__", ()):
         if get_origin(base) is Request:
             (reply,) = get_args(base)
             return None if reply is type(None) else reply
-    raise TypeError(f"{request.__name__} does not say Request[reply]")
+    raise TypeError(f"{request.__name__} must derive from Request[<reply type>]")
 
 
 def wire_name(field: "attrs.Attribute[Any]") -> str:
-    """The name a field of a header or a JSON body has on the wire."""
+    """Return the wire name of a field in a header or a JSON body."""
     return field.metadata.get(_WIRE_NAME) or _camel(field.name)
 
 
 def other_wire_name(field: "attrs.Attribute[Any]") -> str:
-    """A second name by which a member of a JSON body is read; empty if there is none."""
+    """Return the alternative name of a field in a JSON body, or an empty string if it has none."""
     other: str = field.metadata.get(_OTHER_NAME, "")
     return other
 
 
 def wire_names(header: type[Header]) -> dict[str, str]:
-    """Wire names by attribute."""
+    """Return the wire names of a header's fields, keyed by attribute name."""
     return {field.name: wire_name(field) for field in attrs.fields(header)}
 
 
@@ -200,7 +215,10 @@ def _add(
 ) -> None:
     known = _SPELLINGS.get(code)
     if known is not None:
-        raise TypeError(f"code {code} is {known.request.__name__} already, not {request.__name__}")
+        raise TypeError(
+            f"code {code} is already registered for {known.request.__name__}, so "
+            f"{request.__name__} cannot use it"
+        )
     all_names = wire_names(request) | dict(names)
     decode, encode = _generate_at_first_call(request, all_names, fixed)
     _SPELLINGS[code] = Spelling(code, request, all_names, decode, encode)
@@ -215,14 +233,14 @@ def _plain(header: type[Header]) -> tuple[Decode, Encode]:
 
 # --- reading and writing one class ---------------------------------------------------------------
 
-# Most integers of a header are tiny; looking one up costs a third of reading and checking it.
+# Most integers in a header are small, and a lookup costs a third as much as parsing and checking.
 _SMALL: Final = {str(number): number for number in range(-1, 256)}
 
 _BITS: Final[dict[Any, int]] = {int: 64, Int32: 32, Int64: 64}
 
 
 def value_type(hint: Any) -> tuple[Any, bool]:
-    """The type without `| None`, and whether None was among them."""
+    """Return the type without `| None`, and whether it was optional."""
     if get_origin(hint) in (Union, UnionType):
         members = [member for member in get_args(hint) if member is not type(None)]
         assert len(members) == 1, hint
@@ -241,8 +259,11 @@ _STUBS: Final = compile(
 def _generate_at_first_call(
     header: type[Header], names: Mapping[str, str], fixed: Mapping[str, Any]
 ) -> tuple[Decode, Encode]:
-    """A process uses few of the requests that it imports. Routes keep these two functions, so the
-    generated code replaces theirs, and later calls pass through no wrapper."""
+    """Return a decoder and an encoder that generate their code on the first call.
+
+    A process uses only a few of the requests that it imports. Routes keep references to these two
+    functions, so the generated code replaces their `__code__`, and later calls need no wrapper.
+    """
 
     def generate() -> tuple[Decode, Encode]:
         pair = _generate(header, names, fixed, scope)
@@ -258,9 +279,9 @@ def _generate_at_first_call(
 def _generate(
     header: type[Header], names: Mapping[str, str], fixed: Mapping[str, Any], scope: dict[str, Any]
 ) -> tuple[Decode, Encode]:
-    """Compile the reader and the writer of one class, with `scope` as their globals.
+    """Compile the decoder and the encoder for one class, with `scope` as their globals.
 
-    For `queue_id: Int32` and `topic: str | None = None` they are:
+    For `queue_id: Int32` and `topic: str | None = None`, the generated code is:
 
         def decode(fields):
             get = fields.get
@@ -289,13 +310,13 @@ def _generate(
     reads, writes = ["pass"], []
     for number, field in enumerate(attrs.fields(header)):
         kind, optional = value_type(hints[field.name])
-        writes.append(_writing(field.name, names[field.name], kind, optional))
+        writes.append(_encoding_code(field.name, names[field.name], kind, optional))
         if field.name in fixed:
             scope[f"v{number}"] = fixed[field.name]
         else:
             required = field.default is attrs.NOTHING
             scope[f"default{number}"] = field.default
-            reads += _reading(number, names[field.name], kind, required)
+            reads += _decoding_code(number, names[field.name], kind, required)
             checks.append((names[field.name], required, _BITS.get(kind)))
 
     def explain(fields: Mapping[str, str], error: Exception) -> NoReturn:
@@ -309,7 +330,7 @@ def _generate(
         f"        {_indented(reads, 8)}\n"
         "    except (KeyError, ValueError) as error:\n"
         "        explain(fields, error)\n"
-        f"    {_indented(_making(header, names), 4)}\n"
+        f"    {_indented(_construction_code(header, names), 4)}\n"
         "def encode(header):\n"
         "    fields = {}\n"
         f"    {_indented(writes, 4)}\n"
@@ -319,26 +340,26 @@ def _generate(
     return scope["decode"], scope["encode"]
 
 
-def _making(header: type[Header], names: Mapping[str, str]) -> list[str]:
-    """The call that makes the object; a mutable one is filled directly, at half the cost."""
+def _construction_code(header: type[Header], names: Mapping[str, str]) -> list[str]:
+    """Generate the code that builds the header. Filling a mutable one directly halves the cost."""
     variables = [(name, f"v{number}") for number, name in enumerate(names)]
     if header.__setattr__ is object.__setattr__ and not hasattr(header, "__attrs_post_init__"):
-        filling = [f"made.{name} = {variable}" for name, variable in variables]
-        return ["made = new(make)", *filling, "return made"]
+        assignments = [f"header.{name} = {variable}" for name, variable in variables]
+        return ["header = new(make)", *assignments, "return header"]
     return [f"return make({', '.join(f'{name}={variable}' for name, variable in variables)})"]
 
 
-def _indented(lines: list[str], by: int) -> str:
-    return f"\n{' ' * by}".join(lines)
+def _indented(lines: list[str], width: int) -> str:
+    return f"\n{' ' * width}".join(lines)
 
 
-def _reading(number: int, wire_name: str, kind: Any, required: bool) -> list[str]:
+def _decoding_code(number: int, wire_name: str, kind: Any, required: bool) -> list[str]:
     value = f"v{number}"
     found = f"fields[{wire_name!r}]" if required else f"get({wire_name!r})"
     lines = [f"{value} = {found}"]
     if kind is bool:
-        # As Java's Boolean.parseBoolean, and 1: C++ 1.x writes so that a body is a batch, which
-        # Java's brokers do not see.
+        # Parse like Java's Boolean.parseBoolean, but also accept "1". The C++ 1.x client marks a
+        # batch that way, which Java brokers fail to recognise.
         lines.append(f'{value} = {value} == "true" or {value}.lower() in ("true", "1")')
     elif kind is not str:
         text = f"t{number}"
@@ -357,7 +378,7 @@ def _reading(number: int, wire_name: str, kind: Any, required: bool) -> list[str
     return [*lines, "else:", *converted] if converted else lines
 
 
-def _writing(name: str, wire_name: str, kind: Any, optional: bool) -> str:
+def _encoding_code(name: str, wire_name: str, kind: Any, optional: bool) -> str:
     value = f"header.{name}"
     if kind is bool:
         text = f'"true" if {value} else "false"'
@@ -375,7 +396,7 @@ _Check = tuple[str, bool, int | None]  # wire name, required, bits of an integer
 def _explain(
     header: type[Header], checks: list[_Check], fields: Mapping[str, str], error: Exception
 ) -> NoReturn:
-    """Find what the generated reader stumbled over."""
+    """Raise an error that identifies the field on which the generated decoder failed."""
     for wire_name, required, bits in checks:
         text = fields.get(wire_name)
         if text is None:

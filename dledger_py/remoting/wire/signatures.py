@@ -1,7 +1,9 @@
-"""Signatures of requests: HMAC-SHA1 of the fields' values, sorted by name, and the body.
+"""Computes request signatures: an HMAC-SHA1 of the field values, sorted by name, and the body.
 
-The signature covers neither the request code nor a time, so only TLS keeps an eavesdropper from
-repeating a request. Source: RocketMQ's AclUtils and AclSigner.
+The signature covers neither the request code nor a timestamp, so only TLS prevents an eavesdropper
+from replaying a request.
+
+Source: RocketMQ's AclUtils and AclSigner.
 """
 
 import hashlib
@@ -13,14 +15,14 @@ from typing import Final
 ACCESS_KEY: Final = "AccessKey"
 SIGNATURE: Final = "Signature"
 
-_SECRETS_MAX: Final = 4_096  # whose HMAC states are cached, at under 1 KiB each
+_SECRETS_MAX: Final = 4_096  # the number of cached HMAC states, each under 1 KiB
 _SHA1_BLOCK_BYTES: Final = 64
 
 
 def signature_of(
     secret: bytes, fields: Mapping[str, str], body: bytes, unsigned: Collection[str] = (SIGNATURE,)
 ) -> str:
-    """The signature of a request with these fields, `ACCESS_KEY` among them."""
+    """Return the signature of a request. `fields` must include `ACCESS_KEY`."""
     values = "".join([fields[name] for name in sorted(fields) if name not in unsigned])
     inner, outer = hmac_states(secret)
     inner, outer = inner.copy(), outer.copy()
@@ -32,7 +34,7 @@ def signature_of(
 
 @lru_cache(maxsize=_SECRETS_MAX)
 def hmac_states(secret: bytes) -> "tuple[hashlib._Hash, hashlib._Hash]":
-    """SHA-1 after the inner and after the outer padded key (RFC 2104, section 4)."""
+    """Return the SHA-1 states after the inner and outer padded keys (RFC 2104, section 4)."""
     if len(secret) > _SHA1_BLOCK_BYTES:
         secret = hashlib.sha1(secret).digest()
     key = secret.ljust(_SHA1_BLOCK_BYTES, b"\0")
