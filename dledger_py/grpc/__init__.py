@@ -1,1 +1,4 @@
-"""A gRPC server on Trio: HTTP/2 with or without TLS. It knows neither RocketMQ nor protobuf."""
+"""A gRPC server on Trio, using HTTP/2 with or without TLS.
+
+The package is independent of both RocketMQ and protobuf.
+"""

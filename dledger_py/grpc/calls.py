@@ -1,4 +1,4 @@
-"""What a service sees of gRPC: a call, and the error that ends one."""
+"""The interface between the gRPC server and a service: calls, status codes and errors."""
 
 from collections.abc import Mapping
 from enum import IntEnum
@@ -6,15 +6,15 @@ from typing import Protocol
 
 
 class GrpcCall(Protocol):
-    """One call of any shape. Messages are serialized protobuf."""
+    """A unary or streaming call. Its messages are serialised protobuf."""
 
     @property
     def method(self) -> str:
-        """The path: ``/package.Service/Method``."""
+        """The request path, in the form ``/package.Service/Method``."""
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """The request's headers, with names in lower case."""
+        """The request headers, with lower-case names."""
 
     @property
     def remote(self) -> tuple[str, int]:
@@ -22,36 +22,38 @@ class GrpcCall(Protocol):
 
     @property
     def deadline(self) -> float:
-        """When the server cancels the call, on Trio's clock; ``inf`` without a timeout."""
+        """The time on Trio's clock at which the call is cancelled, or ``inf`` for no timeout."""
 
     async def receive(self) -> bytes | None:
-        """The next message, or ``None`` after the client's last.
+        """Return the next message, or ``None`` once the client has finished sending.
 
-        A message counts against the server's memory until the next ``receive`` or the call's end.
+        A message is charged to the server's memory budget until the next ``receive`` or the end of
+        the call.
         """
 
     async def send(self, message: bytes, /) -> None:
-        """Send a message. Several tasks may send at once, and a cancelled send sends nothing.
+        """Send a message. Several tasks may send concurrently, and a cancelled send has no effect.
 
-        Blocks: while the client has not taken this call's earlier messages.
+        **Blocks** until flow control has let the call's previous message through.
         """
 
     def mark_authenticated(self) -> None:
-        """Lift the limits for unauthenticated clients from this call's connection."""
+        """Exempt this call's connection from the limits on unauthenticated connections."""
 
 
 class Service(Protocol):
-    """Answers calls."""
+    """Handles gRPC calls."""
 
     async def serve(self, call: GrpcCall, /) -> None:
-        """Answer one call in a task of its own; returning ends it with the status ``OK``.
+        """Handle one call. Returning normally completes the call with the status ``OK``.
 
-        A reset, the deadline and a lost connection cancel the task.
+        Each call runs in a separate task, which is cancelled if the stream is reset, the deadline
+        passes or the connection is lost.
         """
 
 
 class GrpcStatus(IntEnum):
-    """The status codes of gRPC."""
+    """The standard gRPC status codes."""
 
     OK = 0
     CANCELLED = 1
@@ -73,7 +75,7 @@ class GrpcStatus(IntEnum):
 
 
 class GrpcError(Exception):
-    """Refused: ends the call with this status and message."""
+    """The call was refused, and ends with this status and message."""
 
     def __init__(self, status: GrpcStatus, message: str) -> None:
         super().__init__(message)

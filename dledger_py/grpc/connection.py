@@ -1,10 +1,13 @@
-"""The server's side of one HTTP/2 connection: bytes in, calls, bytes out. It uses no socket.
+"""The server side of an HTTP/2 connection. It converts between bytes and calls, and does no I/O.
 
 Invariants:
-- Streams with data to send take turns frame by frame; one without a window holds up no other.
-- The connection's receive window is renewed at once: the streams' windows bound the memory.
-- A client's GOAWAY changes nothing, since grpc-js finishes its streams after it.
-- Frames that carry no request use up an allowance, which time and answers renew.
+- Streams that have data to send take turns, one frame at a time. A stream whose window is exhausted
+  does not block the others.
+- The connection's receive window is replenished without waiting for the service, because the
+  streams' windows already bound the memory.
+- A GOAWAY from the client is ignored, because grpc-js completes its streams after sending one.
+- Frames that do not carry a request consume an allowance, which is replenished over time and by
+  sending responses.
 """
 
 from __future__ import annotations
@@ -21,23 +24,30 @@ if TYPE_CHECKING:
     from dledger_py.grpc.server import GrpcServer
 
 RECEIVE_WINDOW_BYTES: Final = 8 << 20
-"""Of the connection: 1 Gbit/s over a round trip of 30 ms, when half of it is used."""
+"""The connection's receive window. Half of it sustains 1 Gbit/s at a round-trip time of 30 ms."""
 
 OUT_BYTES: Final = 256 << 10
-"""Messages are cut into frames only while less than this waits for the socket."""
+"""Messages are split into frames only while less than this much output is buffered."""
 
 LARGE_BYTES_MAX: Final = 32 << 20
-"""Large messages that one connection sends at a time; one is always admitted."""
+"""The total size of the large messages that a client may send concurrently on one connection. One
+message is always admitted, regardless of its size.
+"""
 
 CONTROL_FRAMES_PER_ANSWER: Final = 4
-"""A client may react to a frame with two WINDOW_UPDATEs, a PING and a reset."""
+"""A client may react to one response frame with two WINDOW_UPDATEs, a PING and a reset."""
 
 RAPID_RESET_S: Final = 1.0
-"""The reset of an older call is not counted: clients cancel many when brokers are slow."""
+"""Resetting a call that is older than this does not consume the allowance, because clients cancel
+many calls when brokers are slow.
+"""
 
 
 class Http2Connection:
-    """Its server passes on what the socket has, and sends `take_output`."""
+    """The protocol state of one HTTP/2 connection.
+
+    The server passes received data to `on_received`, and sends the data that `take_output` returns.
+    """
 
     def __init__(self, server: GrpcServer, remote: tuple[str, int], now_s: float) -> None:
         self.server = server
@@ -45,17 +55,17 @@ class Http2Connection:
         self.reader = Http2FrameReader()
         self.streams: dict[int, Stream] = {}
         self.unauthenticated = False
-        self.heard_s = self.used_s = now_s  # the last bytes of the client, and the last call
+        self.heard_s = self.used_s = now_s  # times of the last data and the last call
         self.pinged = False
-        self.call_bytes = 0  # held by the streams
-        self.out_bytes = 0  # written, and not taken by the socket
-        self.counted_bytes = 0  # by the memory budget
+        self.call_bytes = 0  # the memory that the streams use
+        self.out_bytes = 0  # output that the socket has not accepted yet
+        self.counted_bytes = 0  # the bytes charged to the memory budget
         self._limits = server.limits
         self._decoder = HeaderDecoder()
         self._out = bytearray()
         self._block_prefix = b""
         self._last_stream_id = 0
-        self._last_accepted_id: int | None = None  # as GOAWAY has told it
+        self._last_accepted_id: int | None = None  # as announced in GOAWAY
         self._allowance = float(self._limits.control_frames_max)
         self._unacknowledged_bytes = 0
         self._send_window = self._initial_send_window = frames.INITIAL_WINDOW_BYTES
@@ -64,7 +74,7 @@ class Http2Connection:
         self._large_waiting: dict[Stream, int] = {}
 
     def start(self) -> None:
-        """Write the server's preface."""
+        """Write the server's connection preface."""
         settings = {
             Setting.MAX_CONCURRENT_STREAMS: self._limits.calls_max,
             Setting.MAX_HEADER_LIST_SIZE: frames.HEADER_BYTES_MAX,
@@ -79,7 +89,7 @@ class Http2Connection:
         return self.counted_bytes
 
     def forget(self, stream: Stream) -> None:
-        """The stream is closed."""
+        """Remove a stream that has been closed."""
         del self.streams[stream.id]
         self._senders.pop(stream, None)
         if self._large:
@@ -88,7 +98,10 @@ class Http2Connection:
     # --- receiving -------------------------------------------------------------------------------
 
     def on_received(self, data: bytes | memoryview, now_s: float) -> None:
-        """**Raises** Http2Error."""
+        """Process data from the client.
+
+        **Raises** Http2Error if the client violates the protocol or a limit.
+        """
         renewed = (now_s - self.heard_s) * self._limits.control_frames_per_s
         self._allowance = min(self._allowance + renewed, self._limits.control_frames_max)
         self.heard_s, self.pinged = now_s, False
@@ -104,9 +117,11 @@ class Http2Connection:
             self._unacknowledged_bytes = 0
 
     def _on_headers(self, flags: int, stream_id: int, block: bytes) -> None:
-        metadata, size = self._decoder.decode(block)  # of every block: it changes the table
+        metadata, size = self._decoder.decode(block)  # Every block can update the HPACK table.
         if stream_id <= self._last_stream_id or not stream_id & 1:
-            raise Http2Error("HEADERS with a used or even stream id")  # requests have no trailers
+            raise Http2Error(
+                "received HEADERS with a reused or even stream id"
+            )  # Requests have no trailers.
         self._last_stream_id, self.used_s = stream_id, self.heard_s
         if len(self.streams) >= self._limits.calls_max or self._last_accepted_id is not None:
             self._charge(1)
@@ -144,13 +159,15 @@ class Http2Connection:
         elif kind == frames.SETTINGS and not flags & frames.ACK:
             self._on_settings(payload)
         elif kind == frames.SETTINGS and payload:
-            raise Http2Error("a frame of a wrong size", ErrorCode.FRAME_SIZE_ERROR)
+            raise Http2Error(
+                "a SETTINGS acknowledgement has the wrong size", ErrorCode.FRAME_SIZE_ERROR
+            )
         elif kind == frames.PUSH_PROMISE:
-            raise Http2Error("PUSH_PROMISE from a client")
+            raise Http2Error("a client must not send PUSH_PROMISE")
 
     def _on_window_update(self, stream_id: int, increment: int) -> None:
         if not increment:
-            raise Http2Error("a WINDOW_UPDATE of 0")
+            raise Http2Error("received a WINDOW_UPDATE with an increment of 0")
         if not stream_id:
             self._send_window += increment
             frames.check_window(self._send_window)
@@ -159,7 +176,7 @@ class Http2Connection:
             self._on_window_changed(stream)
 
     def _on_settings(self, payload: bytes) -> None:
-        self._charge((len(payload) + len(self.streams)) // 64)  # its work grows with both
+        self._charge((len(payload) + len(self.streams)) // 64)  # The work grows with both.
         values = frames.decode_settings(payload)
         if Setting.HEADER_TABLE_SIZE in values:
             self._block_prefix = headers.NO_TABLE
@@ -175,20 +192,24 @@ class Http2Connection:
             self._senders[stream] = None
 
     def _find(self, stream_id: int) -> Stream | None:
-        """None if the stream is closed: the client may not know that yet."""
+        """Return the stream, or None if it is closed. The client may not know that yet."""
         if stream_id > self._last_stream_id or not stream_id & 1:
-            raise Http2Error("a frame of a stream that was never opened")
+            raise Http2Error("received a frame for a stream that was never opened")
         return self.streams.get(stream_id)
 
     def _charge(self, count: int) -> None:
         self._allowance -= count
         if self._allowance < 0:
-            raise Http2Error("a flood of control frames", ErrorCode.ENHANCE_YOUR_CALM)
+            raise Http2Error("the client sent too many control frames", ErrorCode.ENHANCE_YOUR_CALM)
 
-    # --- large messages: in turn, or a burst would fill the memory with incomplete ones ----------
+    # --- large messages --------------------------------------------------------------------------
 
     def admit_large(self, stream: Stream, size_bytes: int) -> bool:
-        """Whether the client may send this message; if not, the stream is woken when it may."""
+        """Check whether the client may send a large message, and queue the stream if it may not.
+
+        A queued stream is woken when it is admitted. Without this limit, a burst of calls would
+        fill the memory with incomplete messages.
+        """
         if stream not in self._large:
             self._large_waiting[stream] = size_bytes
             self._admit_waiting()
@@ -233,22 +254,22 @@ class Http2Connection:
         self.write(frames.PING, 0, 0, bytes(8))
 
     def go_away(self, code: ErrorCode, reason: str) -> None:
-        """Refuse further calls, and tell the client so."""
+        """Stop accepting new calls, and notify the client with GOAWAY."""
         if self._last_accepted_id is None:
             self._last_accepted_id = self._last_stream_id
         payload = self._last_accepted_id.to_bytes(4) + code.to_bytes(4) + reason.encode()
         self.write(frames.GOAWAY, 0, 0, payload)
 
     def send_message(self, stream: Stream) -> None:
-        """Send the stream's `unsent`, and wake it after the last byte."""
+        """Send the stream's `unsent` data, and wake the stream once all of it has been written."""
         self.call_bytes += len(stream.unsent)
         self._senders[stream] = None
         self._write_data()
         if stream.unsent:
-            self.server.flush_soon(self)  # counts its memory
+            self.server.flush_soon(self)  # This also charges the memory to the budget.
 
     def take_output(self) -> bytearray:
-        """The caller subtracts from `out_bytes` what the socket has taken."""
+        """Return the buffered output. The caller must subtract what it sends from `out_bytes`."""
         self._write_data()
         out, self._out = self._out, bytearray()
         return out
@@ -267,7 +288,7 @@ class Http2Connection:
             if size < len(stream.unsent):
                 stream.unsent = memoryview(stream.unsent)[size:]
                 self._senders[stream] = None
-                # In proportion, so that windows of a few bytes count as a flood.
+                # The credit is proportional to the size, so tiny windows count as a flood.
                 self._allowance += CONTROL_FRAMES_PER_ANSWER * min(1, size / 1024)
             else:
                 stream.unsent = b""

@@ -1,6 +1,7 @@
-"""The frames of HTTP/2 (RFC 9113): their layout, and the checks that need no stream's state.
+"""The HTTP/2 frame format (RFC 9113), and the checks that do not depend on stream state.
 
-Types and flags are plain numbers, since they are compared several times for each call.
+Frame types and flags are plain integers rather than enums, because they are compared several times
+per call.
 """
 
 from collections.abc import Iterator
@@ -27,18 +28,20 @@ END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 HAS_PRIORITY: Final = 0x20
 
-PAYLOAD_BYTES_MAX: Final = 16_384  # the protocol's default, kept in both directions
+PAYLOAD_BYTES_MAX: Final = 16_384  # the protocol's default, used in both directions
 INITIAL_WINDOW_BYTES: Final = 65_535
 UINT31_MAX: Final = 2**31 - 1  # the largest window and stream id
 
 HEADER_BYTES_MAX: Final = 64 << 10
-"""Of a request's headers, both compressed and decoded."""
+"""The size limit for a request's headers, both before and after decompression."""
 
 CONTINUATIONS_MAX: Final = 16
-"""Of one header block; the largest needs three."""
+"""The most CONTINUATION frames in one header block. The largest allowed block needs three."""
 
 FRAMES_MAX: Final = 256
-"""Read at a time, so that thousands of tiny calls do not start in one event-loop iteration."""
+"""The most frames that are processed per read. This keeps thousands of tiny calls from starting in
+one event-loop iteration.
+"""
 
 _HEAD: Final = Struct(">IBI")  # length and type, flags, stream
 _SETTING: Final = Struct(">HI")
@@ -52,15 +55,15 @@ _SIZES: Final = {
     GOAWAY: _ANY_SIZE[8:],
     WINDOW_UPDATE: (4,),
 }
-_OF_STREAMS: Final = frozenset({DATA, HEADERS, PRIORITY, RST_STREAM, CONTINUATION})
-_OF_CONNECTION: Final = frozenset({SETTINGS, PING, GOAWAY})
+_STREAM_FRAMES: Final = frozenset({DATA, HEADERS, PRIORITY, RST_STREAM, CONTINUATION})
+_CONNECTION_FRAMES: Final = frozenset({SETTINGS, PING, GOAWAY})
 
 Frame = tuple[int, int, int, bytes]
-"""Type, flags, stream id and payload."""
+"""A frame's type, flags, stream id and payload."""
 
 
 class Setting(IntEnum):
-    """The parameters of SETTINGS."""
+    """The parameters of a SETTINGS frame."""
 
     HEADER_TABLE_SIZE = 1
     ENABLE_PUSH = 2
@@ -71,7 +74,7 @@ class Setting(IntEnum):
 
 
 class ErrorCode(IntEnum):
-    """The codes that this server sends in RST_STREAM and GOAWAY."""
+    """The error codes that this server sends in RST_STREAM and GOAWAY frames."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -86,7 +89,7 @@ class ErrorCode(IntEnum):
 
 
 class Http2Error(Exception):
-    """Fatal for one connection: its client broke a rule or a limit."""
+    """The client violated the protocol or a limit. This is fatal for its connection."""
 
     def __init__(self, reason: str, code: ErrorCode = ErrorCode.PROTOCOL_ERROR) -> None:
         super().__init__(reason)
@@ -94,70 +97,78 @@ class Http2Error(Exception):
 
 
 class Http2FrameReader:
-    """Splits a client's bytes into frames. HEADERS has the whole header block as its payload."""
+    """Splits a client's data into frames.
+
+    CONTINUATION frames are merged, so the payload of a HEADERS frame is the complete header block.
+    """
 
     def __init__(self) -> None:
         self.has_settings = False
-        self.has_backlog = False  # `read` has stopped at its limit: call it with no new bytes
+        self.has_backlog = False  # If set, call `read` again without new data.
         self._has_preface = False
         self._rest = b""
         self._header_frames: list[Frame] = []
 
     def held_bytes(self) -> int:
-        return len(self._rest) + sum(len(each[3]) for each in self._header_frames)
+        return len(self._rest) + sum(len(frame[3]) for frame in self._header_frames)
 
     def read(self, received: bytes | memoryview) -> Iterator[Frame]:
-        """The frames that are complete with these bytes. **Raises** Http2Error."""
+        """Add data to the stream, and yield the frames that it completes.
+
+        **Raises** Http2Error if a frame is invalid.
+        """
         data = self._rest + received
-        at, size = 0, len(data)
+        position, size = 0, len(data)
         if not self._has_preface:
             if not PREFACE.startswith(data[: len(PREFACE)]):
-                raise Http2Error("no HTTP/2 preface: this port serves gRPC")
+                raise Http2Error("the client sent no HTTP/2 preface; this port serves gRPC")
             if size < len(PREFACE):
                 self._rest = data
                 return
-            self._has_preface, at = True, len(PREFACE)
+            self._has_preface, position = True, len(PREFACE)
         self.has_backlog = False
         for _ in range(FRAMES_MAX):
-            if (start := at + _HEAD.size) > size:
+            if (start := position + _HEAD.size) > size:
                 break
-            word, flags, stream_id = _HEAD.unpack_from(data, at)
+            word, flags, stream_id = _HEAD.unpack_from(data, position)
             length, kind = word >> 8, word & 0xFF
             if length not in _SIZES.get(kind, _ANY_SIZE):
-                raise Http2Error("a frame of a wrong size", ErrorCode.FRAME_SIZE_ERROR)
+                raise Http2Error(
+                    "a frame has the wrong size for its type", ErrorCode.FRAME_SIZE_ERROR
+                )
             if start + length > size:
                 break
-            at = start + length
+            position = start + length
             stream_id &= UINT31_MAX
-            if kind in (_OF_CONNECTION if stream_id else _OF_STREAMS):
-                raise Http2Error("a frame with a wrong stream id")
+            if kind in (_CONNECTION_FRAMES if stream_id else _STREAM_FRAMES):
+                raise Http2Error("a frame has an invalid stream id for its type")
             if not self.has_settings:
                 if kind != SETTINGS or flags & ACK:
                     raise Http2Error("the first frame is not SETTINGS")
                 self.has_settings = True
-            payload = data[start:at]
+            payload = data[start:position]
             if kind == HEADERS and flags & (PADDED | HAS_PRIORITY):
                 payload = _header_fragment(flags, payload)
-            found = kind, flags, stream_id, payload
+            frame = kind, flags, stream_id, payload
             if self._header_frames or kind == CONTINUATION:
-                yield from self._continue_headers(found)
+                yield from self._continue_headers(frame)
             elif kind == HEADERS and not flags & END_HEADERS:
-                self._header_frames.append(found)
+                self._header_frames.append(frame)
             else:
-                yield found
+                yield frame
         else:
             self.has_backlog = True
-        self._rest = data[at:]
+        self._rest = data[position:]
 
-    def _continue_headers(self, found: Frame) -> Iterator[Frame]:
-        kind, flags, stream_id, _ = found
+    def _continue_headers(self, frame: Frame) -> Iterator[Frame]:
+        kind, flags, stream_id, _ = frame
         parts = self._header_frames
         if not parts or kind != CONTINUATION or stream_id != parts[0][2]:
-            raise Http2Error("HEADERS and CONTINUATION out of order")
-        parts.append(found)
-        block = b"".join(each[3] for each in parts)
+            raise Http2Error("HEADERS and CONTINUATION frames are out of order")
+        parts.append(frame)
+        block = b"".join(part[3] for part in parts)
         if len(parts) - 1 > CONTINUATIONS_MAX or len(block) > HEADER_BYTES_MAX:
-            raise Http2Error("too large a header block", ErrorCode.ENHANCE_YOUR_CALM)
+            raise Http2Error("the header block is too large", ErrorCode.ENHANCE_YOUR_CALM)
         if flags & END_HEADERS:
             self._header_frames = []
             yield HEADERS, parts[0][1], stream_id, block
@@ -168,11 +179,14 @@ def encode_frame(kind: int, flags: int, stream_id: int, payload: bytes | memoryv
 
 
 def encode_settings(values: dict[Setting, int]) -> bytes:
-    return b"".join(_SETTING.pack(*each) for each in values.items())
+    return b"".join(_SETTING.pack(*item) for item in values.items())
 
 
 def decode_settings(payload: bytes) -> dict[int, int]:
-    """**Raises** Http2Error."""
+    """Decode the payload of a SETTINGS frame.
+
+    **Raises** Http2Error if a value is out of range.
+    """
     values: dict[int, int] = dict(_SETTING.iter_unpack(payload))
     if values.get(Setting.ENABLE_PUSH, 0) > 1:
         raise Http2Error("ENABLE_PUSH is neither 0 nor 1")
@@ -183,15 +197,21 @@ def decode_settings(payload: bytes) -> dict[int, int]:
 
 
 def check_window(size_bytes: int) -> None:
-    """**Raises** Http2Error."""
+    """Check the size of a flow-control window.
+
+    **Raises** Http2Error if it exceeds the protocol's maximum.
+    """
     if size_bytes > UINT31_MAX:
-        raise Http2Error("a window overflows", ErrorCode.FLOW_CONTROL_ERROR)
+        raise Http2Error("a flow-control window overflowed", ErrorCode.FLOW_CONTROL_ERROR)
 
 
 def without_padding(payload: bytes) -> bytes:
-    """The content of a frame with the flag PADDED. **Raises** Http2Error."""
+    """Return the content of a frame that has the PADDED flag.
+
+    **Raises** Http2Error if the padding is longer than the payload.
+    """
     if not payload or payload[0] >= len(payload):
-        raise Http2Error("more padding than payload")
+        raise Http2Error("a frame's padding is longer than its payload")
     return payload[1 : len(payload) - payload[0]]
 
 
@@ -201,5 +221,5 @@ def _header_fragment(flags: int, payload: bytes) -> bytes:
     if not flags & HAS_PRIORITY:
         return payload
     if len(payload) < _PRIORITY_BYTES:
-        raise Http2Error("a frame of a wrong size", ErrorCode.FRAME_SIZE_ERROR)
+        raise Http2Error("a frame has the wrong size for its type", ErrorCode.FRAME_SIZE_ERROR)
     return payload[_PRIORITY_BYTES:]

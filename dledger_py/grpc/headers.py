@@ -1,6 +1,6 @@
 """The headers of gRPC requests and responses.
 
-Responses use no compression table, so their blocks are the same on every connection.
+Responses do not use HPACK's dynamic table, so their header blocks are the same on every connection.
 
 See also: `header_decoder`.
 """
@@ -14,15 +14,17 @@ from hpack import Encoder, NeverIndexedHeaderTuple
 from dledger_py.grpc.calls import GrpcError, GrpcStatus
 
 MESSAGE_CHARACTERS_MAX: Final = 600
-"""Of `grpc-message`: clients accept 8 KiB of trailers, and a character takes up to 12 bytes."""
+"""The length limit for `grpc-message`. Clients accept 8 KiB of trailers, and an escaped character
+can take 12 bytes.
+"""
 
-_TIMEOUT: Final = re.compile(r"([0-9]{1,12})([HMSmun])")  # 8 digits by the specification
+_TIMEOUT: Final = re.compile(r"([0-9]{1,12})([HMSmun])")  # The specification allows 8 digits.
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UNESCAPED: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 def http_refusal(headers: dict[str, str]) -> bytes | None:
-    """The response to a request that is not gRPC."""
+    """Return the HTTP error response for a request that is not gRPC, or None if it is gRPC."""
     if ":path" not in headers:
         return _NO_PATH
     if headers.get(":method") != "POST":
@@ -33,11 +35,16 @@ def http_refusal(headers: dict[str, str]) -> bytes | None:
 
 
 def parse_timeout_s(text: str) -> float:
-    """**Raises** GrpcError."""
-    found = _TIMEOUT.fullmatch(text)
-    if found is None:
-        raise GrpcError(GrpcStatus.INTERNAL, f"grpc-timeout {text!r}: expected one such as '3S'")
-    return int(found[1]) * _UNITS_S[found[2]]
+    """Convert a `grpc-timeout` header to seconds.
+
+    **Raises** GrpcError if the value is invalid.
+    """
+    match = _TIMEOUT.fullmatch(text)
+    if match is None:
+        raise GrpcError(
+            GrpcStatus.INTERNAL, f"grpc-timeout {text!r} is invalid; expected a value such as '3S'"
+        )
+    return int(match[1]) * _UNITS_S[match[2]]
 
 
 def encode_trailers(status: GrpcStatus, message: str) -> bytes:
@@ -46,12 +53,14 @@ def encode_trailers(status: GrpcStatus, message: str) -> bytes:
 
 
 def _encode(fields: dict[str, str]) -> bytes:
-    literals = [NeverIndexedHeaderTuple(*each) for each in fields.items()]
+    literals = [NeverIndexedHeaderTuple(*field) for field in fields.items()]
     return Encoder().encode(literals, huffman=False)
 
 
 NO_TABLE: Final = b"\x20"
-"""Begins the first block after a client's HEADER_TABLE_SIZE (RFC 7541, section 4.2)."""
+"""The prefix of the first header block after a client sets HEADER_TABLE_SIZE (RFC 7541, section
+4.2).
+"""
 
 RESPONSE: Final = _encode(
     {":status": "200", "content-type": "application/grpc", "grpc-accept-encoding": "identity"}

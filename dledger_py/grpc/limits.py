@@ -1,33 +1,34 @@
-"""What one gRPC server accepts."""
+"""The resource limits of a gRPC server."""
 
 from attrs import frozen
 
 
 @frozen(kw_only=True)
 class GrpcLimits:
-    """The limits on connections are those of the remoting port (`ServerLimits`)."""
+    """The limits of a gRPC server. The connection limits match those in `ServerLimits`."""
 
     connections_max: int = 10_000
-    # Connections that have not finished TLS, the preface and the first SETTINGS.
+    # Connections that have not completed the TLS handshake, the preface and the first SETTINGS.
     handshakes_max: int = 1024
     handshake_timeout_s: float = 10.0
-    # Connections without an authenticated call so far, on a server that authenticates.
+    # Connections without an authenticated call yet, if the server requires authentication.
     unauthenticated_max: int = 4096
     unauthenticated_timeout_s: float = 120.0
-    unauthenticated_bytes_max: int = 128 << 20  # together; at most half of `memory_bytes`
-    # Calls and messages of all connections together; 0 derives it from the machine's memory.
+    unauthenticated_bytes_max: int = 128 << 20  # in total, capped at half of `memory_bytes`
+    # The memory for all calls and messages. 0 derives the limit from the machine's memory.
     memory_bytes: int = 0
-    # Of one connection. A push consumer keeps a call open for each queue.
+    # Concurrent calls per connection. A push consumer keeps one call open per queue.
     calls_max: int = 4096
-    # As Apache's proxy: 32 bodies of 4 MiB with their properties.
+    # The same as in Apache's proxy. This fits 32 bodies of 4 MiB with their properties.
     message_bytes_max: int = 130 << 20
-    # Frames that carry no request, such as PING, SETTINGS and RST_STREAM: at once, and in the long
-    # run. Answers allow more. The burst lets a client cancel all its calls.
+    # The burst size and sustained rate of frames that carry no request, such as PING, SETTINGS and
+    # RST_STREAM. Each response adds to the allowance. The burst is large enough for a client to
+    # cancel all its calls.
     control_frames_max: int = 5000
     control_frames_per_s: int = 100
-    # A connection without calls is closed after this time, as by Apache's proxy.
+    # A connection without calls is closed after this time, as in Apache's proxy.
     idle_timeout_s: float = 120.0
-    # A silent client with open calls gets a PING after this time, and as long again to answer.
+    # A silent client with open calls is pinged after this time, and has as long again to respond.
     keepalive_s: float = 60.0
-    # How long open calls may go on at a stop. Streams and long polls use all of it.
+    # How long open calls may continue at shutdown. Streams and long polls use the full time.
     drain_s: float = 1.0

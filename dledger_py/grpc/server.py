@@ -1,12 +1,13 @@
-"""The gRPC server: accepts connections, moves their bytes, and keeps them within the limits.
+"""The gRPC server, which accepts connections, performs their I/O and enforces the limits.
 
-One task reads all sockets and one writes them, so that the answers of an event-loop iteration leave
-in one system call. A connection has a task only during its handshake.
+One task reads all sockets and another writes them, so a connection's responses from one event-loop
+iteration are sent with one system call. A connection has a separate task only during its handshake.
 
 Invariants:
-- Whatever a client sends ends at most its own connection; at a limit for all connections, those of
-  the address with the most, or those that hold the most memory, are closed.
-- Reading yields to other tasks after `READING_S`: a broker's heartbeats may share the event loop.
+- Invalid input from a client closes only that client's connection. At a server-wide limit, the
+  server closes connections from the address that has the most, or the connections that use the most
+  memory.
+- The reading task yields after `READING_S`, because a broker's heartbeats may share the event loop.
 """
 
 import socket
@@ -41,31 +42,31 @@ from dledger_py.runtime.tls import TlsError
 
 log = structlog.get_logger()
 
-RECEIVE_BYTES: Final = 96 << 10  # of one connection at a time
+RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READING_S: Final = 0.005
-UNREAD_BYTES_MAX: Final = 4 * OUT_BYTES  # a client that leaves more unread is not read either
-ACCEPTS_MAX: Final = 64  # in one event-loop iteration
-ACCEPT_PAUSE_S: Final = 0.1  # while no descriptor is free
+UNREAD_BYTES_MAX: Final = 4 * OUT_BYTES  # Reading pauses while a client has more unread output.
+ACCEPTS_MAX: Final = 64  # per event-loop iteration
+ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
 SWEEP_S: Final = 1.0
 DRAIN_POLL_S: Final = 0.01
 
-_STOPPING: Final = "the server stops"
+_STOPPING: Final = "the server is shutting down"
 _NOTHING: Final = memoryview(b"")
 
 
 @define(eq=False)
 class _Transport:
-    """The socket of a connection."""
+    """The socket and I/O state of a connection."""
 
     socket: Socket
     slot: ConnectionSlot
     handshake: trio.CancelScope = Factory(trio.CancelScope)
-    events: int = 0  # that epoll watches; none until TLS or plain text is established
+    events: int = 0  # the events that epoll monitors, or 0 during the handshake
     unsent: memoryview = _NOTHING
 
 
 class GrpcServer:
-    """Serves one listening socket. One instance runs once."""
+    """Serves gRPC on one listening socket. An instance can be run only once."""
 
     _nursery: trio.Nursery
     _epoll: Poller
@@ -79,8 +80,11 @@ class GrpcServer:
         authenticates: bool,
         proxy_protocol_from: Sequence[str] = (),
     ) -> None:
-        """If it `authenticates`, a connection has the limits for unauthenticated ones until the
-        service calls `mark_authenticated`."""
+        """Create a server.
+
+        If `authenticates` is true, each connection is subject to the limits on unauthenticated
+        connections until the service calls `mark_authenticated`.
+        """
         self.limits = limits
         self.budget = MemoryBudget(limits.memory_bytes)
         self.message_bytes_max = min(limits.message_bytes_max, self.budget.limit_bytes // 2)
@@ -98,8 +102,10 @@ class GrpcServer:
         self._log_limit = LogLimit()
 
     async def run(self, listener: Socket, stop: trio.Event) -> None:
-        """Serve until `stop` is set, then close the listener and let open calls finish. A
-        cancellation closes all connections at once."""
+        """Serve until `stop` is set, then close the listener and let open calls finish.
+
+        Cancellation closes all connections immediately.
+        """
         listener.setblocking(False)
         with closing(system.open_poller()) as self._epoll:
             try:
@@ -128,7 +134,7 @@ class GrpcServer:
                 self._close(connection, _STOPPING, ErrorCode.NO_ERROR)
         with trio.move_on_after(self.limits.drain_s):
             while True:
-                if not any(each.streams or each.out_bytes for each in self._transports):
+                if not any(conn.streams or conn.out_bytes for conn in self._transports):
                     return
                 await trio.sleep(DRAIN_POLL_S)
 
@@ -138,7 +144,7 @@ class GrpcServer:
         self._nursery.start_soon(stream.run, self._service, name="grpc call")
 
     def flush_soon(self, connection: Http2Connection) -> None:
-        """Send what the connection has written, and count its memory."""
+        """Schedule a flush of the connection's output, which also updates its memory use."""
         if not self._dirty:
             self._flusher.unpark()
         self._dirty.add(connection)
@@ -174,7 +180,9 @@ class GrpcServer:
     def _admit(self, sock: Socket, remote: tuple[str, int]) -> None:
         limits, now_s = self.limits, trio.current_time()
         connection = Http2Connection(self, remote, now_s)
-        close = partial(self._close, connection, "no call yet, and too many connections")
+        close = partial(
+            self._close, connection, "evicted at the connection limit before its first call"
+        )
         slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None and self._unauthenticated:
             self._close(self._unauthenticated.loser_by_count(), "too many connections")
@@ -190,8 +198,8 @@ class GrpcServer:
         if len(self._handshakes) > limits.handshakes_max:
             self._close(self._handshakes.loser_by_count(), "too many unfinished handshakes")
         if len(self._unauthenticated) > limits.unauthenticated_max:
-            loser = self._unauthenticated.loser_by_count()
-            self._close(loser, "too many unauthenticated connections")
+            victim = self._unauthenticated.loser_by_count()
+            self._close(victim, "too many unauthenticated connections")
         if len(self._transports) > limits.connections_max:
             pending = self._unauthenticated or self._handshakes
             self._close(pending.loser_by_count(), "too many connections")
@@ -204,23 +212,28 @@ class GrpcServer:
             try:
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                early = await self._read_proxy_header(connection, sock)
+                early_data = await self._read_proxy_header(connection, sock)
                 transport.socket = await self._tls.accept(sock) or sock
-                if early:
-                    connection.on_received(early, trio.current_time())
+                if early_data:
+                    connection.on_received(early_data, trio.current_time())
                 self._epoll.register(sock.fileno(), READABLE)
-            except Exception as error:  # also whatever follows from a `_close` meanwhile
+            except Exception as error:  # This includes errors from a concurrent `_close`.
                 self._fail(connection, error)
                 return
             transport.events = READABLE
             self._by_descriptor[sock.fileno()] = connection
             connection.start()
-            if transport.socket is not sock:  # epoll cannot know what came with the handshake
+            if transport.socket is not sock:  # Epoll cannot report data that TLS has buffered.
                 self._read(connection)
 
     async def _read_proxy_header(self, connection: Http2Connection, sock: socket.socket) -> bytes:
-        """Returns what was read of the client's own data: HTTP/2's preface starts with the same two
-        letters as a header. **Raises** ProxyHeaderError, OSError."""
+        """Read an optional PROXY protocol header, and return any client data that was consumed.
+
+        Client data can be consumed because the HTTP/2 preface starts with the same two letters as a
+        header.
+
+        **Raises** ProxyHeaderError if the header is malformed, and OSError if the connection fails.
+        """
         if connection.remote[0] not in self._balancers:
             return b""
         reader = HeaderReader(sock)
@@ -237,7 +250,7 @@ class GrpcServer:
         while True:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
             until_s = time.monotonic() + READING_S
-            # One socket between two looks at the clock; epoll gives them in turn.
+            # Serve one socket per clock check. Epoll returns the ready sockets in rotation.
             while time.monotonic() < until_s and (ready := self._epoll.poll(0, 1)):
                 ((descriptor, events),) = ready
                 connection = self._by_descriptor[descriptor]
@@ -280,7 +293,7 @@ class GrpcServer:
         except OSError as error:
             self._fail(connection, error)
             return
-        # A socket is writable unless its client does not read, so a backlog gets its turn.
+        # Waiting for WRITABLE also schedules the backlog, unless the client has stopped reading.
         events = WRITABLE if transport.unsent or connection.reader.has_backlog else 0
         if connection.out_bytes <= UNREAD_BYTES_MAX:
             events |= READABLE
@@ -298,12 +311,12 @@ class GrpcServer:
             pending.count(connection)
             limit_bytes = min(self.limits.unauthenticated_bytes_max, budget.limit_bytes // 2)
             while pending.held_bytes > limit_bytes:
-                reason = "unauthenticated connections hold too much memory"
+                reason = "unauthenticated connections use too much memory"
                 self._close(pending.loser_by_bytes(), reason)
         if budget.exceeded:
-            # By size alone: a consumer in a long poll is silent too.
-            for loser in budget.losers((each, 0.0) for each in self._transports):
-                self._close(loser, "connections hold too much memory")
+            # Rank by size alone, because a consumer in a long poll also looks idle.
+            for victim in budget.losers((conn, 0.0) for conn in self._transports):
+                self._close(victim, "connections use too much memory")
 
     async def _sweep(self) -> None:
         limits = self.limits
@@ -312,7 +325,7 @@ class GrpcServer:
             now_s = trio.current_time()
             self._log_limit.advance(now_s)
             for connection in self._handshakes.overdue(now_s):
-                self._close(connection, "no handshake in time")
+                self._close(connection, "the handshake timed out")
             for connection in self._unauthenticated.overdue(now_s):
                 self._close(connection, "not authenticated in time", ErrorCode.NO_ERROR)
             for connection in list(self._by_descriptor.values()):
@@ -326,7 +339,7 @@ class GrpcServer:
         if not connection.pinged and silent_s >= self.limits.keepalive_s:
             connection.ping()
         elif silent_s >= 2 * self.limits.keepalive_s:
-            self._close(connection, "no answer to a PING", ErrorCode.CANCEL)
+            self._close(connection, "the client did not respond to a PING", ErrorCode.CANCEL)
 
     def _fail(self, connection: Http2Connection, error: Exception) -> None:
         if isinstance(error, Http2Error):
@@ -340,7 +353,7 @@ class GrpcServer:
         elif connection in self._transports:
             if self.may_log(connection, "a connection failed"):
                 log.error("grpc.connection_failed", exc_info=error)
-            self._close(connection, "an error in the server", ErrorCode.INTERNAL_ERROR)
+            self._close(connection, "internal server error", ErrorCode.INTERNAL_ERROR)
 
     def _close(
         self,
@@ -348,7 +361,7 @@ class GrpcServer:
         reason: str,
         code: ErrorCode = ErrorCode.ENHANCE_YOUR_CALM,
     ) -> None:
-        """Close at once, with a GOAWAY if the socket takes it."""
+        """Close the connection immediately, sending a GOAWAY first if that does not block."""
         if (transport := self._transports.pop(connection, None)) is None:
             return
         level = log.warning if code and self.may_log(connection, reason) else log.debug
@@ -371,7 +384,10 @@ class GrpcServer:
 
 
 def _send(connection: Http2Connection, transport: _Transport) -> None:
-    """Send once. Afterwards `unsent` is empty only if nothing can be sent. **Raises** OSError."""
+    """Make one send call. Afterwards, `unsent` is empty only if there is nothing left to send.
+
+    **Raises** OSError if the socket fails.
+    """
     unsent = transport.unsent or memoryview(connection.take_output())
     if not unsent:
         return

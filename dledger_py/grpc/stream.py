@@ -1,10 +1,10 @@
-"""One call as an HTTP/2 stream: its messages in both directions, and its status.
+"""The HTTP/2 stream that carries the messages and the status of one gRPC call.
 
 Invariants:
-- The client's window grows only while the service waits in `receive`. A message that is larger than
-  the initial window also waits until the connection admits it.
-- At most one outgoing message waits for the client's window.
-- `send` and the first `receive` are no checkpoints unless they block.
+- The client's send window grows only while the service is waiting in `receive`. A message that is
+  larger than the initial window must also be admitted by the connection.
+- At most one outgoing message is waiting for flow control.
+- `send` and the first `receive` are not checkpoints unless they block.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 CALL_BYTES: Final = 8 << 10
-"""The memory of a call's task, besides headers and messages."""
+"""The memory that a call's task uses in addition to its headers and messages."""
 
 _PREFIX: Final = Struct(">BI")  # whether the message is compressed, and its length
 _TIMED_OUT: Final = headers.encode_trailers(GrpcStatus.DEADLINE_EXCEEDED, "the deadline has passed")
 
 
 class Stream:
-    """A `Call` for the service; the other methods are for its connection."""
+    """Implements `GrpcCall` for the service. The remaining methods are used by the connection."""
 
     def __init__(
         self,
@@ -49,19 +49,19 @@ class Stream:
         self.deadline = inf
         self.opened_s = connection.heard_s
         self.unsent: bytes | memoryview = b""
-        self.window_offset = 0  # of the window for sending, from the client's initial one
+        self.window_offset = 0  # the send window minus the client's initial window size
         self._connection = connection
-        self._scope: trio.CancelScope | None = None  # while the task runs
+        self._scope: trio.CancelScope | None = None  # set while the task is running
         self._changes: trio.lowlevel.ParkingLot | None = None
         self._received = bytearray()
         self._receive_window = INITIAL_WINDOW_BYTES
-        self._taken_bytes = 0  # of the message that the service works on
-        self._own_bytes = CALL_BYTES + header_bytes
+        self._current_bytes = 0  # the size of the message that the service is processing
+        self._overhead_bytes = CALL_BYTES + header_bytes
         self._request_ended = self._responding = self._closed = False
-        connection.call_bytes += self._own_bytes
+        connection.call_bytes += self._overhead_bytes
 
     async def run(self, service: Service) -> None:
-        """The call's task."""
+        """Run the call. This is the main function of the call's task."""
         if self._closed:
             return
         if (timeout := self.metadata.get("grpc-timeout")) is not None:
@@ -95,23 +95,25 @@ class Stream:
 
     async def receive(self) -> bytes | None:
         connection, received = self._connection, self._received
-        if self._taken_bytes:
-            connection.call_bytes -= self._taken_bytes
-            self._taken_bytes = 0
+        if self._current_bytes:
+            connection.call_bytes -= self._current_bytes
+            self._current_bytes = 0
             connection.release_large(self)
             connection.server.flush_soon(connection)
-            await trio.lowlevel.checkpoint()  # a window holds thousands of empty messages
+            await trio.lowlevel.checkpoint()  # One window can contain thousands of empty messages.
         while len(received) < (size := self._next_size()):
             if self._request_ended and not self._closed:
                 if received:
-                    raise GrpcError(GrpcStatus.INTERNAL, "the request ends inside a message")
+                    raise GrpcError(
+                        GrpcStatus.INTERNAL, "the request ended in the middle of a message"
+                    )
                 return None
             if not self._closed:
                 self._open_window(size)
             await self._wait_changed()
         message = bytes(memoryview(received)[_PREFIX.size : size])
         del received[:size]
-        self._taken_bytes = size
+        self._current_bytes = size
         return message
 
     async def send(self, message: bytes, /) -> None:
@@ -129,14 +131,14 @@ class Stream:
             self._connection.server.mark_authenticated(self._connection)
 
     def _next_size(self) -> int:
-        """The bytes of the next message with its prefix, as far as they are known."""
+        """Return the size of the next message with its prefix, or the prefix size if unknown."""
         if len(self._received) < _PREFIX.size:
             return _PREFIX.size
         compressed, length = _PREFIX.unpack_from(self._received)
         if compressed:
             raise GrpcError(GrpcStatus.UNIMPLEMENTED, "compressed messages are not supported")
-        if length > (most := self._connection.server.message_bytes_max):
-            text = f"a message of {length} bytes: at most {most} are accepted"
+        if length > (size_max := self._connection.server.message_bytes_max):
+            text = f"the message has {length} bytes, but at most {size_max} are allowed"
             raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, text)
         return _PREFIX.size + int(length)
 
@@ -151,7 +153,7 @@ class Stream:
 
     async def _wait_changed(self) -> None:
         if self._closed:
-            await trio.lowlevel.checkpoint()  # only a task outside of the call gets past it
+            await trio.lowlevel.checkpoint()  # This cancels the call's task, but not other tasks.
             raise GrpcError(GrpcStatus.CANCELLED, "the call has ended")
         if self._changes is None:
             self._changes = trio.lowlevel.ParkingLot()
@@ -164,19 +166,24 @@ class Stream:
             self._changes.unpark_all()
 
     def on_data(self, content: bytes, window_bytes: int, flags: int) -> None:
-        """`window_bytes` includes padding. **Raises** Http2Error."""
+        """Buffer the content of a DATA frame. `window_bytes` is its size including padding.
+
+        **Raises** Http2Error if the request has already ended or the frame exceeds the window.
+        """
         if self._request_ended:
-            raise Http2Error("a frame after END_STREAM", ErrorCode.STREAM_CLOSED)
+            raise Http2Error("received a frame after END_STREAM", ErrorCode.STREAM_CLOSED)
         self._receive_window -= window_bytes
         if self._receive_window < 0:
-            raise Http2Error("DATA beyond the window", ErrorCode.FLOW_CONTROL_ERROR)
+            raise Http2Error(
+                "a DATA frame exceeds the flow-control window", ErrorCode.FLOW_CONTROL_ERROR
+            )
         self._received += content
         self._connection.call_bytes += len(content)
         self._request_ended = bool(flags & frames.END_STREAM)
         self.wake()
 
     def finish(self, trailers: bytes) -> None:
-        """End the call with a status, or with a reset if a message is partly sent."""
+        """Complete the call with a status, or reset it if a message is only partly sent."""
         if self._closed:
             return
         connection = self._connection
@@ -190,12 +197,14 @@ class Stream:
         self.close()
 
     def close(self) -> None:
-        """Free the stream's memory and cancel its task; the client is not told."""
+        """Free the stream's memory and cancel its task, without notifying the client."""
         self._closed = True
-        held = self._own_bytes + self._taken_bytes + len(self._received) + len(self.unsent)
-        self._connection.call_bytes -= held
+        used_bytes = (
+            self._overhead_bytes + self._current_bytes + len(self._received) + len(self.unsent)
+        )
+        self._connection.call_bytes -= used_bytes
         self._received.clear()
-        self.unsent, self._taken_bytes = b"", 0
+        self.unsent, self._current_bytes = b"", 0
         self._connection.forget(self)
         if self._scope is not None:
             self._scope.cancel()

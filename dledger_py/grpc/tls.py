@@ -1,7 +1,8 @@
-"""TLS on the gRPC port, beside plain text.
+"""Serves TLS and plaintext on the same gRPC port.
 
-Some gRPC clients insist on TLS and accept any certificate. So a server without a configured
-certificate signs one itself, which encrypts and proves no identity.
+Some gRPC clients require TLS but accept any certificate. A server without a configured certificate
+therefore creates a self-signed one, which provides encryption but does not prove the server's
+identity.
 """
 
 import socket
@@ -29,16 +30,19 @@ from dledger_py.runtime.tls import TlsError, TlsFiles
 
 log = structlog.get_logger()
 
-SELF_SIGNED_DAYS: Final = 100 * 365  # nothing renews it
+SELF_SIGNED_DAYS: Final = 100 * 365  # The certificate is never renewed.
 
 _TLS_FIRST_BYTE: Final = b"\x16"
 
 
 class TlsAcceptor:
-    """Does the handshakes of one port, one step at a time in a worker thread."""
+    """Performs the TLS handshakes for one port, one step at a time in a worker thread."""
 
     def __init__(self, configured: ClientTls | None, self_signed_file: Path) -> None:
-        """No other port may use `configured`, whose contexts get ALPN; the caller renews it."""
+        """Create an acceptor. The caller is responsible for reloading `configured`.
+
+        No other port may use `configured`, because ALPN is enabled on its contexts.
+        """
         self._mode = configured.settings.mode if configured else "disabled"
         self._configured = None if self._mode == "disabled" else configured
         self._self_signed_file = self_signed_file
@@ -46,9 +50,12 @@ class TlsAcceptor:
         self._thread = trio.CapacityLimiter(1)
 
     async def accept(self, sock: socket.socket) -> AcceptedTls | None:
-        """None for plain text. Has no deadline of its own.
+        """Perform the TLS handshake, or return None if the client uses plaintext.
 
-        **Raises** TlsError, ProxyHeaderError, OSError.
+        The caller is responsible for a timeout.
+
+        **Raises** TlsError if the handshake fails or plaintext is not allowed, ProxyHeaderError for
+        an unexpected PROXY protocol header, and OSError if the connection fails.
         """
         await trio.lowlevel.wait_readable(sock)
         first = sock.recv(RECOGNISED_BYTES, socket.MSG_PEEK)
@@ -58,7 +65,7 @@ class TlsAcceptor:
             raise ProxyHeaderError(UNEXPECTED_HEADER)
         if not first.startswith(_TLS_FIRST_BYTE):
             if self._mode == "enforcing":
-                raise TlsError("plain text, and tls.mode is enforcing")
+                raise TlsError("the client did not use TLS, but tls.mode is enforcing")
             return None
         context = await trio.to_thread.run_sync(self._current_context, limiter=self._thread)
         tls = AcceptedTls(sock, context)
@@ -66,12 +73,12 @@ class TlsAcceptor:
         while not done:
             await trio.lowlevel.wait_readable(sock)
             if not tls.receive_handshake():
-                raise TlsError("left in the handshake")
+                raise TlsError("the client disconnected during the handshake")
             try:
                 done = await trio.to_thread.run_sync(tls.try_handshake, limiter=self._thread)
             except TlsError:
                 with suppress(OSError):
-                    tls.push()  # the alert that says why
+                    tls.push()  # Send the TLS alert.
                 raise
             await _push_all(tls)
         return tls
@@ -96,7 +103,7 @@ async def _push_all(tls: AcceptedTls) -> None:
 
 
 def _self_signed_context(file: Path) -> ssl.SSLContext:
-    """With the key and certificate in the file, which is written if it is missing or damaged."""
+    """Load the self-signed key and certificate, creating the file if it is missing or damaged."""
     with suppress(ValueError):
         return _load(str(file))
     pem = _make_self_signed()
@@ -107,7 +114,7 @@ def _self_signed_context(file: Path) -> ssl.SSLContext:
         log.info("grpc.certificate_created", file=str(file))
     except OSError as error:
         log.warning("grpc.certificate_not_kept", file=str(file), reason=error.strerror)
-    with system.as_private_file(pem) as path:  # ssl reads only files
+    with system.as_private_file(pem) as path:  # The ssl module can load keys only from files.
         return _load(path)
 
 
@@ -118,7 +125,7 @@ def _load(file: str) -> ssl.SSLContext:
 
 
 def _make_self_signed() -> bytes:
-    from cryptography import x509  # later starts save its memory
+    from cryptography import x509  # Importing lazily saves memory once the file exists.
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 

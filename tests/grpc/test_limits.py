@@ -284,5 +284,5 @@ async def test_idle_and_dead_connections_are_closed_and_one_that_answers_pings_s
         await alive.send(frame(f.PING, f.ACK, 0, bytes(8)), PING)
         await alive.wait_for(f.PING, count=2)
         mock_clock.jump(5)
-        assert b"no answer to a PING" == (await dead.closed()).additional_data
+        assert b"the client did not respond to a PING" == (await dead.closed()).additional_data
         await alive.check()

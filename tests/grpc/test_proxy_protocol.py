@@ -89,7 +89,7 @@ async def test_untrusted_second_and_malformed_headers_are_refused():
             (v1(), OTHER_ADDRESS, UNEXPECTED_HEADER),
             (v2(), OTHER_ADDRESS, UNEXPECTED_HEADER),
             (v2() + v1(), "127.0.0.1", UNEXPECTED_HEADER),
-            (b"PROXY TCP4\r\n", "127.0.0.1", "a malformed PROXY protocol header"),
+            (b"PROXY TCP4\r\n", "127.0.0.1", "malformed PROXY protocol header"),
         ):
             with capture_logs() as logs:
                 await (await running.connect(start + HELLO, source=source)).closed()
@@ -104,7 +104,7 @@ async def test_a_slow_header_has_the_deadline_of_the_handshake(monkeypatch):
         with capture_logs() as logs:
             await (await running.connect(v2()[:20])).closed()
 
-        assert ["no handshake in time"] == reasons(logs)
+        assert ["the handshake timed out"] == reasons(logs)
 
 
 @pytest.mark.parametrize("limit", ["handshakes_max", "unauthenticated_max"])
