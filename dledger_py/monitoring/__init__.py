@@ -1,1 +1,1 @@
-"""Metrics and probes over HTTP, and the judgement of health. It knows no server."""
+"""Metrics and probes over HTTP, and health evaluation, independent of the kind of server."""

@@ -1,9 +1,10 @@
-"""Answers /metrics, /livez, /readyz and /leader for the servers of one process.
+"""Serves /metrics, /livez, /readyz and /leader for the servers in one process.
 
 Invariants:
-- HTTP is imported at the first connection and prometheus_client at the first scrape, in a thread.
-- One scrape is computed at a time; requests that wait meanwhile get its text.
-- No failure here ends the process.
+- The HTTP library is imported on the first connection, and prometheus_client on the first scrape.
+  Both imports run in a worker thread.
+- Only one scrape is computed at a time. Requests that arrive meanwhile share its result.
+- A failure in this module never terminates the process.
 """
 
 import importlib
@@ -27,17 +28,17 @@ from dledger_py.runtime.port_checks import NameWaiter
 log = structlog.get_logger()
 
 RESTART_S: Final = 1.0
-WAITING_S: Final = 0.5  # a start that waits so long for its names answers probes meanwhile
+WAITING_S: Final = 0.5  # Probes are served once startup has waited this long for DNS.
 
 
 class Source(Protocol):
-    """A server that is monitored."""
+    """A server that provides metrics and a readiness status."""
 
     def why_not_ready(self) -> Sequence[str]:
-        """A sentence for each reason; none if it is ready."""
+        """Return one sentence for each reason why the server is not ready, or none if it is."""
 
     async def collect(self, samples: Samples) -> None:
-        """Add its metrics, with a checkpoint after each millisecond of work."""
+        """Add the server's metrics, with a checkpoint after about every millisecond of work."""
 
 
 @define(eq=False)
@@ -48,11 +49,16 @@ class _Scrape:
 
 @define(eq=False)
 class Endpoint:
-    """`sources` and `groups` may be replaced while it serves."""
+    """The HTTP endpoint for metrics and probes.
+
+    `sources` and `groups` may be replaced while the endpoint is running.
+    """
 
     sources: Sequence[Source] = ()
     groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
-    """For each broker group of this process, whether the process leads it."""
+    """For each broker group in this process, a function that checks whether this process is the
+    leader.
+    """
     _scrape: _Scrape | None = field(default=None, init=False)
 
     async def serve(self, listener: socket.socket) -> None:
@@ -70,34 +76,36 @@ class Endpoint:
                 await trio.sleep(RESTART_S)
 
     async def answer(self, path: str) -> tuple[int, Sequence[bytes]]:
-        """The HTTP status, and the body in pieces."""
+        """Return the HTTP status and the chunks of the body for a request path."""
         match path:
             case "/metrics":
                 return 200, await self._shared_scrape()
             case "/livez":
                 return 200, [b"ok\n"]
             case "/readyz":
-                reasons = [each for source in self.sources for each in source.why_not_ready()]
+                reasons = [reason for source in self.sources for reason in source.why_not_ready()]
                 if self.sources and not reasons:
                     return 200, [b"ok\n"]
-                return 503, [f"{each}\n".encode() for each in reasons or ["the server starts"]]
+                return 503, [
+                    f"{reason}\n".encode() for reason in reasons or ["the server is starting"]
+                ]
             case "/leader":
                 return self._leadership(self.groups)
             case _ if path.startswith("/leader/"):
                 return self._leadership([unquote(path.removeprefix("/leader/"))])
             case _:
-                return 404, [b"/metrics, /livez, /readyz and /leader exist\n"]
+                return 404, [b"not found; use /metrics, /livez, /readyz or /leader\n"]
 
     def _leadership(self, names: Collection[str]) -> tuple[int, Sequence[bytes]]:
-        """200 if this process leads all of these broker groups."""
+        """Return status 200 if this process is the leader of all the named broker groups."""
         if not self.groups:
-            return 503, [b"this port belongs to no running member of a broker group\n"]
+            return 503, [b"this process is not a running member of a broker group\n"]
         if any(name not in self.groups for name in names):
             return 404, [
                 f"the broker groups of this server are {', '.join(self.groups)}\n".encode()
             ]
         if not_led := [name for name in names if not self.groups[name]()]:
-            return 503, [f"this member does not lead {name}\n".encode() for name in not_led]
+            return 503, [f"this member is not the leader of {name}\n".encode() for name in not_led]
         return 200, [b"ok\n"]
 
     async def _shared_scrape(self) -> list[bytes]:
@@ -105,20 +113,20 @@ class Endpoint:
             await other.ended.wait()
             if other.text is not None:
                 return other.text
-        own = self._scrape = _Scrape()
+        scrape = self._scrape = _Scrape()
         try:
-            own.text = await self._collect()
-            return own.text
+            scrape.text = await self._collect()
+            return scrape.text
         finally:
             self._scrape = None
-            own.ended.set()
+            scrape.ended.set()
 
     async def _collect(self) -> list[bytes]:
         await trio.to_thread.run_sync(importlib.import_module, "prometheus_client")
         from dledger_py.monitoring.exposition import render
 
         samples = Samples()
-        samples.gauge("dledger_build_info", "The release.", 1, version=__version__)
+        samples.gauge("dledger_build_info", "The running release.", 1, version=__version__)
         _collect_connection_budget(samples)
         for source in self.sources:
             await source.collect(samples)
@@ -126,30 +134,30 @@ class Endpoint:
 
 
 @define(eq=False)
-class _Waiting:
-    """A server that has not started, as a source."""
+class _WaitingServer:
+    """The `Source` for a server that is still waiting for DNS."""
 
     names: NameWaiter
 
     def why_not_ready(self) -> Sequence[str]:
-        return [self.names.reason or "the server waits for the DNS"]
+        return [self.names.reason or "the server is waiting for DNS"]
 
     async def collect(self, samples: Samples) -> None:
-        """It has no metrics of its own."""
+        """Add nothing, because the server has no metrics before it starts."""
 
 
 @asynccontextmanager
 async def open_name_waiter(
     open_port: Callable[[], socket.socket | None],
 ) -> AsyncIterator[NameWaiter]:
-    """Answer probes while the block waits for names, so that the server is not taken for dead."""
+    """Serve probes while the block waits for DNS, so that the server is not considered dead."""
     names = NameWaiter()
 
     async def answer_probes() -> None:
         await trio.sleep(WAITING_S)
-        with suppress(FailStop):  # the start reports it
+        with suppress(FailStop):  # The startup code reports this error.
             if listener := await trio.to_thread.run_sync(open_port):
-                await Endpoint([_Waiting(names)]).serve(listener)
+                await Endpoint([_WaitingServer(names)]).serve(listener)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answer_probes)
@@ -161,25 +169,38 @@ def _collect_connection_budget(out: Samples) -> None:
     budget = connection_budget()
     if budget.limit is None:
         return
-    out.gauge("dledger_client_connections", "Connections at all client ports.", budget.connections)
-    out.gauge("dledger_client_connections_limit", "What the open files allow.", budget.limit)
+    out.gauge(
+        "dledger_client_connections", "Open connections on all client ports.", budget.connections
+    )
+    out.gauge(
+        "dledger_client_connections_limit",
+        "The most client connections that the open-file limit allows.",
+        budget.limit,
+    )
     for port in ("remoting", "grpc", "console"):
-        name, text = "dledger_client_connections_refused_total", "Closed because of that limit."
-        out.counter(name, text, budget.refused[port], port=port)
+        name, meaning = (
+            "dledger_client_connections_refused_total",
+            "Client connections closed because of the connection limit.",
+        )
+        out.counter(name, meaning, budget.refused[port], port=port)
 
 
 def collect_server(out: Samples, server: ServerStatistics, *, ready: bool) -> None:
-    """Add what brokers and name servers have in common."""
-    out.gauge("dledger_ready", "1 if /readyz finds nothing missing.", ready)
+    """Add the metrics that brokers and name servers have in common."""
+    out.gauge("dledger_ready", "1 if /readyz reports that the server is ready.", ready)
     out.gauge("dledger_connections", "Open remoting connections.", server.connections)
-    out.gauge("dledger_connections_paused", "Connections that are not read.", server.paused)
-    out.counter("dledger_connections_refused_total", "Connections refused.", server.turned_away)
-    out.counter("dledger_requests_total", "Remoting requests.", server.requests)
-    out.counter("dledger_received_bytes_total", "Bytes from clients.", server.received_bytes)
-    out.counter("dledger_sent_bytes_total", "Bytes to clients.", server.sent_bytes)
+    out.gauge("dledger_connections_paused", "Connections paused by back-pressure.", server.paused)
+    out.counter(
+        "dledger_connections_refused_total", "Remoting connections rejected.", server.turned_away
+    )
+    out.counter("dledger_requests_total", "Remoting requests received.", server.requests)
+    out.counter(
+        "dledger_received_bytes_total", "Bytes received from clients.", server.received_bytes
+    )
+    out.counter("dledger_sent_bytes_total", "Bytes sent to clients.", server.sent_bytes)
 
 
 def collect_expiry(out: Samples, used_for: str, at_s: float) -> None:
-    """Add when the certificate for clients, or that for members, expires."""
+    """Add the expiry time of the certificate that is used for clients or for peers."""
     name = "dledger_certificate_expiry_timestamp_seconds"
     out.gauge(name, "When the certificate or its issuer expires.", at_s, used_for=used_for)

@@ -1,7 +1,7 @@
-"""Writes samples in Prometheus' text format, a slice at a time.
+"""Renders samples in the Prometheus text format, in short slices.
 
-It runs on the event loop: a thread would hold the interpreter's lock for 5 ms after each system
-call of the loop.
+Rendering runs on the event loop. A worker thread would hold the GIL for 5 ms after each system call
+that the loop makes.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ from prometheus_client import Metric, ProcessCollector, generate_latest
 
 from dledger_py.monitoring.samples import Samples
 
-SLICE_SERIES: Final = 50  # about a millisecond
+SLICE_SERIES: Final = 50  # about a millisecond of work
 
 _PROCESS: Final = ProcessCollector(registry=None)
 
@@ -27,8 +27,9 @@ class _Slice:
 
 
 async def render(samples: Samples) -> list[bytes]:
-    """The text in pieces, with the metrics of this process. It empties `samples`."""
-    pieces = [await trio.to_thread.run_sync(generate_latest, _PROCESS)]  # lists all open files
+    """Render the samples and the process metrics as chunks of text. This empties `samples`."""
+    # This lists all open files.
+    pieces = [await trio.to_thread.run_sync(generate_latest, _PROCESS)]
     for name in tuple(samples.families):
         family = samples.families.pop(name)
         for start in range(0, len(family.series), SLICE_SERIES):
@@ -36,6 +37,6 @@ async def render(samples: Samples) -> list[bytes]:
             for series in family.series[start : start + SLICE_SERIES]:
                 metric.add_sample(*series)
             text = generate_latest(_Slice(metric))
-            pieces.append(text.split(b"\n", 2)[2] if start else text)  # HELP and TYPE stand once
+            pieces.append(text.split(b"\n", 2)[2] if start else text)  # Emit HELP and TYPE once.
             await trio.lowlevel.checkpoint()
     return pieces

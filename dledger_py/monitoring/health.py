@@ -1,8 +1,8 @@
-"""Judges one broker group, for `dledger health` and for /readyz. Pure.
+"""Evaluates the health of a broker group, for `dledger health` and /readyz.
 
-A group is healthy if it has a leader, all its voters follow that leader and have all but the last
-`LAG_ENTRIES_MAX` entries of its log, their clocks are correct, and every name server routes sends
-to the leader.
+A broker group is healthy if it has a leader, all voters follow that leader and lag by at most
+`LAG_ENTRIES_MAX` entries, their clocks are correct, and every name server routes sends to the
+leader. This module does no I/O.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,28 +12,32 @@ from typing import Final
 from attrs import frozen
 
 LAG_ENTRIES_MAX: Final = 256
-"""A member that lacks at most this many entries has caught up: a busy leader is always some entries
-ahead. Leadership is handed to a preferred leader under the same condition."""
+"""A member that lags by at most this many entries counts as caught up, because a busy leader is
+always a little ahead. The same threshold applies when leadership is transferred to a preferred
+leader.
+"""
 
 
 class Severity(Enum):
-    """What a finding means for clients."""
+    """The impact of a finding on clients."""
 
     NOTE = "note"
-    """Nothing is missing."""
+    """Neither service nor redundancy is affected."""
     DEGRADED = "degraded"
-    """All requests are served, with less redundancy than configured."""
+    """All requests are served, but with less redundancy than configured."""
     UNAVAILABLE = "unavailable"
-    """Something is not served."""
+    """Some requests cannot be served."""
 
 
 @frozen(kw_only=True)
 class Finding:
-    """One problem, in a sentence."""
+    """A health problem, with a one-sentence description."""
 
     severity: Severity
     about: str
-    """name server, group, route, leader, quorum, member, disk, clock or stable address."""
+    """The kind of problem: name server, group, route, leader, quorum, member, disk, clock or stable
+    address.
+    """
     text: str
     broker_name: str = ""
     node: str = ""
@@ -42,126 +46,130 @@ class Finding:
 
 @frozen(kw_only=True)
 class MemberReport:
-    """What the judge knows of a member."""
+    """The facts about one member that the health check uses."""
 
     broker_name: str
     node: str
     address: str
     membership: str
-    """voter, learner, joining or leaving; empty if it was removed, or does not use Raft."""
+    """One of voter, learner, joining or leaving. It is empty if the member was removed or does not
+    use Raft.
+    """
     leads: bool
     in_touch: bool
-    """Whether it answers, and follows the leader if there is one."""
+    """Whether the member responds and, if there is a leader, follows it."""
     failure: str | None = None
     lag: int = 0
-    """Committed entries that it lacks."""
+    """The number of committed entries that the member does not have yet."""
     disk_low: bool = False
     disk_free_bytes: int = 0
     disk_floor_bytes: int = 0
     wrong_clock_ms: int = 0
-    """How far its wall clock is ahead of the group time; 0 unless that is too far."""
+    """How far the member's wall clock is ahead of the group time, or 0 if the skew is tolerable."""
 
 
 Routes = Mapping[str, Mapping[int, str]]
-"""By name server: the address for each broker id of the group."""
+"""The address of each broker id in the group, according to each name server."""
 
 
 def judge_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
-    """What is missing in the group of these members."""
-    leader = next((each for each in members if each.leads), None)
+    """Return the health problems of the broker group that consists of these members."""
+    leader = next((member for member in members if member.leads), None)
     voters = voters_among(members)
-    findings = [_broken(members[0].broker_name, voters, leader)]
-    findings += [_of_member(each, leader, counts=each in voters) for each in members]
-    findings += [_of_disk(each, leader) for each in members]
-    findings += [_of_clock(member) for member in members]
+    findings = [_check_quorum_and_leader(members[0].broker_name, voters, leader)]
+    findings += [_check_member(member, leader, counts=member in voters) for member in members]
+    findings += [_check_disk(member, leader) for member in members]
+    findings += [_check_clock(member) for member in members]
     if leader is not None:
-        findings += _of_routes(leader, members, routes)
-    return tuple(each for each in findings if each is not None)
+        findings += _check_routes(leader, members, routes)
+    return tuple(finding for finding in findings if finding is not None)
 
 
 def voters_among(members: Sequence[MemberReport]) -> list[MemberReport]:
-    """Those that count for a majority; without Raft, all."""
-    replicated = any(each.membership for each in members)
-    return [each for each in members if each.membership not in ("", "learner") or not replicated]
+    """Return the members that count towards a majority. Without Raft, all members count."""
+    replicated = any(member.membership for member in members)
+    return [
+        member for member in members if member.membership not in ("", "learner") or not replicated
+    ]
 
 
-def _broken(
+def _check_quorum_and_leader(
     name: str, voters: Sequence[MemberReport], leader: MemberReport | None
 ) -> Finding | None:
-    """The finding that a group cannot store messages, because a majority or a leader is missing."""
-    in_touch = any(each.in_touch for each in voters)
-    old = [each for each in voters if each.membership != "joining"]
-    new = [each for each in voters if each.membership != "leaving"]
-    for needed in (old, new):  # a change of members takes a majority of both
+    """Return a finding if the group cannot store messages because it has no quorum or no leader."""
+    in_touch = any(voter.in_touch for voter in voters)
+    old = [voter for voter in voters if voter.membership != "joining"]
+    new = [voter for voter in voters if voter.membership != "leaving"]
+    for needed in (old, new):  # A membership change needs a majority of both sets.
         majority = len(needed) // 2 + 1
-        there = sum(each.in_touch for each in needed)
-        if there < majority and any(each.membership for each in voters):
-            verb = "takes part" if there == 1 else "take part"
+        active = sum(voter.in_touch for voter in needed)
+        if active < majority and any(voter.membership for voter in voters):
+            verb = "is active" if active == 1 else "are active"
             return Finding(
                 severity=Severity.UNAVAILABLE,
                 about="quorum",
-                text=f"{name} has lost its quorum: {there} of {len(needed)} voters {verb},"
-                f" and {majority} are needed",
+                text=f"{name} has lost its quorum: {active} of {len(needed)} voters {verb}, but "
+                f"{majority} are needed",
                 broker_name=name,
             )
     if leader is None:
-        why = "its members elect one, or cannot reach each other"
+        reason = "its members are holding an election or cannot reach each other"
         return Finding(
             severity=Severity.UNAVAILABLE,
             about="leader",
-            text=f"{name} has no leader: {why if in_touch else 'none of its members answers'}",
+            text=f"{name} has no leader: {reason if in_touch else 'none of its members responds'}",
             broker_name=name,
         )
     return None
 
 
-def _of_member(
+def _check_member(
     member: MemberReport, leader: MemberReport | None, *, counts: bool
 ) -> Finding | None:
-    """The problem of one member; only a note unless the member *counts* for a majority."""
+    """Return a member's problem, which is only a note unless it *counts* towards a majority."""
     if member.failure is not None:
         text = f"is down: {member.failure}"
     elif not counts and not member.membership:
-        text = f"runs at {member.address}, and its group has removed it: it can be stopped"
+        text = f"is running at {member.address}, but was removed from its group and can be stopped"
     elif leader is None:
         return None
     elif not member.in_touch:
-        text = f"runs at {member.address}, but does not follow the leader {leader.node}"
+        text = f"is running at {member.address}, but does not follow the leader {leader.node}"
     elif member.lag > LAG_ENTRIES_MAX:
-        text = f"is {member.lag} entries behind its leader, and catches up"
+        text = f"is {member.lag} entries behind its leader and is catching up"
     else:
         return None
     learner = member.membership == "learner"
-    who = f"{member.node or member.address} of {member.broker_name}"
+    subject = f"{member.node or member.address} of {member.broker_name}"
     return Finding(
         severity=Severity.DEGRADED if counts else Severity.NOTE,
         about="member",
-        text=f"{who}{', a learner,' if learner else ''} {text}",
+        text=f"{subject}{', a learner,' if learner else ''} {text}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
     )
 
 
-def _of_disk(member: MemberReport, leader: MemberReport | None) -> Finding | None:
+def _check_disk(member: MemberReport, leader: MemberReport | None) -> Finding | None:
     if not member.disk_low:
         return None
     free, floor = member.disk_free_bytes, member.disk_floor_bytes
     consequence = (
-        "it refuses messages" if member is leader else "it would refuse messages if it led"
+        "it rejects messages" if member is leader else "it would reject messages as the leader"
     )
     return Finding(
         severity=Severity.UNAVAILABLE if member is leader else Severity.DEGRADED,
         about="disk",
-        text=f"{member.node} of {member.broker_name} has {free >> 20} MiB of disk left, and keeps"
-        f" {floor >> 20} MiB free: {consequence}",
+        text=f"{member.node} of {member.broker_name} has {free >> 20} MiB of disk space left and "
+        f"must keep {floor >> 20} MiB free, so {consequence}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
     )
 
 
-def _of_clock(member: MemberReport) -> Finding | None:
+def _check_clock(member: MemberReport) -> Finding | None:
     if not member.wrong_clock_ms:
         return None
     return Finding(
@@ -176,7 +184,7 @@ def _of_clock(member: MemberReport) -> Finding | None:
 
 
 def describe_skew(skew_ms: int) -> str:
-    """The end of a sentence about a wrong clock."""
+    """Describe a clock skew, as the end of a sentence that starts with "the clock"."""
     direction = "ahead of" if skew_ms > 0 else "behind"
     return (
         f"is {describe_span(abs(skew_ms))} {direction} the group time;"
@@ -185,17 +193,17 @@ def describe_skew(skew_ms: int) -> str:
 
 
 def describe_span(span_ms: int) -> str:
-    """A duration in the largest unit of which it has at least two."""
+    """Format a duration in the largest unit that gives a value of at least two."""
     for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
         if span_ms >= 2 * unit_ms:
             return f"{span_ms / unit_ms:.0f} {unit}"
     return f"{span_ms / 1000:.0f} seconds"
 
 
-def _of_routes(
+def _check_routes(
     leader: MemberReport, members: Sequence[MemberReport], routes: Routes
 ) -> list[Finding]:
-    """Name servers that do not send clients to the leader, or do not know a member that runs."""
+    """Report the name servers that do not route to the leader or omit a running member."""
     name = leader.broker_name
     routed = [address for address, ids in routes.items() if ids.get(0) == leader.address]
     findings = []
@@ -207,10 +215,10 @@ def _of_routes(
         ]
         if name_server not in routed:
             severity = Severity.DEGRADED if routed else Severity.UNAVAILABLE
-            text = f"routes no messages to {leader.node}, which leads {name}"
+            text = f"does not route messages to {leader.node}, the leader of {name}"
         elif absent:
             severity = Severity.DEGRADED
-            text = f"does not know {', '.join(absent)} of {name}"
+            text = f"has no registration for {', '.join(absent)} of {name}"
         else:
             continue
         findings.append(

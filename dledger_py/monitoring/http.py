@@ -1,9 +1,10 @@
-"""An HTTP/1.1 server for GET and HEAD that answers one request on each connection.
+"""A minimal HTTP/1.1 server for GET and HEAD, which serves one request per connection.
 
-Invariants: connections, the size of a request and the time of a connection are limited. At the
-limit the oldest connection is closed, so idle ones cannot keep a probe out.
+Invariants: the number of connections, the size of a request and the lifetime of a connection are
+all limited. At the connection limit, the oldest connection is closed, so idle connections cannot
+lock out a probe.
 
-A PROXY protocol header is skipped, from any sender: some balancers add one to their HTTP health
+A PROXY protocol header from any sender is skipped. Some load balancers add one to their HTTP health
 checks, and nothing here depends on the client's address.
 """
 
@@ -24,29 +25,29 @@ log = structlog.get_logger()
 
 CONNECTIONS_MAX: Final = 32
 REQUEST_BYTES_MAX: Final = 16 << 10
-CONNECTION_S: Final = 30.0  # Prometheus gives up after 10 s
+CONNECTION_S: Final = 30.0  # Prometheus times out after 10 s.
 ACCEPT_PAUSE_S: Final = 0.1
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 Response = tuple[int, Sequence[bytes]]
-"""The status, and the body in pieces."""
+"""An HTTP status and the chunks of the body."""
 
 
 @define(eq=False)
 class HttpServer:
-    """Serves what `answer` returns for a path."""
+    """Serves each request with the response that `answer` returns for its path."""
 
     answer: Callable[[str], Awaitable[Response]]
     _connections: list[trio.CancelScope] = field(factory=list, init=False)
 
     async def run(self, listener: socket.socket) -> None:
         """Serve until cancelled."""
-        accepting = trio.socket.from_stdlib_socket(listener)
+        trio_listener = trio.socket.from_stdlib_socket(listener)
         async with trio.open_nursery() as nursery:
             while True:
                 try:
-                    accepted, _address = await accepting.accept()
-                except OSError:  # such as no descriptor left
+                    accepted, _address = await trio_listener.accept()
+                except OSError:  # For example, the process is out of file descriptors.
                     await trio.sleep(ACCEPT_PAUSE_S)
                 else:
                     nursery.start_soon(self._serve, accepted)
@@ -74,7 +75,10 @@ class HttpServer:
             method = request.method
             status, body = await self._response(request)
         except h11.RemoteProtocolError as error:
-            status, body = error.error_status_hint, [b"this port speaks HTTP/1.1 without TLS\n"]
+            status, body = (
+                error.error_status_hint,
+                [b"this port accepts only HTTP/1.1 without TLS\n"],
+            )
         except ProxyHeaderError as error:
             status, body = 400, [f"{error}\n".encode()]
         headers = [
@@ -91,19 +95,22 @@ class HttpServer:
 
     async def _response(self, request: h11.Request) -> Response:
         if request.method not in (b"GET", b"HEAD"):
-            return 405, [b"GET and HEAD are possible\n"]
+            return 405, [b"only GET and HEAD are supported\n"]
         try:
             return await self.answer(request.target.decode().partition("?")[0])
         except Exception:
             log.exception("metrics.failed")
-            return 500, [b"the server's log says why, under metrics.failed\n"]
+            return 500, [b"internal error; see metrics.failed in the server's log\n"]
 
 
 async def _skip_proxy_header(stream: trio.SocketStream) -> bytes:
-    """Returns what has arrived of the request. **Raises** ProxyHeaderError."""
+    """Skip an optional PROXY protocol header, and return the request data received so far.
+
+    **Raises** ProxyHeaderError if the header is malformed.
+    """
     received = b""
     while (header := parse_header(received)) is None:
-        if not (more := await stream.receive_some(REQUEST_BYTES_MAX)):
+        if not (chunk := await stream.receive_some(REQUEST_BYTES_MAX)):
             return b""
-        received += more
+        received += chunk
     return received[header.size_bytes :]

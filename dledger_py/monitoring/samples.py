@@ -1,4 +1,4 @@
-"""The values of one scrape, before they are text."""
+"""Collects the metric values for one scrape, before they are rendered as text."""
 
 from collections.abc import Mapping
 from itertools import accumulate
@@ -10,7 +10,7 @@ from attrs import define, field, frozen
 from dledger_py.runtime.histogram import Distribution
 
 STEPS_MAX: Final = 250
-"""Steps of a few microseconds between two checkpoints."""
+"""The number of steps, each a few microseconds long, between two checkpoints."""
 
 Kind = Literal["counter", "gauge", "histogram"]
 
@@ -22,25 +22,25 @@ class Family:
     kind: Kind
     meaning: str
     series: list[tuple[str, dict[str, str], float]] = field(factory=list)
-    """Name, labels and value."""
+    """The name, labels and value of each series."""
 
 
 @frozen
 class Samples:
-    """Collects values, and gives each the same labels beside its own."""
+    """Collects metric values, adding a common set of labels to each of them."""
 
     families: dict[str, Family] = field(factory=dict)
     labels: Mapping[str, str] = field(factory=dict)
 
     def labelled(self, **labels: str) -> "Samples":
-        """Adds to the same scrape, with further labels."""
+        """Return a view that adds to the same scrape with additional labels."""
         return Samples(self.families, {**self.labels, **labels})
 
     def gauge(self, name: str, meaning: str, value: float, **labels: str) -> None:
         self._family(name, "gauge", meaning).series.append((name, {**self.labels, **labels}, value))
 
     def counter(self, name: str, meaning: str, value: float, **labels: str) -> None:
-        """`name` ends with `_total`."""
+        """Add a counter value. `name` must end with `_total`."""
         family = self._family(name.removesuffix("_total"), "counter", meaning)
         family.series.append((name, {**self.labels, **labels}, value))
 
@@ -60,8 +60,10 @@ class Samples:
 
 @define(eq=False)
 class Pacer:
-    """Lets other tasks run during long work. It counts instead of timing, so that simulations
-    repeat."""
+    """Yields to other tasks periodically during long computations.
+
+    It counts steps instead of measuring time, so that simulations are reproducible.
+    """
 
     _steps: int = 0
 

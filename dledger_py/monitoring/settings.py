@@ -1,4 +1,4 @@
-"""The table `[metrics]` of a server, and the port that it describes."""
+"""A server's `[metrics]` settings, and the code that opens the metrics port."""
 
 import socket
 from collections.abc import Collection
@@ -16,22 +16,22 @@ log = structlog.get_logger()
 
 @frozen(kw_only=True)
 class MetricsSettings:
-    """The HTTP port for metrics and probes."""
+    """The settings of the HTTP port for metrics and probes."""
 
     enabled: bool = setting(True, doc="serve /metrics, /livez and /readyz")
     listen: str = setting(
         "",
-        doc="host:port for them; by default 5557 (a name server: 5558) at the host of listen, or"
-        " at 127.0.0.1 under access control or enforced TLS",
+        doc="host:port for metrics and probes; the default is port 5557 (5558 for a name "
+        "server) on the host of listen, or on 127.0.0.1 if access control or TLS is enforced",
     )
 
     def __attrs_post_init__(self) -> None:
         host, _, port = self.listen.rpartition(":")
         if self.listen and not (host and port.isdecimal() and int(port) <= 65535):
-            raise ValueError(f"listen = {self.listen!r}: host:port is expected")
+            raise ValueError(f"listen = {self.listen!r}: expected host:port")
 
     def given_addresses(self) -> list[ListenAddress]:
-        """The address in `listen`, if there is one and metrics are on."""
+        """Return the address in `listen`, or an empty list if it is unset or metrics are off."""
         if not (self.enabled and self.listen):
             return []
         host, _, port = self.listen.rpartition(":")
@@ -40,24 +40,26 @@ class MetricsSettings:
     def open_port(
         self, host: str, port: int, *, protected: bool, own_ports: Collection[int]
     ) -> socket.socket | None:
-        """Listen as the settings say, by default at `host` and `port`. None if metrics are off, or
-        the default port is taken.
+        """Listen on the configured address, or on `host` and `port` by default.
 
-        Metrics name topics and groups, so a server that is `protected` defaults to
-        loopback. `own_ports` are those that the server is about to open.
+        Return None if metrics are disabled or the default port is in use. Metrics reveal the names
+        of topics and groups, so a `protected` server defaults to the loopback address. `own_ports`
+        are the other ports that the server is about to open.
 
-        **Blocks** for the resolver. **Raises** FailStop.
+        This method blocks while it resolves the host name.
+
+        **Raises** FailStop if an explicitly configured address is unavailable.
         """
         if not self.enabled:
             return None
         default = ListenAddress(
             setting="metrics.listen", host="127.0.0.1" if protected else host.strip("[]"), port=port
         )
-        (wanted,) = self.given_addresses() or [default]
+        (address,) = self.given_addresses() or [default]
         try:
-            if wanted.port and wanted.port in own_ports:
-                raise CannotListen(wanted, "another setting of this server has that port")
-            listener = listen_at(wanted)
+            if address.port and address.port in own_ports:
+                raise CannotListen(address, "another setting of this server uses the same port")
+            listener = listen_at(address)
         except CannotListen as error:
             if self.listen:
                 raise FailStop(f"the server {error}") from error

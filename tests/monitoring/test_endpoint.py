@@ -138,5 +138,5 @@ def test_where_the_port_is_opened(monkeypatch, given, protected, own_ports, expe
 
 @pytest.mark.parametrize("listen", ["5557", ":5557", "host:", "host:70000"])
 def test_an_address_that_is_none_is_refused(listen) -> None:
-    with pytest.raises(ValueError, match="host:port is expected"):
+    with pytest.raises(ValueError, match="expected host:port"):
         MetricsSettings(listen=listen)

@@ -78,7 +78,7 @@ async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> 
         await group.wait_until(lambda: not monitors[0].why_not_ready())
         await group.stop("n1")
 
-        lost = "broker-a has lost its quorum: 1 of 3 voters takes part, and 2 are needed"
+        lost = "broker-a has lost its quorum: 1 of 3 voters is active, but 2 are needed"
         await group.wait_until(lambda: [lost] == monitors[0].why_not_ready())
         assert [0] == (await scrape(monitors[0])).values("dledger_raft_has_quorum")
         assert ["n2 of broker-a starts or stops"] == monitors[2].why_not_ready()
@@ -92,7 +92,7 @@ async def test_a_missing_route_makes_unready_and_a_low_disk_an_event(
         await group.start("n0")
         broker = (await group.wait_leader()).broker
 
-        reason = f"name server {absent} routes no messages to n0, which leads broker-a"
+        reason = f"name server {absent} does not route messages to n0, the leader of broker-a"
         await group.wait_until(lambda: [reason] == broker.monitor.why_not_ready())
         await broker.context.settings.change({"diskFloorBytes": str(10**15)})
         await group.wait_until(lambda: broker.monitor.events.counts["disk.ran_low"])
