@@ -1,1 +1,1 @@
-"""The gRPC service of RocketMQ 5, as a stateless client of brokers and name servers."""
+"""RocketMQ 5's gRPC service, implemented as a stateless client of brokers and name servers."""

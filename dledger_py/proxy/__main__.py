@@ -12,7 +12,7 @@ from dledger_py.runtime.program import run_server
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a proxy until SIGTERM or SIGINT; the exit code."""
+    """Run a proxy until SIGTERM or SIGINT, and return the exit code."""
     return run_server("proxy", "A proxy for gRPC clients.", ProxyConfig, serve, arguments)
 
 

@@ -1,8 +1,9 @@
-"""Runs the proxy: in a broker's process, or in one of its own.
+"""Runs the proxy, either inside a broker's process or as a standalone process.
 
 Invariants:
-- A broker imports the server and the service at its first gRPC connection, in a worker thread.
-- A failure of the proxy never ends a broker.
+- A broker imports the gRPC server and service in a worker thread when the first gRPC connection
+  arrives.
+- A failure in the proxy never stops a broker.
 """
 
 import importlib
@@ -23,13 +24,16 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, NameWait
 log = structlog.get_logger()
 
 SELF_SIGNED_FILE: Final = "grpc-self-signed.pem"
-STOP_S: Final = 3.0  # for open calls, and then for the service
+STOP_S: Final = 3.0  # the time for open calls and then the service to finish at shutdown
 RESTART_MIN_S: Final = 0.1
 RESTART_MAX_S: Final = 10.0
 
 
 async def serve(config: ProxyConfig) -> None:
-    """Run `dledger proxy` until cancelled. **Raises** FailStop, SettingsError."""
+    """Run `dledger proxy` until cancelled.
+
+    **Raises** FailStop if the port cannot be opened, and SettingsError if the settings are invalid.
+    """
     descriptors.reserve()
     host, port = config.listen_address
     await NameWaiter().wait_local(ListenAddress(setting="listen", host=host, port=port))
@@ -47,13 +51,14 @@ async def serve(config: ProxyConfig) -> None:
 
 
 async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
-    """Run until cancelled, and start again after a failure."""
+    """Run the proxy until cancelled, restarting it after a failure."""
     pause_s = RESTART_MIN_S
     tls: ClientTls | None = None
     with listener:
         while True:
             try:
-                # Not at the first connection: a renewal may have left the files unusable by then.
+                # Load the certificates early. By the first connection, a certificate renewal may
+                # have left the files unusable.
                 if tls is None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
                 await trio.lowlevel.wait_readable(listener)
@@ -66,7 +71,11 @@ async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
 
 
 def open_port(config: ProxyConfig, setting: str) -> socket.socket:
-    """**Blocks** for the resolver and the disk. **Raises** CannotListen, SettingsError."""
+    """Open the proxy's listening socket. This function blocks on DNS and on the disk.
+
+    **Raises** CannotListen if the address is unavailable, and SettingsError if the access settings
+    do not allow it.
+    """
     host, port = config.listen_address
     config.access.check_start(host, port)
     listener = listen_at(ListenAddress(setting=setting, host=host, port=port))
@@ -84,7 +93,7 @@ def _import_modules() -> None:
 
 
 async def _run(config: ProxyConfig, listener: socket.socket, tls: ClientTls | None) -> None:
-    """Serve until cancelled. The service outlives the cancellation, so that open calls finish."""
+    """Serve until cancelled. The service is shielded briefly so that open calls can finish."""
     from dledger_py.grpc.limits import GrpcLimits
     from dledger_py.grpc.server import GrpcServer
     from dledger_py.grpc.tls import TlsAcceptor

@@ -1,9 +1,10 @@
-"""Finds out who makes a call, from its `authorization` header.
+"""Authenticates a call from its `authorization` header.
 
-Clients sign only their time, so an eavesdropper can use the header for any call until it expires.
-That time must be near this machine's or the brokers', so one wrong clock rejects no client.
+Clients sign only a timestamp, so an eavesdropper can reuse the header for any call until it
+expires. The timestamp must be close to either this machine's time or the brokers' time, so a single
+wrong clock does not cause clients to be rejected.
 
-Source: RocketMQ's DefaultAuthenticationContextBuilder.java, which accepts any time.
+Source: RocketMQ's DefaultAuthenticationContextBuilder.java, which accepts any timestamp.
 """
 
 import hmac
@@ -23,9 +24,9 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.proxy.users import UserTables
 
-CLIENT_ID_CHARS_MAX: Final = 255  # as brokers allow
-SKEW_S_MAX: Final = 27 * 3600  # clients write local time as UTC, some by a 12-hour clock
-SIGNERS_MAX: Final = 20_000  # connections that are remembered to have signed correctly
+CLIENT_ID_CHARS_MAX: Final = 255  # the brokers' limit
+SKEW_S_MAX: Final = 27 * 3600  # Clients send local time as UTC, and some use a 12-hour clock.
+SIGNERS_MAX: Final = 20_000  # the most connections that are remembered as authenticated
 
 _USER: Final = re.compile(r"[ ,]Credential=([^,/ ]*)")
 _SIGNATURE: Final = re.compile(r"[ ,]Signature=([0-9A-Fa-f]{40})\b")
@@ -33,18 +34,21 @@ _SIGNATURE: Final = re.compile(r"[ ,]Signature=([0-9A-Fa-f]{40})\b")
 
 @define(eq=False)
 class Authenticator:
-    """Without users, all callers are anonymous."""
+    """Identifies the caller of each call. Without user tables, all callers are anonymous."""
 
     _users: UserTables | None
     _brokers: Brokers
     _signers: dict[tuple[str, int], Credentials] = field(factory=dict, init=False)
 
     async def caller_of(self, call: GrpcCall) -> Caller:
-        """**Raises** ProxyError."""
+        """Authenticate a call and return its caller.
+
+        **Raises** ProxyError if authentication fails or the client id is invalid.
+        """
         users, metadata, credentials = self._users, call.metadata, None
         if users:
             await users.wait_loaded()
-            name = found[1] if (found := _USER.search(metadata.get("authorization", ""))) else ""
+            name = match[1] if (match := _USER.search(metadata.get("authorization", ""))) else ""
             try:
                 credentials = await self._verify(users, name, call)
             except AccessDenied as denied:
@@ -64,13 +68,19 @@ class Authenticator:
             raise AccessDenied("no access key")
         signed_at = call.metadata.get("x-mq-date-time", "")
         signed_ms = _parse_time_ms(signed_at)
-        found = _SIGNATURE.search(call.metadata["authorization"])
-        signature = bytes.fromhex(found[1]) if found else b""
-        secrets = [each.secret for each in users.find(name) if each.secret and each.user.enabled]
+        match = _SIGNATURE.search(call.metadata["authorization"])
+        signature = bytes.fromhex(match[1]) if match else b""
+        secrets = [
+            account.secret
+            for account in users.find(name)
+            if account.secret and account.user.enabled
+        ]
         if not secrets:
-            _matches(b"", signed_at, signature)  # takes about as long as a wrong signature
+            _matches(b"", signed_at, signature)  # Take about as long as for a wrong signature.
             raise AccessDenied("unknown access key, or the user is disabled")
-        secret = next((each for each in secrets if _matches(each, signed_at, signature)), None)
+        secret = next(
+            (candidate for candidate in secrets if _matches(candidate, signed_at, signature)), None
+        )
         if secret is None:
             users.refusals.count_failure(name, call.remote[0])
             raise AccessDenied("wrong signature")
@@ -90,7 +100,10 @@ class Authenticator:
         return _is_near(signed_ms, wall_ms()) or _is_near(signed_ms, self._brokers.clocks.now_ms())
 
     async def _confirm_time(self, signed_ms: int) -> None:
-        """**Raises** AccessDenied, unless the brokers' clocks have changed since they were read."""
+        """Read the brokers' clocks again, in case they have changed, and recheck the timestamp.
+
+        **Raises** AccessDenied if the timestamp is still too far from their time.
+        """
         await self._brokers.read_clocks()
         if not self._is_recent(signed_ms):
             reason = f"x-mq-date-time is over {SKEW_S_MAX // 3600} hours from the cluster's time"

@@ -1,11 +1,11 @@
-"""Sends requests to the leader of a broker group, in the name of a client.
+"""Sends requests to the leader of a broker group on behalf of a client.
 
-After a failure the next member gets the request. It forwards that to the leader as soon as there is
-one, so a failover does not wait for the name servers.
+After a failure, the request goes to the next member. That member forwards it as soon as there is a
+leader, so a failover does not have to wait for the name servers.
 
 Invariants:
-- A client's request is signed as that client's user or not at all, never as a server.
-- A request is repeated only within its broker group, which detects a repeated send.
+- A client's request is signed as that client's user or not at all. It is never signed as a server.
+- A request is retried only within the same broker group, which detects duplicate sends.
 """
 
 import random
@@ -34,16 +34,16 @@ from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
 
-RESERVE_S: Final = 0.15  # no attempt starts later before the deadline: the client learns the reason
-POP_TIMEOUT_S: Final = 15.0  # each pop that is given up costs its messages a delivery attempt
-REFRESH_S: Final = 0.5  # until a new leader is known, followers forward to it
-PROBE_S: Final = 0.5  # for a deposed leader to show that it lives
-CLOCKS_S: Final = 10.0  # between readings; a refusal because of a time causes one more
+RESERVE_S: Final = 0.15  # Retries stop this long before the deadline, to report the error in time.
+POP_TIMEOUT_S: Final = 15.0  # Each abandoned pop costs its messages a delivery attempt.
+REFRESH_S: Final = 0.5  # Followers forward to a new leader until the proxy learns of it.
+PROBE_S: Final = 0.5  # the time that a deposed leader has to show that it is alive
+CLOCKS_S: Final = 10.0  # the interval between clock readings, unless a time check fails
 _BACK_OFF: Final = BackOff(first_s=0.005, longest_s=0.1)
 
 
 class RequestSender(Protocol):
-    """In whose name a request is made, and until when."""
+    """The identity that a request is sent under, and its deadline."""
 
     @property
     def deadline(self) -> float: ...
@@ -61,12 +61,12 @@ class _Server:
 
 
 class Brokers:
-    """All broker groups, by name. Requests **raise** ProxyError."""
+    """Sends requests to broker groups by name. Failed requests raise ProxyError."""
 
     def __init__(
         self, name_servers: NameServers, prompt: Connections, held: Connections, pops: Connections
     ) -> None:
-        """Requests that brokers hold have connections of their own, with their own quotas."""
+        """Long polls (`held`) and pops use separate connections, which have separate quotas."""
         self._name_servers = name_servers
         self._prompt = prompt
         self._held = held
@@ -74,25 +74,25 @@ class Brokers:
         self._members = MemberChooser()
         self.clocks = BrokerClocks()
         self._clock_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-        self._clock_asked_at: dict[str, float] = {}
+        self._clock_requested_at: dict[str, float] = {}
 
     async def run(self) -> None:
-        """Keep the groups current, and end the requests that wait for a silent former leader."""
+        """Keep the broker groups up to date, and fail requests to an unresponsive former leader."""
         leaders: set[str] = set()
         async with trio.open_nursery() as nursery:
             while True:
                 with suppress(Transient):
                     await self._name_servers.refresh()
                 groups = self._name_servers.groups.values()
-                before, leaders = leaders, {group.leader for group in groups if group.leader}
-                for address in before - leaders:
+                previous, leaders = leaders, {group.leader for group in groups if group.leader}
+                for address in previous - leaders:
                     for connections in (self._prompt, self._held, self._pops):
                         if connection := connections.opened(address):
                             nursery.start_soon(_abort_if_silent, connection)
                 await trio.sleep(REFRESH_S)
 
     async def follow_clocks(self) -> None:
-        """Keep `clocks` current, until cancelled."""
+        """Keep `clocks` up to date until cancelled."""
         while True:
             try:
                 self.clocks.keep_only(await self._name_servers.group_names())
@@ -103,26 +103,29 @@ class Brokers:
                 await trio.sleep(CLOCKS_S)
 
     async def read_clocks(self) -> None:
-        """Read the clock of each group that has a leader."""
+        """Read the clock of every broker group that has a leader."""
         async with trio.open_nursery() as nursery:
             for broker in filter(self.has_leader, self._name_servers.groups):
                 nursery.start_soon(self.read_clock, broker)
 
     async def read_clock(self, broker: str) -> bool:
-        """Read a group's clock; False if it does not respond. Callers share requests."""
-        wanted_at, sender = trio.current_time(), self.as_server()
+        """Read a broker group's clock, and return False if the group does not respond.
+
+        Concurrent callers share one request.
+        """
+        called_at, sender = trio.current_time(), self.as_server()
         with trio.move_on_at(sender.deadline), suppress(ProxyError):
             async with self._clock_locks[broker]:
-                if self._clock_asked_at.get(broker, -inf) < wanted_at:
-                    asked_at = trio.current_time()
+                if self._clock_requested_at.get(broker, -inf) < called_at:
+                    requested_at = trio.current_time()
                     reply = await self.call(sender, broker, GetBrokerConfig())
                     self.clocks.record(broker, reply.header.now_ms)
-                    self._clock_asked_at[broker] = asked_at
+                    self._clock_requested_at[broker] = requested_at
             return True
         return False
 
     def as_server(self) -> RequestSender:
-        """For one request of the proxy itself, with time for a second member."""
+        """Return a sender for one request by the proxy itself, with time to try a second member."""
         return _Server(self._prompt.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5)
 
     async def exists(self, broker: str) -> bool:
@@ -144,10 +147,13 @@ class Brokers:
         accept: Collection[int] = (0,),
         wait_s: float = 0.0,
     ) -> Reply[HeaderT]:
-        """Attempt until the sender's deadline. The broker may hold the request for `wait_s`."""
+        """Send a request, retrying until the sender's deadline.
+
+        The broker may suspend the request for up to `wait_s`.
+        """
         fields = schema.encode(request)
-        answer = await self.exchange(sender, broker, request.code, fields, body, wait_s)
-        return _reply(request, answer, accept)
+        response = await self.exchange(sender, broker, request.code, fields, body, wait_s)
+        return _reply(request, response, accept)
 
     async def attempt(
         self,
@@ -159,10 +165,13 @@ class Brokers:
         accept: Collection[int] = (0,),
         wait_s: float = 0.0,
     ) -> Reply[HeaderT]:
-        """As `call`, but **raises** Transient in place of a second attempt."""
+        """Send a request once, without retrying.
+
+        **Raises** Transient in the cases where `call` would retry.
+        """
         fields = sender.signed(schema.encode(request), body)
-        answer = await self._attempt(broker, request.code, fields, body, wait_s)
-        return _reply(request, answer, accept)
+        response = await self._attempt(broker, request.code, fields, body, wait_s)
+        return _reply(request, response, accept)
 
     async def exchange(
         self,
@@ -173,7 +182,7 @@ class Brokers:
         body: bytes,
         wait_s: float = 0.0,
     ) -> Frame:
-        """As `call`, without header objects; a refusal is returned."""
+        """Like `call`, but use raw header fields, and return error responses instead of raising."""
         fields = sender.signed(fields, body)
         deadline, failures = sender.deadline, 0
         while True:
@@ -188,7 +197,7 @@ class Brokers:
             await self.pause(failures)
 
     async def pause(self, failures: int) -> None:
-        """Wait between two attempts."""
+        """Back off before the next attempt."""
         await trio.sleep(_BACK_OFF.pause_s(failures, random.random()))
 
     async def _attempt(
@@ -196,22 +205,22 @@ class Brokers:
     ) -> Frame:
         groups = self._name_servers.groups
         if broker not in groups and not await self.exists(broker):
-            raise Transient(f"the name server knows no broker {broker[:127]!r}")
+            raise Transient(f"the name server has no broker named {broker[:127]!r}")
         address = self._members.address(groups[broker])
         is_pop = code == RequestCode.POP_MESSAGE
-        # A request that times out ends a silent connection, which must not have pops under way.
+        # A timeout closes a silent connection, so pops in flight must use a different one.
         connections = self._pops if is_pop else self._held if wait_s else self._prompt
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S
         try:
             connection = connections.opened(address) or await connections.get(address)
             opaque = connection.next_opaque()
             data = encode_request(code, opaque, fields, body)
-            if len(data) > FRAME_SIZE_MAX:  # the broker would close a connection that others use
+            if len(data) > FRAME_SIZE_MAX:  # The broker would close this shared connection.
                 raise ProxyError(pb.BAD_REQUEST, f"a request of {len(data)} bytes is too large")
-            answer = await connection.exchange(opaque, data, wait_s + timeout_s)
-            if not answer.code or not _is_transient(answer):
-                return answer
-            reason = f"{address}: {answer.remark}"
+            response = await connection.exchange(opaque, data, wait_s + timeout_s)
+            if not response.code or not _is_transient(response):
+                return response
+            reason = f"{address}: {response.remark}"
         except ClientError as error:
             reason = str(error)
         if broker in groups:
@@ -220,29 +229,31 @@ class Brokers:
 
 
 async def _abort_if_silent(connection: Connection) -> None:
-    """A machine that has lost its power closes no connection."""
+    """Abort a connection whose broker does not respond, for example after a power failure."""
     try:
         await connection.call(GetBrokerConfig(), timeout_s=PROBE_S)
     except CallTimedOut:
-        connection.abort(partial(ConnectionLost, f"{connection.address} is silent"))
+        connection.abort(partial(ConnectionLost, f"{connection.address} does not respond"))
     except ClientError:
         pass
 
 
-def _is_transient(answer: Frame) -> bool:
-    if answer.code == ResponseCode.SERVICE_NOT_AVAILABLE:
-        return LASTING not in answer.fields
-    return answer.code == ResponseCode.GO_AWAY or answer.remark == OUTCOME_UNKNOWN
+def _is_transient(response: Frame) -> bool:
+    if response.code == ResponseCode.SERVICE_NOT_AVAILABLE:
+        return LASTING not in response.fields
+    return response.code == ResponseCode.GO_AWAY or response.remark == OUTCOME_UNKNOWN
 
 
 def _reply(
-    request: schema.Request[HeaderT], answer: Frame, accept: Collection[int]
+    request: schema.Request[HeaderT], response: Frame, accept: Collection[int]
 ) -> Reply[HeaderT]:
-    if answer.code not in accept:
-        raise error_of(answer)
+    if response.code not in accept:
+        raise error_of(response)
     kind = schema.reply_type(type(request))
     try:
-        header = schema.decode(kind, answer.fields) if kind else None
+        header = schema.decode(kind, response.fields) if kind else None
     except schema.MalformedHeader as error:
-        raise ProxyError(pb.INTERNAL_SERVER_ERROR, f"the broker's answer: {error}") from error
-    return Reply(header, answer.body, answer.code, answer.remark)  # type: ignore[arg-type]
+        raise ProxyError(
+            pb.INTERNAL_SERVER_ERROR, f"the broker's response is malformed: {error}"
+        ) from error
+    return Reply(header, response.body, response.code, response.remark)  # type: ignore[arg-type]

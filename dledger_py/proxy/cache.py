@@ -1,7 +1,7 @@
-"""Caches what servers have answered.
+"""Caches responses from brokers and name servers.
 
-Invariants: one request at a time loads a key, in a task of its own. A value outlasts servers that
-do not answer, but not a refusal.
+Invariants: each key is loaded by at most one request at a time, in a separate task. A cached value
+is kept if the servers do not respond, but is dropped if they return an error.
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,11 +14,11 @@ from attrs import define, field
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
-FRESH_S: Final = 1.0  # an older value is loaded again
-USABLE_S: Final = 3.0  # for an older one, callers wait for that
-PATIENCE_S: Final = 0.5  # but only so long
+FRESH_S: Final = 1.0  # Older values are refreshed in the background.
+USABLE_S: Final = 3.0  # For older values, callers wait for the refresh.
+PATIENCE_S: Final = 0.5  # the longest that they wait before using the stale value
 ENTRIES_MAX: Final = 10_000
-LOADS_MAX: Final = 1_000  # under way; they outlast cancelled calls
+LOADS_MAX: Final = 1_000  # concurrent loads, which continue even if their calls are cancelled
 
 KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
@@ -33,7 +33,7 @@ class _Load:
 
 @define(eq=False)
 class Cache(Generic[KeyT, ValueT]):
-    """Values by key. Its async methods **raise** the ProxyError of `load`."""
+    """A cache that refreshes values with `load`. Its async methods propagate any ProxyError."""
 
     _nursery: trio.Nursery
     _load: Callable[[KeyT], Awaitable[ValueT]]
@@ -45,7 +45,7 @@ class Cache(Generic[KeyT, ValueT]):
         return entry[1] if entry else None
 
     async def get(self, key: KeyT) -> ValueT:
-        """A recent value; does not block for a key that is in steady use."""
+        """Return a recent value. This does not block for a key that is used regularly."""
         entry = self._entries.get(key)
         if entry is None or (age_s := trio.current_time() - entry[0]) > USABLE_S:
             return await self.current(key)
@@ -54,7 +54,7 @@ class Cache(Generic[KeyT, ValueT]):
         return entry[1]
 
     async def current(self, key: KeyT) -> ValueT:
-        """The value that the servers have, or the last one if they do not answer soon."""
+        """Fetch the current value, or return the cached one if the servers do not respond soon."""
         while True:
             load = self._start(key)
             with trio.move_on_at(load.started_at + PATIENCE_S if key in self._entries else inf):

@@ -1,7 +1,7 @@
-"""The client behind a call, and its permissions.
+"""The client that makes a call, and its permissions.
 
-Invariant: a caller has the rights of the accounts whose secret it has proved, as they are now. So
-an open stream loses them when the user is disabled or gets another secret.
+Invariant: a caller has the current permissions of the accounts whose secret it signed with. An open
+stream therefore loses its permissions when the user is disabled or the secret changes.
 """
 
 from collections.abc import Mapping
@@ -20,16 +20,16 @@ from dledger_py.proxy.users import UserTables
 
 @define(eq=False)
 class Caller:
-    """Not frozen: one is made for each call."""
+    """The client that makes a call. The class is not frozen, because one is created per call."""
 
     client_id: str
     metadata: Mapping[str, str] = field(repr=False)
     remote: tuple[str, int]
     deadline: float
     _users: UserTables | None
-    """None without a cluster key."""
+    """The user tables, or None if no cluster key is configured."""
     _credentials: Credentials | None
-    """None unless the call had a valid signature."""
+    """The caller's credentials, or None if the call did not have a valid signature."""
 
     @property
     def user(self) -> str:
@@ -37,7 +37,7 @@ class Caller:
 
     @property
     def key(self) -> tuple[str, str]:
-        """Identifies the client. Its id alone does not: any user can claim that."""
+        """A key that identifies the client. It includes the user, since anyone can claim an id."""
         return self.user, self.client_id
 
     @property
@@ -45,11 +45,14 @@ class Caller:
         return f"{self.remote[0]}:{self.remote[1]}"
 
     def detached(self) -> "Caller":
-        """The same client, for requests that outlast its call."""
+        """Return this caller without a deadline, for requests that outlive the call."""
         return evolve(self, deadline=inf)
 
     def topic(self, resource: pb.Resource, actions: Actions) -> str:
-        """The name of a topic on which one of the actions is allowed. **Raises** ProxyError."""
+        """Validate a topic and return its name.
+
+        **Raises** ProxyError if the name is invalid or the caller may perform none of the actions.
+        """
         name = resource.name
         check_topic(name)
         if self._users:
@@ -57,7 +60,10 @@ class Caller:
         return name
 
     def group(self, resource: pb.Resource) -> str:
-        """The name of a group in which the caller may consume. **Raises** ProxyError."""
+        """Validate a consumer group and return its name.
+
+        **Raises** ProxyError if the name is invalid or the caller may not consume in the group.
+        """
         name = resource.name
         check_group(name)
         if self._users:
@@ -65,12 +71,12 @@ class Caller:
         return name
 
     def may(self, need: Need, broker: str) -> bool:
-        """Whether this broker group would allow it."""
+        """Check whether the given broker group would grant the caller this permission."""
         users = self._users
         return users is None or users.is_open(broker) or self._has(users, need, broker)
 
     def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
-        """The fields of a request that a broker is to check as one of this client."""
+        """Return the request fields, signed so that a broker attributes them to this client."""
         if self._users is None:
             return fields
         if self._credentials:
@@ -82,12 +88,14 @@ class Caller:
             return False
         secret = self._credentials.secret_key.encode()
         accounts = users.find(self.user, broker)
-        return any(each.secret == secret and each.may(need, self.remote[0]) for each in accounts)
+        return any(
+            account.secret == secret and account.may(need, self.remote[0]) for account in accounts
+        )
 
     def _require(self, users: UserTables, need: Need) -> None:
         if self._has(users, need, None):
             return
-        lack = f"no permission for {' or '.join(need[1])} on {need[0]!r}"
-        users.log_refusal(self.user, self.remote[0], lack)
+        reason = f"no permission for {' or '.join(need[1])} on {need[0]!r}"
+        users.log_refusal(self.user, self.remote[0], reason)
         if users.enforces:
-            raise ProxyError(pb.UNAUTHORIZED, f"access denied: user {self.user} has {lack}")
+            raise ProxyError(pb.UNAUTHORIZED, f"access denied: user {self.user} has {reason}")

@@ -1,4 +1,4 @@
-"""The settings that the proxy gives its clients. Source: GrpcClientSettingsManager.java."""
+"""The settings that the proxy sends to its clients. Source: GrpcClientSettingsManager.java."""
 
 from typing import Any, Final
 
@@ -17,11 +17,11 @@ from dledger_py.remoting.commands.heartbeats import (
 SEND_ATTEMPTS: Final = 3
 RECEIVE_BATCH: Final = 32
 LONG_POLLING_S: Final = 20
-EXPRESSION_CHARS_MAX: Final = 32_767  # as brokers allow
+EXPRESSION_CHARS_MAX: Final = 32_767  # the brokers' limit
 
 
 def complete_for_producer(settings: pb.Settings, body_bytes_max: int) -> None:
-    """Write the server's values over the client's."""
+    """Overwrite a producer's settings with the values that the server determines."""
     settings.backoff_policy.max_attempts = SEND_ATTEMPTS
     settings.backoff_policy.exponential_backoff.CopyFrom(
         pb.ExponentialBackoff(initial=_duration(10), max=_duration(1000), multiplier=2)
@@ -32,13 +32,13 @@ def complete_for_producer(settings: pb.Settings, body_bytes_max: int) -> None:
 
 
 def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
-    """Write the server's values over the client's."""
+    """Overwrite a consumer's settings with the values that the server determines."""
     policy = retry_policy(group)
     settings.backoff_policy.CopyFrom(policy)
-    if settings.user_agent.language == pb.NODE_JS and (pauses := policy.customized_backoff.next):
-        # Node's client ignores a policy that lists its pauses, and gives up after one attempt.
+    if settings.user_agent.language == pb.NODE_JS and (delays := policy.customized_backoff.next):
+        # The Node.js client ignores a customised back-off, and would stop after one attempt.
         settings.backoff_policy.exponential_backoff.CopyFrom(
-            pb.ExponentialBackoff(initial=pauses[0], max=pauses[-1], multiplier=2)
+            pb.ExponentialBackoff(initial=delays[0], max=delays[-1], multiplier=2)
         )
     settings.subscription.fifo = group.consume_message_orderly
     settings.subscription.receive_batch_size = RECEIVE_BATCH
@@ -47,23 +47,26 @@ def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
 
 
 def retry_policy(group: GroupConfig) -> pb.RetryPolicy:
-    """How often a group's messages are delivered, and after which pauses."""
+    """Return a consumer group's maximum number of delivery attempts and its back-off."""
     policy = pb.RetryPolicy(max_attempts=min(group.retry_max_times + 1, 2**31 - 1))
     stored = group.group_retry_policy
     if stored.get("type") == "EXPONENTIAL":
-        given: dict[str, Any] = stored.get("exponentialRetryPolicy") or {}
-        policy.exponential_backoff.initial.FromMilliseconds(given.get("initial", 5_000))
-        policy.exponential_backoff.max.FromMilliseconds(given.get("max", 7_200_000))
-        policy.exponential_backoff.multiplier = given.get("multiplier", 2)
+        options: dict[str, Any] = stored.get("exponentialRetryPolicy") or {}
+        policy.exponential_backoff.initial.FromMilliseconds(options.get("initial", 5_000))
+        policy.exponential_backoff.max.FromMilliseconds(options.get("max", 7_200_000))
+        policy.exponential_backoff.multiplier = options.get("multiplier", 2)
     else:
-        given = stored.get("customizedRetryPolicy") or {}
-        pauses_ms = given.get("next") or [1000 * pause_s for pause_s in DELAY_LEVELS_S]
-        policy.customized_backoff.next.extend(map(_duration, pauses_ms))
+        options = stored.get("customizedRetryPolicy") or {}
+        delays_ms = options.get("next") or [1000 * pause_s for pause_s in DELAY_LEVELS_S]
+        policy.customized_backoff.next.extend(map(_duration, delays_ms))
     return policy
 
 
 def subscription_of(topic: str, expression: pb.FilterExpression) -> SubscriptionData:
-    """As brokers take it; they check the syntax of SQL. **Raises** ProxyError."""
+    """Convert a filter expression to a subscription. Brokers check the syntax of SQL filters.
+
+    **Raises** ProxyError if the filter's type is unknown or its expression is invalid.
+    """
     text = expression.expression
     if expression.type not in (pb.FILTER_TYPE_UNSPECIFIED, pb.TAG, pb.SQL):
         raise ProxyError(

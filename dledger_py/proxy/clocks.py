@@ -1,7 +1,8 @@
-"""The brokers' time as the proxy knows it.
+"""Tracks the brokers' clocks in the proxy.
 
-Receipt handles and delivery times refer to a broker group's clock. The proxy keeps the difference
-between that clock and its own monotonic clock, so its wall clock may be wrong or may jump.
+Receipt handles and delivery times refer to a broker group's clock. The proxy stores the offset
+between that clock and its own monotonic clock, so it works even if its wall clock is wrong or
+jumps.
 
 See also: docs/decisions/proxies-use-the-brokers-time.md.
 """
@@ -17,26 +18,28 @@ from attrs import define, field
 
 log = structlog.get_logger()
 
-SKEW_MS_MAX: Final = 10_000  # a larger difference cannot be explained by a slow response
+SKEW_MS_MAX: Final = 10_000  # A slow response cannot explain a larger difference.
 
 
 @define(eq=False)
 class BrokerClocks:
-    """One clock for each broker group; `Brokers` reads them."""
+    """The estimated clock of each broker group. `Brokers` supplies the readings."""
 
     _offsets_ms: dict[str, int] = field(factory=dict, init=False)
     _skewed: set[str] = field(factory=set, init=False)
 
     def now_ms(self, broker: str | None = None) -> int:
-        """The time of this broker group, or else the median of all. It is this machine's time
-        until a broker has reported one."""
+        """Return the time of the given broker group, or else the median over all groups.
+
+        Until a broker has reported its time, return this machine's time.
+        """
         offsets_ms = self._offsets_ms
         if broker in offsets_ms:
             return _monotonic_ms() + offsets_ms[broker]
         return _monotonic_ms() + median_low(offsets_ms.values()) if offsets_ms else wall_ms()
 
     def record(self, broker: str, now_ms: int | None) -> None:
-        """Record the time in a response that has just arrived. Older brokers report none."""
+        """Record the time from a response that has just arrived. Older brokers do not report it."""
         if now_ms is None:
             self._offsets_ms.pop(broker, None)
             return
@@ -54,13 +57,13 @@ class BrokerClocks:
             )
 
     def keep_only(self, brokers: Collection[str]) -> None:
-        """Forget the groups that have been removed from the cluster."""
+        """Discard the clocks of broker groups that have been removed from the cluster."""
         for broker in self._offsets_ms.keys() - brokers:
             del self._offsets_ms[broker]
 
 
 def wall_ms() -> int:
-    """This machine's time."""
+    """Return this machine's wall-clock time in milliseconds."""
     return int(time.time() * 1000)
 
 

@@ -1,4 +1,4 @@
-"""The settings of the gRPC port: the table `[grpc]` of a broker, and those of `dledger proxy`."""
+"""The settings of the gRPC port, for a broker's `[grpc]` table and for `dledger proxy`."""
 
 from pathlib import Path
 from typing import Final
@@ -11,39 +11,43 @@ from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
 
-DEFAULT_PORT: Final = 8081  # as Apache's proxy
-MEMORY_MIN_BYTES: Final = 16 << 20  # a few messages of 4 MiB
+DEFAULT_PORT: Final = 8081  # the same as in Apache's proxy
+MEMORY_MIN_BYTES: Final = 16 << 20  # enough for a few messages of 4 MiB
 
 _MEMORY_DOC: Final = (
-    "memory for the calls and messages of gRPC clients, in bytes; 0: a quarter of what this process"
-    " may use, 64 MiB to 1 GiB"
+    "memory for the calls and messages of gRPC clients, in bytes; 0 selects a quarter of the "
+    "memory available to the process, between 64 MiB and 1 GiB"
 )
 
 
 @frozen(kw_only=True)
 class GrpcSettings:
-    """The proxy in a broker's process."""
+    """The settings of the proxy that runs inside a broker's process."""
 
-    enabled: bool = setting(True, doc="serve the gRPC clients of RocketMQ 5 in this process")
+    enabled: bool = setting(True, doc="serve RocketMQ 5's gRPC clients in this process")
     listen: str = setting(
-        "", doc=f"host:port for them; by default the host of listen, and {DEFAULT_PORT} if free"
+        "",
+        doc=f"host:port for gRPC clients; the default is port {DEFAULT_PORT}, if it is free, "
+        "on the host of listen",
     )
     memory_bytes: int = setting(0, doc=_MEMORY_DOC)
 
     def __attrs_post_init__(self) -> None:
         if self.listen:
             _split("listen", self.listen)
-        if self.memory_bytes > 0:  # the broker checks the range, as for all its numbers
+        if self.memory_bytes > 0:  # The broker checks the range of all its numeric settings.
             _check_memory(self.memory_bytes)
 
 
 @frozen(kw_only=True)
 class ProxyConfig:
-    """One proxy. It keeps no state, so any number can serve one cluster."""
+    """The settings of a standalone proxy. Proxies are stateless, so a cluster can have many."""
 
     listen: str = setting(f"127.0.0.1:{DEFAULT_PORT}", doc="host:port for gRPC clients")
-    namesrv: tuple[str, ...] = setting(("127.0.0.1:9876",), doc="name servers of the cluster")
-    data_dir: Path = setting(Path("data/proxy"), doc="folder of the self-signed certificate")
+    namesrv: tuple[str, ...] = setting(
+        ("127.0.0.1:9876",), doc="addresses of the cluster's name servers"
+    )
+    data_dir: Path = setting(Path("data/proxy"), doc="directory for the self-signed certificate")
     memory_bytes: int = setting(0, doc=_MEMORY_DOC)
     proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")
@@ -53,11 +57,11 @@ class ProxyConfig:
     def __attrs_post_init__(self) -> None:
         _split("listen", self.listen)
         if not self.namesrv:
-            raise ValueError("namesrv is empty: a proxy finds the brokers through name servers")
+            raise ValueError("namesrv is empty; a proxy needs a name server to find the brokers")
         for address in self.namesrv:
             _split("namesrv", address)
         _check_memory(self.memory_bytes)
-        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # raises
+        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # This validates the entries.
         check_level("log_level", self.log_level)
 
     @property
@@ -68,10 +72,10 @@ class ProxyConfig:
 def _split(name: str, address: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f"{name} = {address!r}: host:port is expected")
+        raise ValueError(f"{name} = {address!r}: expected host:port")
     return host.strip("[]"), int(port)
 
 
 def _check_memory(size_bytes: int) -> None:
     if size_bytes and size_bytes < MEMORY_MIN_BYTES:
-        raise ValueError(f"memory_bytes = {size_bytes}: it is 0, or at least {MEMORY_MIN_BYTES}")
+        raise ValueError(f"memory_bytes = {size_bytes}: must be 0 or at least {MEMORY_MIN_BYTES}")

@@ -11,11 +11,15 @@ from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
 from dledger_py.runtime.client_tls import ClientTls
 
-CONNECT_S: Final = 1.0  # then another server is tried, while this attempt goes on
+CONNECT_S: Final = 1.0  # After this, the caller tries another server while connecting continues.
 
 
 class Connections(Pool):
-    """One for each address. `Connection.call` signs as a server; `exchange` signs nothing."""
+    """A pool with one connection per address.
+
+    `Connection.call` signs requests as a server, whereas `Connection.exchange` sends them
+    unchanged.
+    """
 
     def __init__(
         self,
@@ -30,8 +34,12 @@ class Connections(Pool):
         self._certificates = tls
 
     async def get(self, address: str) -> Connection:
-        """**Raises** ClientError."""
-        self.tls = self._certificates.outgoing if self._certificates else None  # they are renewed
+        """Return the connection to an address, opening it if necessary.
+
+        **Raises** ClientError if the connection fails or times out.
+        """
+        # They may be reloaded.
+        self.tls = self._certificates.outgoing if self._certificates else None
         with trio.move_on_after(CONNECT_S):
             return await super().get(address)
-        raise Unreachable(address, f"no connection within {CONNECT_S:g} s")
+        raise Unreachable(address, f"could not connect within {CONNECT_S:g} s")

@@ -1,4 +1,4 @@
-"""The parts that all handlers of one proxy share."""
+"""The components that all handlers in a proxy share."""
 
 import trio
 from attrs import frozen
@@ -10,7 +10,7 @@ from dledger_py.proxy.sessions import Sessions
 
 @frozen(kw_only=True)
 class ProxyContext:
-    """Tasks in `nursery` end with the service."""
+    """The shared components. Tasks in `nursery` are cancelled when the service stops."""
 
     nursery: trio.Nursery
     brokers: Brokers

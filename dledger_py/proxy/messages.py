@@ -1,4 +1,4 @@
-"""Turns a stored record into a gRPC message. Source: RocketMQ's GrpcConverter.java."""
+"""Converts stored records to gRPC messages. Source: RocketMQ's GrpcConverter.java."""
 
 import hashlib
 from collections.abc import Mapping
@@ -26,14 +26,17 @@ _RESERVED_NAMES: Final = """
     UNIQ_KEY WAIT __CRC32#
 """
 RESERVED: Final = frozenset({*_RESERVED_NAMES.split(), BORN_HOST, PRIORITY})
-"""Properties that clients neither set nor see as user properties."""
+"""The system properties, which clients can neither set nor see as user properties."""
 
 _DELAYS: Final = (props.DELAY, props.TIMER_DELIVER_MS, props.TIMER_DELAY_SEC, props.TIMER_DELAY_MS)
-_TIME_MS_MAX: Final = 253_402_300_799_999  # the year 9999: clients fail on a later Timestamp
+_TIME_MS_MAX: Final = 253_402_300_799_999  # Clients fail on a Timestamp after the year 9999.
 
 
 def message_of(record: Record, properties: Mapping[str, str] | None = None) -> pb.Message:
-    """All but the receipt handle. `properties` replace those of the record."""
+    """Convert a record to a gRPC message without a receipt handle.
+
+    If `properties` is given, it replaces the record's properties.
+    """
     if properties is None:
         properties = props.decode(record.properties)
     get = properties.get
@@ -60,7 +63,7 @@ def message_of(record: Record, properties: Mapping[str, str] | None = None) -> p
 
 
 def type_of(properties: Mapping[str, str]) -> str:
-    """The name of a message's type."""
+    """Return the name of the message type that the properties imply."""
     if properties.get(props.TRANSACTION_PREPARED) == "true":
         return "TRANSACTION"
     if not properties.keys().isdisjoint(_DELAYS):
@@ -93,8 +96,8 @@ def _is_number(text: str) -> bool:
     return text.isdecimal() and len(text) <= 18
 
 
-def _set_time(stamp: Timestamp, time_ms: int) -> None:
-    stamp.seconds, stamp.nanos = divmod(min(max(time_ms, 0), _TIME_MS_MAX) * 10**6, 10**9)
+def _set_time(timestamp: Timestamp, time_ms: int) -> None:
+    timestamp.seconds, timestamp.nanos = divmod(min(max(time_ms, 0), _TIME_MS_MAX) * 10**6, 10**9)
 
 
 _host: Final = lru_cache(maxsize=1024)(unpack_host)

@@ -1,6 +1,7 @@
-"""What the proxy knows of topics, consumer groups and the settings of brokers.
+"""The proxy's cached metadata about topics, consumer groups and broker settings.
 
-It asks as a server, so a handler checks its caller's permission first.
+The metadata is requested with the server's credentials, so a handler must check its caller's
+permissions first.
 """
 
 import random
@@ -27,15 +28,15 @@ from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic,
 from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
-STAGGER_S: Final = 0.2  # then the next broker group is asked too; brokers respond from memory
-_OF_GROUPS: Final = ("%RETRY%", "%DLQ%")
+STAGGER_S: Final = 0.2  # the delay before also querying the next broker group
+_GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%")
 
 ValueT = TypeVar("ValueT")
 
 
 @frozen(kw_only=True)
 class BrokerSettings:
-    """Those that the proxy follows."""
+    """The broker settings that affect the proxy's behaviour."""
 
     body_bytes_max: int
     checks_types: bool
@@ -45,19 +46,19 @@ class BrokerSettings:
 
 @frozen(kw_only=True)
 class Topic:
-    """A topic's queues, and the messages that it accepts."""
+    """A topic's queues, and its restrictions on the type and size of messages."""
 
     name: str
     queues: Mapping[str, QueueData]
-    """By broker group, sorted."""
+    """The queues, keyed and sorted by broker group."""
     exists: bool
-    """False if the first send will create it."""
+    """False if the topic does not exist yet and the first send will create it."""
     message_type: str
     body_bytes_max: int
     turns: Iterator[int]
-    """Counts sends, which go to the queues in turn."""
+    """A counter that distributes sends over the queues in round-robin order."""
     writable: tuple[tuple[str, int], ...] = field(init=False)
-    """Broker group and queue id."""
+    """The broker group and queue id of each writable queue."""
 
     @writable.default
     def _writable(self) -> tuple[tuple[str, int], ...]:
@@ -69,7 +70,10 @@ class Topic:
         )
 
     def check_type(self, actual: str) -> None:
-        """**Raises** ProxyError."""
+        """Check a message type.
+
+        **Raises** ProxyError if the topic does not accept messages of that type.
+        """
         if self.message_type not in (MIXED, actual):
             raise ProxyError(
                 pb.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
@@ -79,7 +83,10 @@ class Topic:
 
 
 class Metadata:
-    """Answers from a `Cache`; `current_*` asks the servers. All methods **raise** ProxyError."""
+    """Provides metadata from a `Cache`. The `current_*` methods query the servers first.
+
+    All methods raise ProxyError if the metadata cannot be loaded.
+    """
 
     def __init__(self, nursery: trio.Nursery, name_servers: NameServers, brokers: Brokers) -> None:
         self._name_servers = name_servers
@@ -96,22 +103,25 @@ class Metadata:
         return await self._topics.current(name)
 
     async def group(self, name: str, broker: str | None = None) -> GroupConfig:
-        """As this broker group has it, or the first that does; else the defaults."""
+        """Return a consumer group's settings, or the defaults if the group does not exist.
+
+        If `broker` is omitted, use the first broker group that has the consumer group.
+        """
         return await self._groups.get((name, broker))
 
     async def current_group(self, name: str, broker: str | None = None) -> GroupConfig:
         return await self._groups.current((name, broker))
 
     async def group_of_consumer(self, name: str, topics: Collection[str]) -> GroupConfig:
-        """The group of a consumer that starts. If the group does not exist and all these topics are
-        FIFO topics, it is created to consume in order.
+        """Return the group settings for a consumer that is starting.
 
-        That must happen before the consumer gets its settings, because a push consumer chooses
-        only once whether it handles messages one after another.
+        If the consumer group does not exist and all the topics are FIFO topics, create it as an
+        ordered group. This must happen before the consumer receives its settings, because a push
+        consumer decides only once whether to process messages sequentially.
         """
-        known = await self.current_group(name)
-        if known != GroupConfig(group_name=name) or await self._find_group(name, None) is not None:
-            return known
+        config = await self.current_group(name)
+        if config != GroupConfig(group_name=name) or await self._find_group(name, None) is not None:
+            return config
         for broker in await self._brokers_of_fifo_topics(topics):
             if (await self._settings.get(broker)).creates_groups:
                 body = encode_body(GroupConfig(group_name=name, consume_message_orderly=True))
@@ -120,7 +130,7 @@ class Metadata:
         return await self.current_group(name)
 
     async def _brokers_of_fifo_topics(self, names: Collection[str]) -> list[str]:
-        """The broker groups of these topics; none unless all of them are FIFO topics."""
+        """Return the broker groups of the topics if all are FIFO topics, or else an empty list."""
         brokers: set[str] = set()
         for name in names:
             try:
@@ -132,37 +142,48 @@ class Metadata:
             if topic.message_type != "FIFO":
                 return []
             brokers.update(topic.queues)
-        return self._led(sorted(brokers))
+        return self._prefer_with_leader(sorted(brokers))
 
     async def body_bytes_max(self) -> int:
-        """The largest body that a broker group takes."""
-        names = self._led(await self._name_servers.group_names())
+        """Return the largest message body size that any broker group accepts."""
+        names = self._prefer_with_leader(await self._name_servers.group_names())
         return max([(await self._settings.get(name)).body_bytes_max for name in names])
 
-    def _led(self, brokers: list[str]) -> list[str]:
-        """Those with a leader, if there are any: a group that is down must not delay the others."""
+    def _prefer_with_leader(self, brokers: list[str]) -> list[str]:
+        """Return the broker groups that have a leader, or all of them if none has.
+
+        This keeps an unavailable group from delaying the others.
+        """
         return list(filter(self._brokers.has_leader, brokers)) or brokers
 
     async def _load_topic(self, name: str) -> Topic:
-        known = self._topics.known(name)
+        cached = self._topics.known(name)
         queues = await self._queues(name)
-        if not queues and known and known.exists:  # the name server may have restarted
-            queues = known.queues
-        found = await _first_found(self._led(list(queues)), partial(self._topic_config, name))
+        if not queues and cached and cached.exists:  # The name server may have restarted.
+            queues = cached.queues
+        found = await _first_found(
+            self._prefer_with_leader(list(queues)), partial(self._topic_config, name)
+        )
         if found:
             broker, config = found
         else:
-            broker, data = await self._first_queues(name)
+            broker, data = await self._initial_queues(name)
             queues, config = {broker: data}, None
         settings = await self._settings.get(broker)
-        untyped = "NORMAL" if settings.checks_types and not name.startswith(_OF_GROUPS) else MIXED
+        default_type = (
+            "NORMAL"
+            if settings.checks_types and not name.startswith(_GROUP_TOPIC_PREFIXES)
+            else MIXED
+        )
         return Topic(
             name=name,
             queues=queues,
             exists=config is not None,
-            message_type=config.attributes.get("message.type", untyped) if config else untyped,
+            message_type=config.attributes.get("message.type", default_type)
+            if config
+            else default_type,
             body_bytes_max=settings.body_bytes_max,
-            turns=known.turns if known else count(random.randrange(1024)),
+            turns=cached.turns if cached else count(random.randrange(1024)),
         )
 
     async def _queues(self, topic: str) -> Mapping[str, QueueData]:
@@ -170,10 +191,15 @@ class Metadata:
         queues = {data.broker_name: data for data in route.queue_datas} if route else {}
         return dict(sorted(queues.items()))
 
-    async def _first_queues(self, topic: str) -> tuple[str, QueueData]:
-        """The queues that the first send creates. They are of one broker group, so that a message
-        group keeps its queue when the real route appears."""
-        templates = {} if topic.startswith(_OF_GROUPS) else await self._queues(DEFAULT_TOPIC)
+    async def _initial_queues(self, topic: str) -> tuple[str, QueueData]:
+        """Return the queues that the first send to a new topic will create.
+
+        They are all in one broker group, so a message group keeps its queue when the real route
+        appears.
+        """
+        templates = (
+            {} if topic.startswith(_GROUP_TOPIC_PREFIXES) else await self._queues(DEFAULT_TOPIC)
+        )
         for broker, data in templates.items():
             if data.perm & PERM_WRITE and (await self._settings.get(broker)).creates_topics:
                 queues = min(data.write_queue_nums, DEFAULT_TOPIC_QUEUES)
@@ -192,8 +218,10 @@ class Metadata:
     async def _load_group(self, key: tuple[str, str | None]) -> GroupConfig:
         return await self._find_group(*key) or GroupConfig(group_name=key[0])
 
-    async def _find_group(self, name: str, named: str | None) -> GroupConfig | None:
-        brokers = [named] if named else self._led(await self._name_servers.group_names())
+    async def _find_group(self, name: str, broker: str | None) -> GroupConfig | None:
+        brokers = (
+            [broker] if broker else self._prefer_with_leader(await self._name_servers.group_names())
+        )
         found = await _first_found(brokers, partial(self._group_config, name))
         return found[1] if found else None
 
@@ -216,15 +244,16 @@ class Metadata:
 async def _first_found(
     brokers: list[str], find: Callable[[str], Awaitable[ValueT | None]]
 ) -> tuple[str, ValueT] | None:
-    """The first broker group that has a value, and that value. The groups are asked in order, but a
-    slow one delays the next by `STAGGER_S` at most.
+    """Return the first broker group that has a value, together with that value.
 
-    **Raises** ProxyError if there is no value and a broker group has failed.
+    The groups are queried in order, but a slow group delays the next by at most `STAGGER_S`.
+
+    **Raises** ProxyError if no value was found and a broker group failed.
     """
     found: list[tuple[str, ValueT]] = []
     errors: list[ProxyError] = []
 
-    async def ask(broker: str, done: trio.Event) -> None:
+    async def query(broker: str, done: trio.Event) -> None:
         try:
             if (value := await find(broker)) is not None:
                 found.append((broker, value))
@@ -236,7 +265,7 @@ async def _first_found(
     async with trio.open_nursery() as nursery:
         for broker in brokers:
             done = trio.Event()
-            nursery.start_soon(ask, broker, done)
+            nursery.start_soon(query, broker, done)
             with trio.move_on_after(STAGGER_S):
                 await done.wait()
     if errors and not found:

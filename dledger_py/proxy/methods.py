@@ -1,4 +1,4 @@
-"""The shapes of calls: each decodes its request, and runs a handler."""
+"""Adapters for unary and streaming methods, which decode a request and call its handler."""
 
 from collections.abc import Awaitable, Callable
 from typing import Generic, Protocol, TypeVar
@@ -13,19 +13,23 @@ RequestT = TypeVar("RequestT", bound=Message)
 
 
 class Method(Protocol):
-    """One method of the service."""
+    """A method of the gRPC service."""
 
     @property
     def response(self) -> Callable[..., Message]:
-        """The class of its answers, which have a `status`."""
+        """The class of the method's responses, which has a `status` field."""
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
-        """**Raises** ProxyError, which becomes the last answer; GrpcError."""
+        """Handle one call.
+
+        **Raises** ProxyError to send a final response with an error status, or GrpcError to fail
+        the call.
+        """
 
 
 @frozen
 class Unary(Generic[RequestT]):
-    """One request, and the answer that the handler returns."""
+    """A method with one request, whose handler returns the response."""
 
     request: type[RequestT]
     response: type[Message]
@@ -38,7 +42,7 @@ class Unary(Generic[RequestT]):
 
 @frozen
 class Streaming(Generic[RequestT]):
-    """One request, and the answers that the handler sends."""
+    """A method with one request, whose handler streams the responses."""
 
     request: type[RequestT]
     response: type[Message]
@@ -49,10 +53,15 @@ class Streaming(Generic[RequestT]):
 
 
 def decode(kind: type[RequestT], data: bytes | None) -> RequestT:
-    """**Raises** GrpcError."""
+    """Parse a request message.
+
+    **Raises** GrpcError if the request is missing or malformed.
+    """
     if data is None:
-        raise GrpcError(GrpcStatus.INTERNAL, "the call has no request")
+        raise GrpcError(GrpcStatus.INTERNAL, "the call has no request message")
     try:
         return kind.FromString(data)
     except DecodeError:
-        raise GrpcError(GrpcStatus.INTERNAL, f"the request is no {kind.__name__}") from None
+        raise GrpcError(
+            GrpcStatus.INTERNAL, f"the request is not a valid {kind.__name__}"
+        ) from None

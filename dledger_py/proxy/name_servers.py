@@ -1,4 +1,4 @@
-"""Asks name servers for routes, and for the members of all broker groups."""
+"""Queries the name servers for routes and for the members of all broker groups."""
 
 from collections.abc import Sequence
 from typing import Any, Final, TypeVar
@@ -18,14 +18,14 @@ from dledger_py.remoting.wire.schema import Request
 
 log = structlog.get_logger()
 
-ANSWER_S: Final = 1.0  # a name server answers from memory
-UNLISTED_S: Final = 10.0  # a group is kept so long: a name server that has restarted knows none
+ANSWER_S: Final = 1.0  # A name server responds from memory.
+UNLISTED_S: Final = 10.0  # An unlisted group is kept this long, in case the name server restarted.
 
 BodyT = TypeVar("BodyT")
 
 
 class NameServers:
-    """One is asked as long as it answers; then the next."""
+    """Uses one name server until it stops responding, and then switches to the next."""
 
     def __init__(self, addresses: Sequence[str], connections: Connections) -> None:
         self.groups: dict[str, BrokerGroup] = {}
@@ -35,22 +35,28 @@ class NameServers:
         self._failing = False
 
     async def refresh(self) -> None:
-        """**Raises** Transient."""
-        cluster = await self._ask(GetClusterInfo(), ClusterInfo) or ClusterInfo()
+        """Reload the members of all broker groups.
+
+        **Raises** Transient if no name server responds.
+        """
+        cluster = await self._query(GetClusterInfo(), ClusterInfo) or ClusterInfo()
         now = trio.current_time()
         for name, data in cluster.broker_addr_table.items():
-            if data.members:  # not the stable address: the proxy follows the leader by itself
+            if data.members:  # The proxy tracks the leader itself, so it ignores stable addresses.
                 self.groups[name] = BrokerGroup(name, data.members)
                 self._listed_at[name] = now
         for name, listed_at in list(self._listed_at.items()):
             if listed_at < now - UNLISTED_S:
                 del self.groups[name], self._listed_at[name]
-            elif listed_at < now:  # no member is known to lead
+            elif listed_at < now:  # The leader is unknown.
                 members = dict(enumerate(self.groups[name].addresses, start=1))
                 self.groups[name] = BrokerGroup(name, members)
 
     async def group_names(self) -> list[str]:
-        """Sorted; at least one. **Raises** Transient."""
+        """Return the sorted names of all broker groups.
+
+        **Raises** Transient if there are none, or no name server responds.
+        """
         if not self.groups:
             await self.refresh()
         if not self.groups:
@@ -58,10 +64,13 @@ class NameServers:
         return sorted(self.groups)
 
     async def route(self, topic: str) -> TopicRoute | None:
-        """None for an unknown topic. **Raises** Transient."""
-        return await self._ask(GetRoute(topic=topic, accept_standard_json_only=True), TopicRoute)
+        """Return a topic's route, or None if the topic is unknown.
 
-    async def _ask(self, request: Request[Any], kind: type[BodyT]) -> BodyT | None:
+        **Raises** Transient if no name server responds.
+        """
+        return await self._query(GetRoute(topic=topic, accept_standard_json_only=True), TopicRoute)
+
+    async def _query(self, request: Request[Any], kind: type[BodyT]) -> BodyT | None:
         reason = "none is configured"
         for address in tuple(self._addresses):
             try:
@@ -78,4 +87,4 @@ class NameServers:
         if not self._failing:
             self._failing = True
             log.warning("proxy.name_servers_failed", reason=reason)
-        raise Transient(f"no name server answered the proxy: {reason}")
+        raise Transient(f"no name server responded to the proxy: {reason}")

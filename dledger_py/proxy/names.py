@@ -1,4 +1,4 @@
-"""Checks the names of topics and groups. Source: RocketMQ's GrpcValidator.java, Validators.java."""
+"""Validates topic and group names. Source: RocketMQ's GrpcValidator.java, Validators.java."""
 
 import re
 from typing import Final
@@ -29,7 +29,10 @@ _SYSTEM_TOPICS: Final = frozenset(
 
 
 def check_topic(name: str) -> None:
-    """**Raises** ProxyError."""
+    """Validate a topic name.
+
+    **Raises** ProxyError if the name is invalid or belongs to a system topic.
+    """
     if not name.strip():
         reason = "The specified topic is blank"
     elif len(name) > TOPIC_CHARS_MAX:
@@ -44,7 +47,10 @@ def check_topic(name: str) -> None:
 
 
 def check_group(name: str) -> None:
-    """**Raises** ProxyError."""
+    """Validate a consumer group name.
+
+    **Raises** ProxyError if the name is invalid or belongs to a system group.
+    """
     if not name.strip():
         reason = "the specified group is blank"
     elif len(name) > GROUP_CHARS_MAX:

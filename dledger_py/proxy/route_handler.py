@@ -1,7 +1,8 @@
-"""QueryRoute.
+"""Handles QueryRoute.
 
-Every queue has the endpoints that the client asked with, and broker id 0. So a route does not
-change with the leader, and a client that names several proxies keeps all of them.
+Every queue in the response has broker id 0 and the endpoints that the client sent in its request. A
+route therefore does not change when the leader changes, and a client that is configured with
+several proxies keeps using all of them.
 
 Source: RocketMQ's RouteActivity.java.
 """
@@ -20,7 +21,7 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
-ECHOED_BYTES_MAX: Final = 4096  # an answer repeats them for each queue
+ECHOED_BYTES_MAX: Final = 4096  # The response repeats the topic and endpoints for each queue.
 
 _ACCEPTED: Final = {
     "NORMAL": [pb.NORMAL],
@@ -29,18 +30,23 @@ _ACCEPTED: Final = {
     "TRANSACTION": [pb.TRANSACTION],
     MIXED: [pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION],
 }
-"""Java clients, consumers too, fail to start if a route lists a type that they do not know. Those
-before 5.2 know only these four, and none knows `MESSAGE_TYPE_UNSPECIFIED`."""
+"""The message types to advertise for each topic type. Java clients, including consumers, fail to
+start if a route lists a type that they do not support. Clients before 5.2 support only these four,
+and no client supports `MESSAGE_TYPE_UNSPECIFIED`.
+"""
 
 
 @define(eq=False)
 class RouteHandler:
-    """Tells clients the queues of topics."""
+    """Reports the queues of a topic to clients."""
 
     proxy: ProxyContext
 
     async def query(self, caller: Caller, request: rpc.QueryRouteRequest) -> rpc.QueryRouteResponse:
-        """**Raises** ProxyError."""
+        """Return the route of a topic.
+
+        **Raises** ProxyError if the topic is invalid, unknown or not accessible to the caller.
+        """
         name = caller.topic(request.topic, PUB + SUB)
         check_echoed(request.topic, request.endpoints)
         topic = await self.proxy.metadata.current_topic(name)
@@ -59,7 +65,10 @@ class RouteHandler:
 
 
 def check_echoed(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
-    """**Raises** ProxyError if they are too large to be repeated for each queue."""
+    """Check the size of the request fields that the response repeats for each queue.
+
+    **Raises** ProxyError if they are too large.
+    """
     if topic.ByteSize() + endpoints.ByteSize() > ECHOED_BYTES_MAX:
         raise ProxyError(
             pb.ILLEGAL_ACCESS_POINT, f"topic and endpoints exceed {ECHOED_BYTES_MAX} bytes"
@@ -67,7 +76,7 @@ def check_echoed(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
 
 
 def _permissions(data: QueueData) -> list[pb.Permission]:
-    """By queue id."""
+    """Return the permission of each queue, indexed by queue id."""
     readable = data.read_queue_nums if data.perm & PERM_READ else 0
     writable = data.write_queue_nums if data.perm & PERM_WRITE else 0
     if not (readable or writable):

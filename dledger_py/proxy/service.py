@@ -1,4 +1,4 @@
-"""`apache.rocketmq.v2.MessagingService`: assembles the proxy, and gives each call to its method."""
+"""Builds the `apache.rocketmq.v2.MessagingService`, and dispatches each call to its method."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -32,7 +32,7 @@ PATH: Final = "/apache.rocketmq.v2.MessagingService/"
 
 
 class MessagingService:
-    """A `grpc.calls.Service`; `open_service` makes it."""
+    """The proxy's implementation of `grpc.calls.Service`. Create it with `open_service`."""
 
     def __init__(
         self, proxy: ProxyContext, users: UserTables | None, methods: Mapping[str, Method]
@@ -43,7 +43,7 @@ class MessagingService:
         self._methods = {PATH + name: method for name, method in methods.items()}
 
     async def serve(self, call: GrpcCall) -> None:
-        """Answer one call; its request is read only after the caller is authenticated."""
+        """Handle one call. The request is read only after the caller has been authenticated."""
         method = self._methods.get(call.method)
         if method is None:
             raise GrpcError(GrpcStatus.UNIMPLEMENTED, f"Method not found: {call.method[1:200]}")
@@ -57,7 +57,7 @@ class MessagingService:
 async def open_service(
     name_servers: Sequence[str], *, access: AccessSettings, tls: ClientTls | None
 ) -> AsyncIterator[MessagingService]:
-    """The service for the brokers of these name servers, which need not run yet.
+    """Run the service for the brokers of the given name servers, which need not be running yet.
 
     **Raises** SettingsError if the cluster key cannot be read.
     """
@@ -77,8 +77,8 @@ async def open_service(
         )
         transactions = TransactionHandler(proxy)
         relays = ClientRelays(proxy, names, transactions)
-        registered = Connections(nursery, keys, tls, relays.on_request)
-        nursery.start_soon(SessionRegistrar(proxy.sessions, names, registered).run)
+        registration_connections = Connections(nursery, keys, tls, relays.on_request)
+        nursery.start_soon(SessionRegistrar(proxy.sessions, names, registration_connections).run)
         nursery.start_soon(brokers.run)
         nursery.start_soon(brokers.follow_clocks)
         users = UserTables(access, keys, names, brokers) if keys else None
@@ -89,13 +89,15 @@ async def open_service(
 
 
 def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str, Method]:
-    sending, telemetry = SendMessageHandler(proxy, transactions), Telemetry(proxy)
+    send_handler, telemetry = SendMessageHandler(proxy, transactions), Telemetry(proxy)
     return {
         "QueryRoute": Unary(
             rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query
         ),
-        "SendMessage": Unary(rpc.SendMessageRequest, rpc.SendMessageResponse, sending.send),
-        "RecallMessage": Unary(rpc.RecallMessageRequest, rpc.RecallMessageResponse, sending.recall),
+        "SendMessage": Unary(rpc.SendMessageRequest, rpc.SendMessageResponse, send_handler.send),
+        "RecallMessage": Unary(
+            rpc.RecallMessageRequest, rpc.RecallMessageResponse, send_handler.recall
+        ),
         "EndTransaction": Unary(
             rpc.EndTransactionRequest, rpc.EndTransactionResponse, transactions.end
         ),

@@ -1,4 +1,4 @@
-"""The clients that have a Telemetry stream open. No call needs a session to be served."""
+"""Tracks the clients that have an open Telemetry stream. No call requires a session."""
 
 import time
 from collections.abc import Iterator
@@ -17,11 +17,11 @@ from dledger_py.remoting.commands.heartbeats import ConsumerData
 
 log = structlog.get_logger()
 
-TOPICS_MAX: Final = 1_000  # of one client, as brokers allow
-KEPT_BYTES_MAX: Final = 256 << 20  # for all sessions: some 40,000 usual ones
-REFUSED_MAX: Final = 10_000  # remembered clients of unsupported types; heartbeats renew them
+TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
+KEPT_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
+REFUSED_MAX: Final = 10_000  # the most unsupported clients that are remembered
 _SESSION_BYTES: Final = 2048
-_GROWTH: Final = 30  # bytes of memory for a byte of settings that are all short tags
+_GROWTH: Final = 30  # bytes of memory per byte of settings, if they consist of short tags
 
 _SUPPORTED: Final = frozenset(
     {
@@ -35,45 +35,45 @@ _SUPPORTED: Final = frozenset(
 
 
 class Watcher(Protocol):
-    """Learns what becomes of clients."""
+    """Receives notifications about the lifecycle of clients."""
 
     def heard(self, caller: Caller, /) -> None:
-        """The client has sent a heartbeat."""
+        """Handle a heartbeat from the client."""
 
     def disconnected(self, caller: Caller, /) -> None:
-        """Its Telemetry stream has ended; it may go on without one."""
+        """Handle the end of the client's Telemetry stream. The client may continue without one."""
 
     def terminated(self, caller: Caller, /) -> None:
-        """It has shut down."""
+        """Handle the shutdown of the client."""
 
 
 @define(eq=False)
 class Session:
-    """A Telemetry stream, and the last settings that came on it."""
+    """A Telemetry stream, and the latest settings that were received on it."""
 
     caller: Caller
     call: GrpcCall
     settings: pb.Settings = field(factory=pb.Settings)
     consumer: ConsumerData | None = None
     topics: set[str] = field(factory=set)
-    """Those whose transactions the client is asked about."""
+    """The topics for which the client can receive transaction checks."""
     awaited: dict[str, trio.MemorySendChannel[rpc.TelemetryCommand]] = field(factory=dict)
-    """Where its answers to commands go, by nonce."""
+    """The channels that are waiting for the client's responses to commands, keyed by nonce."""
     size_bytes: int = 0
     opened_s: float = field(factory=time.time)
 
 
 @define(eq=False)
 class Sessions:
-    """One for each client: that of the stream which has carried settings last."""
+    """The current session of each client, which is the stream that last sent settings."""
 
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
-    """Set and replaced at each change."""
+    """An event that is set and replaced whenever the sessions change."""
     _current: dict[tuple[str, str], Session] = field(factory=dict)
     _size_bytes: int = 0
     _refused: dict[tuple[str, str], int] = field(factory=dict)
-    """The types of unsupported clients, least recently heard first."""
+    """The type of each unsupported client, least recently seen first."""
 
     def __iter__(self) -> Iterator[Session]:
         return iter(self._current.values())
@@ -82,10 +82,12 @@ class Sessions:
         return self._current.get(caller.key)
 
     def admit(self, caller: Caller, client_type: int) -> None:
-        """Check the type that a client declares. **Raises** ProxyError if it is not supported.
+        """Check the type that a client declares.
 
-        The refusal is remembered: some clients ignore it, and their receives do not name a type.
-        It is logged too, because some clients do not show its reason.
+        A rejection is remembered, because some clients ignore it and their receive requests do not
+        include the type. It is also logged, because some clients do not display the reason.
+
+        **Raises** ProxyError if the type is not supported.
         """
         if client_type not in _SUPPORTED and caller.key not in self._refused:
             log.warning(
@@ -103,15 +105,21 @@ class Sessions:
             raise _refusal(client_type)
 
     def check_supported(self, caller: Caller) -> None:
-        """**Raises** ProxyError if `admit` has refused this client."""
+        """Check that `admit` has not rejected this client.
+
+        **Raises** ProxyError if it has.
+        """
         if caller.key in self._refused:
             raise _refusal(self._refused[caller.key])
 
     def put(self, session: Session, settings: pb.Settings) -> None:
-        """Record new settings; `close` must follow. **Raises** ProxyError."""
+        """Store a session's new settings. The caller must call `close` when the stream ends.
+
+        **Raises** ProxyError if the memory limit for sessions would be exceeded.
+        """
         growth = _SESSION_BYTES + _GROWTH * settings.ByteSize() - session.size_bytes
         if self._size_bytes + growth > KEPT_BYTES_MAX:
-            raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has no room for more clients")
+            raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has reached its limit of clients")
         self._size_bytes += growth
         session.size_bytes += growth
         session.settings = settings
@@ -119,7 +127,7 @@ class Sessions:
         self._announce()
 
     def add_topic(self, caller: Caller, topic: str) -> None:
-        """The client begins a transaction; its settings may name the topic only minutes later."""
+        """Add the topic of a new transaction, which the settings may list only minutes later."""
         session = self.get(caller)
         if session is None or not session.settings.HasField("publishing"):
             return
@@ -128,7 +136,7 @@ class Sessions:
             self._announce()
 
     def close(self, session: Session) -> None:
-        """The stream has ended."""
+        """Remove a session whose stream has ended."""
         self._size_bytes -= session.size_bytes
         if self.get(session.caller) is session:
             del self._current[session.caller.key]
@@ -152,5 +160,6 @@ def _refusal(client_type: int) -> ProxyError:
         return LiteUnsupported()
     return ProxyError(
         pb.UNRECOGNIZED_CLIENT_TYPE,
-        f"client type {client_type} is unknown; use a producer, a push or a simple consumer",
+        f"client type {client_type} is unknown; use a producer, a push consumer or a simple "
+        "consumer",
     )

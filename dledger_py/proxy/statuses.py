@@ -1,4 +1,4 @@
-"""The status inside an answer. The gRPC status of a refused call stays OK.
+"""The RocketMQ status inside a response. The gRPC status stays OK even if the call is refused.
 
 Source: RocketMQ's ResponseBuilder.java.
 """
@@ -28,7 +28,7 @@ _CODES: Final[dict[int, pb.Code]] = {
 
 
 class ProxyError(Exception):
-    """Refused: the call is answered with this status."""
+    """Refused: the response to the call carries this status."""
 
     def __init__(self, code: pb.Code, message: str, broker_code: int | None = None) -> None:
         super().__init__(message)
@@ -41,14 +41,14 @@ class ProxyError(Exception):
 
 
 class Transient(ProxyError):
-    """Indefinite: a server did not answer or had no leader; another attempt may succeed."""
+    """Indefinite: a server did not respond or had no leader. A retry may succeed."""
 
     def __init__(self, message: str) -> None:
         super().__init__(pb.PROXY_TIMEOUT, message)
 
 
 class LiteUnsupported(ProxyError):
-    """Refused: the call or the client needs lite topics."""
+    """Refused: the call or the client requires lite topics, which are not supported."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -57,16 +57,16 @@ class LiteUnsupported(ProxyError):
         )
 
 
-def error_of(answer: Frame) -> ProxyError:
-    """What a broker's refusal means for a gRPC client."""
-    code = _CODES.get(answer.code, pb.INTERNAL_SERVER_ERROR)
-    if is_denial(answer.code, answer.remark):
+def error_of(response: Frame) -> ProxyError:
+    """Convert a broker's error response to the error for a gRPC client."""
+    code = _CODES.get(response.code, pb.INTERNAL_SERVER_ERROR)
+    if is_denial(response.code, response.remark):
         code = pb.UNAUTHORIZED
-    return ProxyError(code, answer.remark or str(answer.code), answer.code)
+    return ProxyError(code, response.remark or str(response.code), response.code)
 
 
 def common_status(statuses: Iterable[pb.Status]) -> pb.Status:
-    """The status of an answer with several entries."""
+    """Return the overall status of a response that has several entries."""
     codes = {status.code for status in statuses}
     code = codes.pop() if len(codes) == 1 else pb.MULTIPLE_RESULTS
     return pb.Status(code=code, message=pb.Code.Name(code))

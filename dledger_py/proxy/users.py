@@ -1,7 +1,8 @@
-"""The users of all broker groups, and what they may do.
+"""Keeps a copy of the users and permissions of every broker group.
 
-Invariants: the proxy enforces access control if its settings or any broker group do, so a proxy
-with the cluster key and a laxer mode opens nothing. It serves no call before it knows which.
+Invariants: the proxy enforces access control if its own settings or any broker group require it. A
+proxy that has the cluster key and a more lenient mode therefore cannot be used to bypass access
+control. The proxy serves no calls until it knows whether to enforce access control.
 """
 
 import time
@@ -27,7 +28,7 @@ from dledger_py.remoting.commands.access import GetUserTable, UserTableReply
 log = structlog.get_logger()
 
 REFRESH_S: Final = 1.0
-LOAD_S: Final = 2.5  # a call waits so long for the first users; clients allow it 3 s
+LOAD_S: Final = 2.5  # how long a call waits for the initial load, within the clients' 3 s timeout
 
 
 @frozen
@@ -37,7 +38,7 @@ class _Table:
 
 
 class UserTables:
-    """A copy of each broker group's users."""
+    """The proxy's copy of each broker group's users."""
 
     def __init__(
         self,
@@ -57,13 +58,13 @@ class UserTables:
         self._loaded = trio.Event()
 
     def find(self, name: str, broker: str | None = None) -> Iterator[Account]:
-        """The user's account in this broker group, or in each."""
+        """Yield the user's account in the given broker group, or in every broker group."""
         for group, table in self._tables.items():
             if broker in (None, group):
                 yield from table.accounts.find(name)
 
     def is_open(self, broker: str) -> bool:
-        """Whether the broker group is known to serve every client."""
+        """Check whether the broker group is known to serve all clients without access control."""
         return not self.enforces and broker in self._tables
 
     def log_refusal(self, user: str, source: str, reason: str) -> None:
@@ -73,21 +74,29 @@ class UserTables:
             )
 
     async def wait_loaded(self) -> None:
-        """**Raises** Transient."""
+        """Wait until the users have been loaded for the first time.
+
+        **Raises** Transient if that takes longer than `LOAD_S`.
+        """
         if not self._loaded.is_set():
             with trio.move_on_after(LOAD_S):
                 return await self._loaded.wait()
             raise Transient("the proxy is still loading the users and their policies")
 
     async def run(self) -> None:
-        """Keep the copies current."""
+        """Keep the copies up to date until cancelled."""
         while True:
             with suppress(Transient):
                 await self.refresh()
             await trio.sleep(REFRESH_S)
 
     async def refresh(self) -> None:
-        """A group that does not answer keeps its users while it is listed. **Raises** Transient."""
+        """Reload the users of all broker groups.
+
+        A group that does not respond keeps its cached users as long as the name server lists it.
+
+        **Raises** Transient if the broker groups cannot be listed.
+        """
         names = await self._name_servers.group_names()
         async with trio.open_nursery() as nursery:
             for name in names:
@@ -99,8 +108,8 @@ class UserTables:
             self._loaded.set()
 
     async def _load(self, broker: str) -> None:
-        known = self._tables.get(broker)
-        request = GetUserTable(digest=known.header.digest if known else "")
+        cached = self._tables.get(broker)
+        request = GetUserTable(digest=cached.header.digest if cached else "")
         try:
             reply = await self._brokers.call(self._brokers.as_server(), broker, request)
         except ProxyError as error:
@@ -110,10 +119,10 @@ class UserTables:
             return
         self._failing.discard(broker)
         header = reply.header
-        if known and header.version < known.header.version and not header.leads:
-            return  # a follower that lags would bring deleted users back
-        if known and header.digest == known.header.digest:
-            accounts = known.accounts
+        if cached and header.version < cached.header.version and not header.leads:
+            return  # A lagging follower would bring back deleted users.
+        if cached and header.digest == cached.header.digest:
+            accounts = cached.accounts
         else:
             accounts = Accounts(Users(), header.cluster_name, self.keys)
             for user in msgspec.json.decode(reply.body, type=list[User]):

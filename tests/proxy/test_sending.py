@@ -89,7 +89,10 @@ async def test_a_request_with_an_illegal_message_stores_nothing(site):
     assert pb.MESSAGE_CORRUPTED == (await client.send()).status.code
     assert pb.BAD_REQUEST == (await client.send(*[message()] * (MESSAGES_MAX + 1))).status.code
     assert pb.CLIENT_ID_REQUIRED == (await site.client("").send(message())).status.code
-    for name, text in (("SendMessage", "is no SendMessageRequest"), ("Other", "Method not found")):
+    for name, text in (
+        ("SendMessage", "is not a valid SendMessageRequest"),
+        ("Other", "Method not found"),
+    ):
         with pytest.raises(GrpcError, match=text):
             await client.stream(b"\xff", name=name)
     assert [] == await site.stored()

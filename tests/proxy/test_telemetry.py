@@ -60,7 +60,7 @@ async def test_a_heartbeat_needs_neither_settings_nor_a_name_server(nursery, res
     async with open_service(down, access=AccessSettings(), tls=None) as service:
         client = Client(nursery, service, {"x-mq-client-id": "python"}, ("127.0.0.1", 4711))
         assert OK == (await client.call(rpc.HeartbeatRequest(group={"name": "shop"}))).status
-        assert "no name server answered" in (await client.route()).status.message
+        assert "no name server responded" in (await client.route()).status.message
 
 
 async def test_operators_see_and_ask_a_consumer_until_it_leaves(site):
@@ -93,7 +93,7 @@ async def test_operators_see_and_ask_a_consumer_until_it_leaves(site):
     assert "main.go:7" == (await ask(GetConsumerRunningInfo(jstack_enable=True, **named)))["jstack"]
     directly = ConsumeDirectly(msg_id=(await site.stored())[0].offset_message_id, **named)
     assert "CR_LATER" == (await ask(directly))["consumeResult"]
-    with pytest.raises(ResponseError, match="answered 50100"):
+    with pytest.raises(ResponseError, match="responded with 50100"):
         await ask(directly)
     await client.call(rpc.NotifyClientTerminationRequest())
     await site.group.wait_until(lambda: not table.consumer_group("shop"))

@@ -1,1 +1,1 @@
-"""Connected clients: Telemetry, their registration with brokers, and requests to them."""
+"""Manages connected clients: their Telemetry streams, broker registration and relayed requests."""

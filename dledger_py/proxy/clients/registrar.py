@@ -1,10 +1,13 @@
-"""Registers the proxy's sessions with every broker, by heartbeats in their clients' names.
+"""Registers the proxy's sessions with every broker, by sending heartbeats on behalf of the clients.
 
-So operators see gRPC clients, and brokers send the proxy what they have for them (`relays`).
+This makes gRPC clients visible to operators, and lets brokers send requests for those clients to
+the proxy (see `relays`).
 
 Invariants:
-- The heartbeats are signed as a server, so they name only what the client may do in that group.
-- No message is popped on these connections: brokers would give all back when one consumer leaves.
+- The heartbeats are signed as a server, so they list only the memberships that the client is
+  authorised for in that broker group.
+- These connections are never used for pops. Otherwise, a broker would release all the popped
+  messages when one consumer left.
 """
 
 from contextlib import suppress
@@ -31,9 +34,11 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.wire.codes import OUR_VERSION, LanguageCode, RequestCode
 from dledger_py.remoting.wire.frame import Frame
 
-HEARTBEAT_S: Final = 30.0  # as RocketMQ's clients
-LOOK_S: Final = 1.0  # for new members, lost connections and changed permissions
-GATHER_S: Final = 0.05  # changes of sessions are sent together
+HEARTBEAT_S: Final = 30.0  # the same as in RocketMQ's clients
+CHECK_INTERVAL_S: Final = (
+    1.0  # the interval for detecting new members, lost connections and new permissions
+)
+BATCH_DELAY_S: Final = 0.05  # the delay for batching session changes
 
 
 class _Membership(NamedTuple):
@@ -47,7 +52,7 @@ _Memberships = dict[_Membership, tuple[Caller, ConsumerData | None]]
 
 @define(eq=False)
 class SessionRegistrar:
-    """Has a task for each broker, so that a slow one delays no other."""
+    """Registers sessions using one task per broker, so a slow broker does not delay the others."""
 
     _sessions: Sessions
     _name_servers: NameServers
@@ -68,36 +73,39 @@ class SessionRegistrar:
         return {(group.name, address) for group in groups for address in group.addresses}
 
     async def _serve(self, broker: str, address: str) -> None:
-        """Until the connection ends, upon which the broker forgets its clients."""
+        """Keep one broker up to date until the connection closes, which unregisters the clients."""
         with suppress(ClientError):
             connection = await self._connections.get(address)
-            told: _Memberships = {}
-            due = 0.0
+            registered: _Memberships = {}
+            heartbeat_at = 0.0
             while not connection.closed:
-                changed, wanted = self._sessions.changed, self._memberships(broker)
-                for gone in told.keys() - wanted.keys():
-                    await connection.call(UnregisterClient(**gone._asdict()))
-                if trio.current_time() >= due:
-                    told, due = {}, trio.current_time() + HEARTBEAT_S
-                for membership, details in wanted.items():
-                    if told.get(membership) != details:
-                        await self._beat(connection, membership, *details)
-                told = wanted
+                changed, current = self._sessions.changed, self._memberships(broker)
+                for removed in registered.keys() - current.keys():
+                    await connection.call(UnregisterClient(**removed._asdict()))
+                if trio.current_time() >= heartbeat_at:
+                    registered, heartbeat_at = {}, trio.current_time() + HEARTBEAT_S
+                for membership, details in current.items():
+                    if registered.get(membership) != details:
+                        await self._send_heartbeat(connection, membership, *details)
+                registered = current
                 await _wait_change(changed)
         self._served.remove((broker, address))
 
     def _memberships(self, broker: str) -> _Memberships:
-        found: _Memberships = {}
+        memberships: _Memberships = {}
         for session in self._sessions:
             caller, consumer = session.caller, session.consumer
             if consumer and caller.may(on_group(consumer.group_name, SUB), broker):
-                found[_Membership(caller.client_id, None, consumer.group_name)] = caller, consumer
+                memberships[_Membership(caller.client_id, None, consumer.group_name)] = (
+                    caller,
+                    consumer,
+                )
             for topic in session.topics:
                 if caller.may(on_topic(topic, PUB), broker):
-                    found[_Membership(caller.client_id, topic, None)] = caller, None
-        return found
+                    memberships[_Membership(caller.client_id, topic, None)] = caller, None
+        return memberships
 
-    async def _beat(
+    async def _send_heartbeat(
         self,
         connection: Connection,
         membership: _Membership,
@@ -126,6 +134,6 @@ class SessionRegistrar:
 
 
 async def _wait_change(changed: trio.Event) -> None:
-    with trio.move_on_after(LOOK_S):
+    with trio.move_on_after(CHECK_INTERVAL_S):
         await changed.wait()
-        await trio.sleep(GATHER_S)
+        await trio.sleep(BATCH_DELAY_S)

@@ -1,7 +1,7 @@
-"""Passes a broker's requests on to clients: transaction checks, stack traces and verifications.
+"""Relays brokers' requests to gRPC clients: transaction checks, stack traces and verifications.
 
-Invariants: a client gets only what the asking broker group allows it at this moment, and only the
-stream that was asked can answer.
+Invariants: a client receives only what the requesting broker group currently permits it to see.
+Only the stream that received a request can respond to it.
 
 Source: RocketMQ's GrpcClientChannel.java, ClientActivity.java.
 """
@@ -37,9 +37,9 @@ from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import decode_record
 
-ANSWER_S: Final = 5.0  # RocketMQ's
-IN_HAND_BYTES_MAX: Final = 64 << 20  # of requests under way
-STACK_CHARS_MAX: Final = 2 << 20  # escaped as JSON, they still fit a frame
+ANSWER_S: Final = 5.0  # the same timeout as in RocketMQ
+IN_HAND_BYTES_MAX: Final = 64 << 20  # the total size of the requests in progress
+STACK_CHARS_MAX: Final = 2 << 20  # This still fits in a frame after JSON escaping.
 _TASK_BYTES: Final = 8192
 
 _RESULTS: Final = {
@@ -51,37 +51,37 @@ _RESULTS: Final = {
 
 @define(eq=False)
 class ClientRelays:
-    """Codes 39, 307 and 309."""
+    """Relays `CheckTransactionState`, `GetConsumerRunningInfo` and `ConsumeDirectly` requests."""
 
     proxy: ProxyContext
     name_servers: NameServers
     transactions: TransactionHandler
-    _in_hand_bytes: int = field(default=0, init=False)
+    _in_progress_bytes: int = field(default=0, init=False)
 
     def on_request(self, connection: Connection, frame: Frame) -> None:
         if frame.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
             return
-        if self._in_hand_bytes > IN_HAND_BYTES_MAX:
+        if self._in_progress_bytes > IN_HAND_BYTES_MAX:
             connection.answer_nowait(frame, ResponseCode.SYSTEM_BUSY, remark="the proxy is busy")
             return
-        self._in_hand_bytes += frame.size + _TASK_BYTES
+        self._in_progress_bytes += frame.size + _TASK_BYTES
         self.proxy.nursery.start_soon(self._relay, connection, frame)
 
     async def _relay(self, connection: Connection, frame: Frame) -> None:
         groups = self.name_servers.groups.values()
-        broker = next((each.name for each in groups if connection.address in each.addresses), "")
+        broker = next((group.name for group in groups if connection.address in group.addresses), "")
         try:
             with trio.move_on_after(ANSWER_S):
-                connection.answer_nowait(frame, body=await self._answer(broker, frame))
+                connection.answer_nowait(frame, body=await self._handle(broker, frame))
                 return
-            raise Refused(f"the gRPC client did not answer within {ANSWER_S:g} s")
+            raise Refused(f"the gRPC client did not respond within {ANSWER_S:g} s")
         except (Refused, GrpcError, schema.Malformed) as error:
             code = error.code if isinstance(error, Refused) else ResponseCode.SYSTEM_ERROR
             connection.answer_nowait(frame, code, remark=str(error))
         finally:
-            self._in_hand_bytes -= frame.size + _TASK_BYTES
+            self._in_progress_bytes -= frame.size + _TASK_BYTES
 
-    async def _answer(self, broker: str, frame: Frame) -> bytes:
+    async def _handle(self, broker: str, frame: Frame) -> bytes:
         match frame.code:
             case RequestCode.CHECK_TRANSACTION_STATE:
                 await self._check(broker, frame)
@@ -124,10 +124,10 @@ class ClientRelays:
         if request.jstack_enable:
             command = rpc.TelemetryCommand()
             nonce = command.print_thread_stack_trace_command.nonce = secrets.token_hex(8)
-            answer = await _ask(session, nonce, command)
-            if answer.status.code != pb.OK:
-                raise _refusal(answer.status)
-            stack = answer.thread_stack_trace.thread_stack_trace[:STACK_CHARS_MAX]
+            response = await _send_command(session, nonce, command)
+            if response.status.code != pb.OK:
+                raise _refusal(response.status)
+            stack = response.thread_stack_trace.thread_stack_trace[:STACK_CHARS_MAX]
         assert session.consumer is not None
         return RunningInfo(
             properties={
@@ -148,7 +148,7 @@ class ClientRelays:
         )
         started = trio.current_time()
         command = rpc.TelemetryCommand(verify_message_command=verify)
-        status = (await _ask(session, verify.nonce, command)).status
+        status = (await _send_command(session, verify.nonce, command)).status
         if status.code not in _RESULTS:
             raise _refusal(status)
         return ConsumeResult(
@@ -166,14 +166,16 @@ class ClientRelays:
         raise Refused(f"The Consumer <{group}> <{client_id}> not online")
 
 
-async def _ask(session: Session, nonce: str, command: rpc.TelemetryCommand) -> rpc.TelemetryCommand:
-    session.awaited[nonce], answers = trio.open_memory_channel[rpc.TelemetryCommand](1)
+async def _send_command(
+    session: Session, nonce: str, command: rpc.TelemetryCommand
+) -> rpc.TelemetryCommand:
+    session.awaited[nonce], responses = trio.open_memory_channel[rpc.TelemetryCommand](1)
     try:
         await session.call.send(command.SerializeToString())
-        return await answers.receive()
+        return await responses.receive()
     finally:
         session.awaited.pop(nonce, None)
 
 
 def _refusal(status: pb.Status) -> Refused:
-    return Refused(f"the gRPC client answered {status.code} {status.message[:200]}".rstrip())
+    return Refused(f"the gRPC client responded with {status.code} {status.message[:200]}".rstrip())

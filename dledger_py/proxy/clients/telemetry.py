@@ -1,4 +1,7 @@
-"""Telemetry, Heartbeat and NotifyClientTermination. Source: RocketMQ's ClientActivity.java."""
+"""Handles Telemetry, Heartbeat and NotifyClientTermination.
+
+Source: RocketMQ's ClientActivity.java.
+"""
 
 from typing import Final
 
@@ -18,28 +21,32 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 
 NODE_DELAY_S: Final = 0.1
-"""Node's client never starts if its first settings arrive before the last of its routes."""
+"""The delay before the first settings are sent to a Node.js client. That client never starts if its
+settings arrive before all of its routes.
+"""
 
-SETTINGS_BYTES_MAX: Final = 256 * 1024  # `TOPICS_MAX` of the longest names, with filters
+SETTINGS_BYTES_MAX: Final = 256 * 1024  # This fits `TOPICS_MAX` long topic names with filters.
 
 _SENT_AS_STATUS: Final = frozenset(
     {pb.UNAUTHORIZED, pb.TOO_MANY_REQUESTS, pb.NOT_IMPLEMENTED, pb.UNRECOGNIZED_CLIENT_TYPE}
 )
-"""Node's client fails its start with such a status; after a gRPC error it retries for ever."""
+"""The errors that are sent as a status inside the response. The Node.js client fails at startup on
+such a status, whereas it retries forever after a gRPC error.
+"""
 
 
 @define(eq=False)
 class Telemetry:
-    """The `Method` of the stream, and the handlers of the two calls."""
+    """Implements the Telemetry stream as a `Method`, and handles the two related unary calls."""
 
     proxy: ProxyContext
     response = rpc.TelemetryCommand
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
-        """Answer settings, and take the client's answers to commands."""
+        """Respond to the client's settings, and receive its responses to commands."""
         session = Session(caller, call)
         try:
-            while await self._take_next(session):
+            while await self._handle_next(session):
                 pass
         except ProxyError as error:
             if error.code in _SENT_AS_STATUS:
@@ -55,7 +62,11 @@ class Telemetry:
     async def heartbeat(
         self, caller: Caller, request: rpc.HeartbeatRequest
     ) -> rpc.HeartbeatResponse:
-        """Succeeds without a session too: Python's client opens none after a proxy's restart."""
+        """Record a heartbeat.
+
+        No session is required, because Apache's Python client does not reopen its Telemetry stream
+        after the proxy restarts.
+        """
         if request.group.name:
             caller.group(request.group)
         self.proxy.sessions.admit(caller, request.client_type)
@@ -66,14 +77,14 @@ class Telemetry:
     async def terminate(
         self, caller: Caller, request: rpc.NotifyClientTerminationRequest
     ) -> rpc.NotifyClientTerminationResponse:
-        """Forget the client."""
+        """Remove the session of a client that is shutting down."""
         if request.group.name:
             caller.group(request.group)
         self.proxy.sessions.terminate(caller)
         return rpc.NotifyClientTerminationResponse(status=OK)
 
-    async def _take_next(self, session: Session) -> bool:
-        """False after the client's last command."""
+    async def _handle_next(self, session: Session) -> bool:
+        """Process the client's next command, and return False at the end of the stream."""
         data = await session.call.receive()
         if data is None:
             return False
@@ -81,15 +92,15 @@ class Telemetry:
         kind = command.WhichOneof("command")
         if kind == "settings":
             if len(data) > SETTINGS_BYTES_MAX:
-                raise ProxyError(pb.BAD_REQUEST, f"settings exceed {SETTINGS_BYTES_MAX} bytes")
-            await self._answer_settings(session, command.settings)
-        elif kind:  # of any kind: Node's client answers a verification in the command's field
+                raise ProxyError(pb.BAD_REQUEST, f"the settings exceed {SETTINGS_BYTES_MAX} bytes")
+            await self._handle_settings(session, command.settings)
+        elif kind:  # Accept any kind, since Node.js returns a verification in the request's field.
             nonce = getattr(getattr(command, kind), "nonce", "")
             if waiting := session.awaited.pop(nonce, None):
                 waiting.send_nowait(command)
         return True
 
-    async def _answer_settings(self, session: Session, settings: pb.Settings) -> None:
+    async def _handle_settings(self, session: Session, settings: pb.Settings) -> None:
         caller, metadata = session.caller, self.proxy.metadata
         self.proxy.sessions.admit(caller, settings.client_type)
         is_first = not session.size_bytes
@@ -98,8 +109,8 @@ class Telemetry:
         if settings.HasField("publishing"):
             topics = {caller.topic(topic, PUB) for topic in settings.publishing.topics}
             client_settings.complete_for_producer(settings, await metadata.body_bytes_max())
-            both = session.topics | topics
-            session.topics = both if len(both) <= TOPICS_MAX else topics
+            combined = session.topics | topics
+            session.topics = combined if len(combined) <= TOPICS_MAX else topics
         elif settings.HasField("subscription"):
             consumer = _consumer_of(caller, settings)
             subscribed = [subscription.topic for subscription in consumer.subscription_data_set]
@@ -114,8 +125,8 @@ class Telemetry:
         self.proxy.sessions.put(session, settings)
         if is_first and caller.metadata.get("x-mq-language") in ("HTTP", "NODE_JS"):
             await trio.sleep(NODE_DELAY_S)
-        answer = rpc.TelemetryCommand(status=OK, settings=settings)
-        await session.call.send(answer.SerializeToString())
+        response = rpc.TelemetryCommand(status=OK, settings=settings)
+        await session.call.send(response.SerializeToString())
 
 
 def _consumer_of(caller: Caller, settings: pb.Settings) -> ConsumerData:
@@ -132,6 +143,9 @@ def _consumer_of(caller: Caller, settings: pb.Settings) -> ConsumerData:
 
 
 def _with_version(consumer: ConsumerData, now_ms: int) -> ConsumerData:
-    """Brokers keep the subscription with the highest version, whichever proxy it came from."""
+    """Set each subscription's version to `now_ms`.
+
+    Brokers keep the subscription with the highest version, regardless of which proxy sent it.
+    """
     versioned = (evolve(entry, sub_version=now_ms) for entry in consumer.subscription_data_set)
     return evolve(consumer, subscription_data_set=tuple(versioned))

@@ -1,1 +1,1 @@
-"""The calls of consumers; `methods` lists them."""
+"""Handles the calls that consumers make. The `methods` module lists them."""

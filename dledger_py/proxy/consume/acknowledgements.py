@@ -1,6 +1,6 @@
-"""AckMessage, ChangeInvisibleDuration and ForwardMessageToDeadLetterQueue.
+"""Handles AckMessage, ChangeInvisibleDuration and ForwardMessageToDeadLetterQueue.
 
-Invariant: OK means that the broker group has committed the request.
+Invariant: the status OK means that the broker group has committed the request.
 
 Source: RocketMQ's AckMessageActivity.java, ChangeInvisibleDurationActivity.java,
 ForwardMessageToDLQActivity.java.
@@ -20,18 +20,18 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
 
-ENTRIES_MAX: Final = 1_024  # of one acknowledgement; clients send one
+ENTRIES_MAX: Final = 1_024  # per request, although clients send only one
 
 
 @define(eq=False)
 class AckMessageHandler:
-    """The calls that name messages by receipt handles. All **raise** ProxyError."""
+    """Handles the calls that take receipt handles. Failed calls raise ProxyError."""
 
     brokers: Brokers
     renewals: Renewals
 
     async def ack(self, caller: Caller, request: rpc.AckMessageRequest) -> rpc.AckMessageResponse:
-        """Each entry has a status of its own."""
+        """Acknowledge messages, and report a separate status for each entry."""
         topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
         if not request.entries:
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, "ack message result is empty")
@@ -39,16 +39,16 @@ class AckMessageHandler:
             raise ProxyError(pb.BAD_REQUEST, f"at most {ENTRIES_MAX} entries are allowed")
         results = [
             rpc.AckMessageResultEntry(
-                message_id=each.message_id, receipt_handle=each.receipt_handle, status=OK
+                message_id=entry.message_id, receipt_handle=entry.receipt_handle, status=OK
             )
-            for each in request.entries
+            for entry in request.entries
         ]
-        left = iter(results)
+        remaining = iter(results)
 
         async def work() -> None:
-            for result in left:
+            for result in remaining:
                 try:
-                    receipt = await self._take(caller, group, topic, result.receipt_handle)
+                    receipt = await self._claim_receipt(caller, group, topic, result.receipt_handle)
                     await receipt.check_time(self.brokers)
                     await receipt.ack(self.brokers, caller)
                 except ProxyError as error:
@@ -58,24 +58,27 @@ class AckMessageHandler:
             for _ in results[1:AT_ONCE_MAX]:
                 nursery.start_soon(work)
             await work()
-        status = common_status(each.status for each in results)
+        status = common_status(result.status for result in results)
         return rpc.AckMessageResponse(status=status, entries=results)
 
     async def change(
         self, caller: Caller, request: rpc.ChangeInvisibleDurationRequest
     ) -> rpc.ChangeInvisibleDurationResponse:
-        """Push consumers call it for a message that has failed. With `suspend`, the delivery does
-        not count as an attempt."""
+        """Change a message's invisible time. Push consumers call this when processing fails.
+
+        If `suspend` is set, the delivery does not count as an attempt.
+        """
         try:
             topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
             invisible_ms = checked_invisible_ms(request.invisible_duration, least_ms=0)
-            receipt = await self._take(caller, group, topic, request.receipt_handle)
+            receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
-            # Renewable, as an attempt whose answer was lost may have replaced the handle.
+            # Use the renewable form, since an attempt whose response was lost may have replaced the
+            # handle.
             receipt = await receipt.renewable().change(
                 self.brokers, caller, invisible_ms, suspend=request.suspend
             )
-        except Transient as error:  # a client may adopt the handle of any answer
+        except Transient as error:  # A client may adopt the handle even from an error response.
             return rpc.ChangeInvisibleDurationResponse(
                 status=error.status, receipt_handle=request.receipt_handle
             )
@@ -84,15 +87,17 @@ class AckMessageHandler:
     async def forward(
         self, caller: Caller, request: rpc.ForwardMessageToDeadLetterQueueRequest
     ) -> rpc.ForwardMessageToDeadLetterQueueResponse:
-        """FIFO push consumers call it after their last attempt."""
+        """Dead-letter a message. FIFO push consumers call this after their last attempt."""
         topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
-        receipt = await self._take(caller, group, topic, request.receipt_handle)
+        receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
         await receipt.give_up(self.brokers, caller)
-        status = pb.Status(code=pb.OK, message="0")  # Apache's text: the broker's result code
+        status = pb.Status(code=pb.OK, message="0")  # Apache's proxy sends the broker's code here.
         return rpc.ForwardMessageToDeadLetterQueueResponse(status=status)
 
-    async def _take(self, caller: Caller, group: str, topic: str, text: str) -> ReceiptHandle:
-        """The receipt of a handle; its message is not renewed any more."""
+    async def _claim_receipt(
+        self, caller: Caller, group: str, topic: str, text: str
+    ) -> ReceiptHandle:
+        """Decode a receipt handle, and stop renewing its message."""
         receipt = decode_receipt(text, group=group, topic=topic)
         broker = receipt.handle.broker_name
         if not await self.brokers.exists(broker):

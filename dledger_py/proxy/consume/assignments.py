@@ -1,4 +1,7 @@
-"""QueryAssignment: every push consumer of a group gets all queues, as brokers share out messages.
+"""Handles QueryAssignment.
+
+Every push consumer in a group is assigned all queues, because the brokers distribute the messages
+among the consumers.
 
 Source: RocketMQ's RouteActivity.java.
 """
@@ -20,14 +23,14 @@ from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
 @define(eq=False)
 class QueryAssignmentHandler:
-    """Tells push consumers what to receive from."""
+    """Reports which queues a push consumer should receive from."""
 
     proxy: ProxyContext
 
     async def query(
         self, caller: Caller, request: rpc.QueryAssignmentRequest
     ) -> rpc.QueryAssignmentResponse:
-        """One assignment for each broker group; for a FIFO group, one for each queue."""
+        """Return one assignment per broker group, or one per queue for a FIFO consumer group."""
         self.proxy.sessions.check_supported(caller)
         name, group = caller.topic(request.topic, SUB), caller.group(request.group)
         check_echoed(request.topic, request.endpoints)
@@ -47,7 +50,10 @@ class QueryAssignmentHandler:
 
 
 def readable_queues(topic: Topic) -> dict[str, QueueData]:
-    """By broker group. **Raises** ProxyError if there are none."""
+    """Return the topic's readable queues, keyed by broker group.
+
+    **Raises** ProxyError if there are none.
+    """
     queues = {
         broker: data
         for broker, data in topic.queues.items()

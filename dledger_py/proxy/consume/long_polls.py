@@ -1,9 +1,10 @@
-"""Serves a receive from any of its broker groups, and lets it wait until one has messages.
+"""Implements long polling for ReceiveMessage across all the broker groups of a topic.
 
 Invariants:
-- Brokers hold only notifications, which take nothing, so a cancelled wait costs no delivery.
-- Receives that want the same messages wait in one line. A line has at most one notification in
-  each broker group, however many receives join and leave it.
+- Only notification requests wait on the brokers. They do not pop messages, so a cancelled wait does
+  not cost a delivery attempt.
+- Receives for the same messages share one wait list. A wait list has at most one outstanding
+  notification request per broker group, however many receives join and leave it.
 
 See also: docs/decisions/receives-wait-by-notifications.md.
 """
@@ -30,16 +31,16 @@ from dledger_py.proxy.sessions import Session
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.pop import Notification
 
-HOLD_S: Final = 3.0  # of one request: a member that has gone silent is noticed only after it
-ROUND_S_MIN: Final = 0.05  # notifications ignore filters, so a pop may find nothing after each
-REFUSED_PAUSE_S: Final = 0.25  # between pops while the broker holds no notification
-ROUTE_S: Final = 2.0  # between the checks of a line for broker groups that were added or removed
-ANSWER_S: Final = 0.5  # is left of the deadline after the wait
-REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, assumed for one whose settings are unknown
-SHORTENED_S_MIN: Final = 5.0  # a deadline may cut the wait that a client asks for down to this
+HOLD_S: Final = 3.0  # the wait per request, and so the delay in detecting a silent member
+ROUND_S_MIN: Final = 0.05  # Notifications ignore filters, so every pop may come back empty.
+REFUSED_PAUSE_S: Final = 0.25  # the polling interval if the broker rejects notification requests
+ROUTE_S: Final = 2.0  # the interval for detecting added or removed broker groups
+ANSWER_S: Final = 0.5  # the time that is reserved before the deadline for the response
+REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, used if a client's settings are unknown
+SHORTENED_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
 
 
-class _LineKey(NamedTuple):
+class _WaitListKey(NamedTuple):
     consumer_group: str
     topic: str
     expression: str
@@ -48,17 +49,17 @@ class _LineKey(NamedTuple):
 
 
 @define(eq=False)
-class _Line:
-    """Waiting receives that want the same messages."""
+class _WaitList:
+    """The receives that are waiting for the same messages."""
 
     brokers: Collection[str] = ()
     receives: dict[Receive, None] = field(factory=dict)
-    """In the order of their arrival."""
+    """The waiting receives, in order of arrival."""
     watched: set[str] = field(factory=set)
-    """The broker groups that have a task in `ReceivePolls._watch`."""
+    """The broker groups for which a `ReceivePolls._watch` task is running."""
 
     def next_for(self, broker: str) -> Receive | None:
-        """The first receive that can pop in this broker group immediately, or else the first."""
+        """Return the first receive that can pop from this broker group now, or else the first."""
         fallback = None
         for receive in self.receives:
             if not receive.is_closed:
@@ -70,16 +71,19 @@ class _Line:
 
 @define(eq=False)
 class ReceivePolls:
-    """A `sessions.Watcher`."""
+    """Runs the long polls of all receives. It implements `sessions.Watcher`."""
 
     proxy: ProxyContext
     pops: PopSender
-    _lines: dict[_LineKey, _Line] = field(factory=dict, init=False)
+    _wait_lists: dict[_WaitListKey, _WaitList] = field(factory=dict, init=False)
     _waits: dict[tuple[str, str], set[trio.CancelScope]] = field(factory=dict, init=False)
-    """By client."""
+    """The cancel scopes of the waiting receives, keyed by client."""
 
     async def take(self, poll: Poll) -> ReceivedBatch | None:
-        """Messages of one broker group, or None when the time is over. **Raises** ProxyError."""
+        """Wait for messages from any one broker group, and return None on timeout.
+
+        **Raises** ProxyError if the broker groups reject the receive or none of them responds.
+        """
         receive, scope = Receive(poll), trio.CancelScope()
         waits = self._waits.setdefault(poll.caller.key, set())
         waits.add(scope)
@@ -99,20 +103,20 @@ class ReceivePolls:
                 del self._waits[poll.caller.key]
 
     def heard(self, caller: Caller) -> None:
-        """Waits do not depend on heartbeats."""
+        """Do nothing, because waiting does not depend on heartbeats."""
 
     def disconnected(self, caller: Caller) -> None:
-        """Nor on the Telemetry stream."""
+        """Do nothing, because waiting does not depend on the Telemetry stream."""
 
     def terminated(self, caller: Caller) -> None:
-        """End the client's waits: it would drop their messages."""
+        """Cancel the client's receives, because it would discard their messages."""
         for scope in self._waits.get(caller.key, ()):
             scope.cancel()
 
     async def _serve(self, receive: Receive) -> None:
-        """Pop in each broker group once, and then wherever the line is notified of messages."""
+        """Pop once from each broker group, and then from any group that reports new messages."""
         await self.pops.start(receive)
-        line = None
+        wait_list = None
         try:
             while not receive.batch:
                 await trio.lowlevel.checkpoint_if_cancelled()
@@ -122,56 +126,56 @@ class ReceivePolls:
                 if receive.due:
                     await self.pops.send_next(receive)
                 else:
-                    line = line or self._join(receive)
+                    wait_list = wait_list or self._join(receive)
                     await receive.wait_changed(ends_at)
         finally:
-            if line:
-                del line.receives[receive]
+            if wait_list:
+                del wait_list.receives[receive]
 
-    def _join(self, receive: Receive) -> _Line:
+    def _join(self, receive: Receive) -> _WaitList:
         poll = receive.poll
-        key = _LineKey(
+        key = _WaitListKey(
             consumer_group=poll.consumer_group,
             topic=poll.topic,
             expression=poll.subscription.sub_string,
             assigned_broker=next(iter(poll.brokers)) if poll.is_assigned else None,
             queue_id=poll.queue_id,
         )
-        line = self._lines.get(key)
-        if line is None:
-            line = self._lines[key] = _Line()
-            self.proxy.nursery.start_soon(self._maintain, key, line)
-        line.receives[receive] = None
-        self._watch_all(line, poll.brokers)
-        return line
+        wait_list = self._wait_lists.get(key)
+        if wait_list is None:
+            wait_list = self._wait_lists[key] = _WaitList()
+            self.proxy.nursery.start_soon(self._maintain, key, wait_list)
+        wait_list.receives[receive] = None
+        self._watch_all(wait_list, poll.brokers)
+        return wait_list
 
-    async def _maintain(self, key: _LineKey, line: _Line) -> None:
-        """Keep a line's broker groups current, and remove the line when it is unused."""
-        while line.receives or line.watched:
+    async def _maintain(self, key: _WaitListKey, wait_list: _WaitList) -> None:
+        """Keep a wait list's broker groups up to date, and remove the list once it is unused."""
+        while wait_list.receives or wait_list.watched:
             await trio.sleep(ROUTE_S)
-            if line.receives and key.assigned_broker is None:
-                with suppress(ProxyError):  # the pops report a topic that is deleted or closed
+            if wait_list.receives and key.assigned_broker is None:
+                with suppress(ProxyError):  # The pops report a deleted or unreadable topic.
                     topic = await self.proxy.metadata.topic(key.topic)
-                    self._watch_all(line, readable_queues(topic))
-        del self._lines[key]
+                    self._watch_all(wait_list, readable_queues(topic))
+        del self._wait_lists[key]
 
-    def _watch_all(self, line: _Line, brokers: Collection[str]) -> None:
-        line.brokers = brokers
+    def _watch_all(self, wait_list: _WaitList, brokers: Collection[str]) -> None:
+        wait_list.brokers = brokers
         for broker in brokers:
-            if broker not in line.watched:
-                line.watched.add(broker)
-                self.proxy.nursery.start_soon(self._watch, line, broker)
+            if broker not in wait_list.watched:
+                wait_list.watched.add(broker)
+                self.proxy.nursery.start_soon(self._watch, wait_list, broker)
 
-    async def _watch(self, line: _Line, broker: str) -> None:
-        """Let one receive of the line pop after each notification from this broker group."""
-        while broker in line.brokers and (receive := line.next_for(broker)):
+    async def _watch(self, wait_list: _WaitList, broker: str) -> None:
+        """Schedule a pop for one waiting receive after each notification from the broker group."""
+        while broker in wait_list.brokers and (receive := wait_list.next_for(broker)):
             started = trio.current_time()
             await self._wait_notified(receive.poll, broker)
-            if receive := line.next_for(broker):
+            if receive := wait_list.next_for(broker):
                 await receive.schedule(broker).wait()
                 if not receive.is_closed:
                     await trio.sleep_until(started + ROUND_S_MIN)
-        line.watched.remove(broker)
+        wait_list.watched.remove(broker)
 
     async def _wait_notified(self, poll: Poll, broker: str) -> None:
         try:
@@ -185,7 +189,7 @@ class ReceivePolls:
             )
             reply = await self.proxy.brokers.attempt(poll.caller, broker, request, wait_s=HOLD_S)
             is_refused = reply.header.polling_full
-        except ProxyError as error:  # the next pop finds the leader, or reports the reason
+        except ProxyError as error:  # The next pop finds the leader or reports the error.
             is_refused = error.code != pb.PROXY_TIMEOUT
             if not is_refused:
                 self.pops.suspect(broker)
@@ -198,23 +202,26 @@ def polling_end(
     request: rpc.ReceiveMessageRequest | rpc.PullMessageRequest,
     session: Session | None,
 ) -> float:
-    """Until when a call waits for messages. **Raises** ProxyError."""
+    """Return the time on Trio's clock at which a call stops waiting for messages.
+
+    **Raises** ProxyError if the call's deadline is too short for the requested wait.
+    """
     now, wait_s = trio.current_time(), float(LONG_POLLING_S)
     if request.HasField("long_polling_timeout"):
-        asked = request.long_polling_timeout
-        wait_s = min(wait_s, asked.seconds + asked.nanos / 1e9)
+        requested = request.long_polling_timeout
+        wait_s = min(wait_s, requested.seconds + requested.nanos / 1e9)
         if max(0, caller.deadline - now) < min(wait_s, SHORTENED_S_MIN):
-            knows_code = caller.metadata.get("x-mq-client-version", "") >= "5.0.3"
+            supports_code = caller.metadata.get("x-mq-client-version", "") >= "5.0.3"
             raise ProxyError(
-                pb.ILLEGAL_POLLING_TIME if knows_code else pb.BAD_REQUEST,
+                pb.ILLEGAL_POLLING_TIME if supports_code else pb.BAD_REQUEST,
                 "The deadline time remaining is not enough for polling,"
                 " please check network condition",
             )
     else:
-        # Old clients add their request timeout to the wait and send the sum as the deadline. As in
-        # Apache's proxy, half of that timeout is left for the response.
-        left_s = caller.deadline - now
-        wait_s = min(wait_s, left_s - min(_request_timeout_s(session), left_s) / 2)
+        # Old clients set the deadline to the wait plus their request timeout. As in Apache's proxy,
+        # half of that timeout is reserved for the response.
+        remaining_s = caller.deadline - now
+        wait_s = min(wait_s, remaining_s - min(_request_timeout_s(session), remaining_s) / 2)
     return max(now, min(now + wait_s, caller.deadline - ANSWER_S))
 
 
@@ -226,10 +233,10 @@ def _request_timeout_s(session: Session | None) -> float:
 
 
 def hold_ms(until: float) -> int:
-    """How long a broker may hold the next request of a call that waits."""
+    """Return how long a broker may suspend the next request of a long poll."""
     return max(0, math.ceil(1000 * min(HOLD_S, until - trio.current_time())))
 
 
 def is_out_of_time(caller: Caller, until: float) -> bool:
-    """Whether a call that waits has no time for another attempt."""
+    """Check whether a long poll has too little time left for another attempt."""
     return trio.current_time() >= min(caller.deadline - RESERVE_S, until + CALL_TIMEOUT_S)

@@ -1,4 +1,4 @@
-"""Assembles the calls of consumers."""
+"""Builds the table of gRPC methods for consumers."""
 
 from typing import NoReturn
 
@@ -17,13 +17,16 @@ from dledger_py.proxy.statuses import LiteUnsupported
 
 
 def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
-    """The methods by name. Starts the task that renews messages."""
+    """Return the consumer methods by name, and start the task that renews messages."""
     renewals = Renewals(proxy)
     polls = ReceivePolls(proxy, PopSender(proxy, renewals))
     proxy.sessions.watchers += [renewals, polls]
     proxy.nursery.start_soon(renewals.run)
-    receiving = ReceiveMessageHandler(proxy, polls, renewals)
-    acknowledging, pulling = AckMessageHandler(proxy.brokers, renewals), PullMessageHandler(proxy)
+    receive_handler = ReceiveMessageHandler(proxy, polls, renewals)
+    ack_handler, pull_handler = (
+        AckMessageHandler(proxy.brokers, renewals),
+        PullMessageHandler(proxy),
+    )
     return {
         "QueryAssignment": Unary(
             rpc.QueryAssignmentRequest,
@@ -31,28 +34,32 @@ def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
             QueryAssignmentHandler(proxy).query,
         ),
         "ReceiveMessage": Streaming(
-            rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receiving.receive
+            rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receive_handler.receive
         ),
-        "AckMessage": Unary(rpc.AckMessageRequest, rpc.AckMessageResponse, acknowledging.ack),
+        "AckMessage": Unary(rpc.AckMessageRequest, rpc.AckMessageResponse, ack_handler.ack),
         "ChangeInvisibleDuration": Unary(
             rpc.ChangeInvisibleDurationRequest,
             rpc.ChangeInvisibleDurationResponse,
-            acknowledging.change,
+            ack_handler.change,
         ),
         "ForwardMessageToDeadLetterQueue": Unary(
             rpc.ForwardMessageToDeadLetterQueueRequest,
             rpc.ForwardMessageToDeadLetterQueueResponse,
-            acknowledging.forward,
+            ack_handler.forward,
         ),
-        "PullMessage": Streaming(rpc.PullMessageRequest, rpc.PullMessageResponse, pulling.pull),
-        "UpdateOffset": Unary(rpc.UpdateOffsetRequest, rpc.UpdateOffsetResponse, pulling.commit),
-        "GetOffset": Unary(rpc.GetOffsetRequest, rpc.GetOffsetResponse, pulling.committed),
-        "QueryOffset": Unary(rpc.QueryOffsetRequest, rpc.QueryOffsetResponse, pulling.search),
+        "PullMessage": Streaming(
+            rpc.PullMessageRequest, rpc.PullMessageResponse, pull_handler.pull
+        ),
+        "UpdateOffset": Unary(
+            rpc.UpdateOffsetRequest, rpc.UpdateOffsetResponse, pull_handler.commit
+        ),
+        "GetOffset": Unary(rpc.GetOffsetRequest, rpc.GetOffsetResponse, pull_handler.committed),
+        "QueryOffset": Unary(rpc.QueryOffsetRequest, rpc.QueryOffsetResponse, pull_handler.search),
         "SyncLiteSubscription": Unary(
-            rpc.SyncLiteSubscriptionRequest, rpc.SyncLiteSubscriptionResponse, _refuse_lite
+            rpc.SyncLiteSubscriptionRequest, rpc.SyncLiteSubscriptionResponse, _reject_lite
         ),
     }
 
 
-async def _refuse_lite(_caller: Caller, _request: rpc.SyncLiteSubscriptionRequest) -> NoReturn:
+async def _reject_lite(_caller: Caller, _request: rpc.SyncLiteSubscriptionRequest) -> NoReturn:
     raise LiteUnsupported

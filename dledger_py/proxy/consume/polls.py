@@ -1,6 +1,6 @@
-"""The state of one receive, from its first pop to its response.
+"""The state of one ReceiveMessage call (a *receive*), from its first pop to its response.
 
-See also: `pops` sends its pops, and `long_polls` decides when.
+See also: `pops` sends the pop requests, and `long_polls` decides when to send them.
 """
 
 from collections import deque
@@ -21,12 +21,12 @@ from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.pop import ANY_QUEUE, FROM_LAST, PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 
-ATTEMPT_ID_CHARS_MAX: Final = 256  # as brokers allow
+ATTEMPT_ID_CHARS_MAX: Final = 256  # the brokers' limit
 
 
 @frozen(kw_only=True)
 class Poll:
-    """What one receive waits for."""
+    """The parameters of one receive."""
 
     caller: Caller
     consumer_group: str
@@ -34,27 +34,30 @@ class Poll:
     topic_exists: bool
     subscription: SubscriptionData
     brokers: Collection[str]
-    """The broker groups that may serve it, by the route at its start."""
+    """The broker groups that may serve the receive, according to the route when it started."""
     is_assigned: bool
-    """Whether it is a push consumer's receive for one broker group."""
+    """Whether the receive comes from a push consumer and is limited to one broker group."""
     queue_id: int
-    """The assigned queue. It applies only to a consumer group that consumes in order."""
+    """The assigned queue, which applies only to an ordered consumer group."""
     batch_size: int
     invisible_ms: int
     attempt_id: str
-    """In order, a repeated pop with the same id gets the messages of a lost response."""
+    """An ordered pop that is retried with the same id gets the messages of the lost response."""
     until: float
 
     def queue_for(self, config: GroupConfig) -> int:
-        """The queue to pop in a broker group that has these settings for the consumer group."""
+        """Return the queue id to pop, given the consumer group's settings in a broker group."""
         return self.queue_id if config.consume_message_orderly else ANY_QUEUE
 
     def request_for(self, config: GroupConfig) -> PopMessage:
-        """The pop for a broker group that has these settings. **Raises** ProxyError."""
+        """Build the pop request, given the consumer group's settings in a broker group.
+
+        **Raises** ProxyError if the attempt id is too long.
+        """
         is_fifo = config.consume_message_orderly
         if is_fifo and len(self.attempt_id) > ATTEMPT_ID_CHARS_MAX:
             raise ProxyError(
-                pb.BAD_REQUEST, f"attempt id exceeds {ATTEMPT_ID_CHARS_MAX} characters"
+                pb.BAD_REQUEST, f"the attempt id exceeds {ATTEMPT_ID_CHARS_MAX} characters"
             )
         return PopMessage(
             consumer_group=self.consumer_group,
@@ -68,14 +71,14 @@ class Poll:
             exp=self.subscription.sub_string,
             order=is_fifo,
             attempt_id=self.attempt_id if is_fifo else None,
-            # A consumer may stop at the first failure, and only that message may be charged.
+            # A consumer may stop at its first failure, and only that message may lose an attempt.
             one_queue=is_fifo or None,
         )
 
 
 @frozen
 class ReceivedBatch:
-    """The messages of one pop, and the consumer group's settings in their broker group."""
+    """The messages from one pop, with the consumer group's settings in that broker group."""
 
     deliveries: list[Delivery]
     config: GroupConfig
@@ -83,27 +86,28 @@ class ReceivedBatch:
 
 @define(eq=False)
 class Receive:
-    """A poll in progress. Its collections hold the names of broker groups."""
+    """A receive in progress. Its collections are keyed by the names of broker groups."""
 
     poll: Poll
     batch: ReceivedBatch | None = None
     is_closed: bool = False
-    """Whether it has a batch, has ended or was cancelled. It accepts no messages then."""
+    """Whether the receive has a batch, has ended or was cancelled. It then accepts no messages."""
     is_busy: bool = False
-    """Whether it waits for the response to a pop before it sends the next one."""
+    """Whether the receive is waiting for a pop response before it sends the next pop."""
     due: deque[str] = field(factory=deque)
-    """Where it has yet to pop."""
+    """The broker groups whose pops have been scheduled but not started."""
     unfinished: dict[str, trio.Event] = field(factory=dict)
-    """Pops that are due, in flight or being repeated. The event is set when one ends."""
+    """The pops that are scheduled, in flight or being retried. Each event is set when its pop ends.
+    """
     in_flight: set[str] = field(factory=set)
-    """Unfinished pops that were sent and have not failed yet."""
+    """The unfinished pops that have been sent and have not failed."""
     errors: dict[str, ProxyError] = field(factory=dict)
-    """Where the latest attempt has failed."""
+    """The error from each broker group whose latest attempt failed."""
     _has_response: bool = False
     _changed: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot)
 
     def schedule(self, broker: str) -> trio.Event:
-        """Request a pop in this broker group. The event is set when it or the receive ends."""
+        """Schedule a pop, and return an event that is set when the pop or the receive ends."""
         if broker not in self.unfinished:
             self.unfinished[broker] = trio.Event()
             self.due.append(broker)
@@ -116,7 +120,7 @@ class Receive:
         self._changed.unpark()
 
     def accept(self, broker: str, batch: ReceivedBatch) -> bool:
-        """Record a broker group's response, which may be empty. Returns False if it is too late."""
+        """Record a broker group's response, which may be empty. Return False if it is too late."""
         if self.is_closed:
             return False
         self._has_response = True
@@ -127,7 +131,7 @@ class Receive:
         return True
 
     def finish(self, broker: str) -> None:
-        """Record that the pop in this broker group has ended and will not be repeated."""
+        """Record that the pop from this broker group has ended and will not be retried."""
         self.in_flight.discard(broker)
         self.unfinished.pop(broker).set()
         self._changed.unpark()
@@ -138,29 +142,32 @@ class Receive:
             event.set()
 
     async def wait_changed(self, deadline: float) -> None:
-        """Only the receive's own task may call this."""
+        """Wait for a change or the deadline. Only the receive's own task may call this."""
         with trio.move_on_at(deadline):
             await self._changed.park()
 
     def ends_at(self) -> float:
-        """When it ends without messages, unless something changes."""
+        """Return the time at which the receive ends without messages, if nothing changes."""
         poll = self.poll
         if self._is_refused():
             return trio.current_time()
         if self._has_response and not (self.due or self.in_flight):
             return poll.until
-        # Unfinished pops get half of the time between the end of polling and the client's deadline,
-        # or nearly all of it if the receive would otherwise fail.
+        # Unfinished pops get half of the time between the end of polling and the client's deadline.
+        # They get nearly all of it if the receive would otherwise fail.
         ends_at = (poll.until + poll.caller.deadline) / 2
         if not self._has_response:
             ends_at = max(ends_at, poll.caller.deadline - RESERVE_S)
         return min(ends_at, poll.until + CALL_TIMEOUT_S)
 
     def check_errors(self) -> None:
-        """**Raises** the ProxyError that the client must see, given that no message was found.
+        """Check whether a receive that found no messages must report an error.
 
-        A broker group that is unavailable or closed is reported only if no other has responded.
-        Other refusals are always reported, because they would leave messages unconsumed unnoticed.
+        An unavailable or unreadable broker group is reported only if no other group has responded.
+        Other errors are always reported, because messages would otherwise go unconsumed without
+        anyone noticing.
+
+        **Raises** ProxyError if there is an error to report.
         """
         errors = sorted(self.errors.values(), key=_is_tolerable)
         is_served = self._has_response and not self._is_refused()
@@ -171,12 +178,12 @@ class Receive:
             raise ProxyError(pb.PROXY_TIMEOUT, f"no broker group has responded in time ({names})")
 
     def _is_refused(self) -> bool:
-        """Whether every broker group has refused it."""
+        """Check whether every broker group has rejected the receive."""
         errors = self.errors
         return bool(errors) and not self.unfinished and errors.keys() >= set(self.poll.brokers)
 
 
 def _is_tolerable(error: ProxyError) -> bool:
-    """Whether the broker group is unavailable, or an operator has withdrawn the topic from it."""
+    """Check whether the broker group is unavailable, or an operator removed the topic from it."""
     is_closed = error.broker_code == ResponseCode.NO_PERMISSION and error.code != pb.UNAUTHORIZED
     return is_closed or error.code in (pb.PROXY_TIMEOUT, pb.TOPIC_NOT_FOUND)

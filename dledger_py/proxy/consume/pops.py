@@ -1,9 +1,10 @@
-"""Sends the pops of receives, so that a slow broker group does not delay the others.
+"""Sends the pop requests for receives, without letting a slow broker group delay the others.
 
 Invariants:
-- A receive pops in one broker group at a time, unless that group is slow to respond.
-- No pop is sent for a closed receive. A pop that was sent is always awaited. If its receive has
-  closed meanwhile, the messages are given back, which does not count as an attempt.
+- A receive pops from one broker group at a time, unless that group is slow to respond.
+- No pop is sent for a closed receive, but a pop that has been sent is always awaited. If its
+  receive has closed in the meantime, the messages are released, which does not count as a delivery
+  attempt.
 """
 
 import random
@@ -24,39 +25,41 @@ from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
-PATIENCE_S_MIN: Final = 0.2  # far longer than a commit, so that two pops rarely overlap
-PATIENCE_S_MAX: Final = 1.0  # a group whose pops take longer is treated as unavailable
+PATIENCE_S_MIN: Final = 0.2  # This is far longer than a commit, so pops rarely overlap.
+PATIENCE_S_MAX: Final = 1.0  # A broker group with slower pops is treated as unavailable.
 
 _POPPED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL)
 
 
 @define
 class _Health:
-    """How one broker group has responded lately."""
+    """The recent responsiveness of one broker group."""
 
     patience_s: float = PATIENCE_S_MIN
-    """How long a receive waits for a pop before it tries the next broker group. It follows the
-    duration of pops, or a group with a slow disk would lose every race against the others."""
+    """How long a receive waits for a pop before it tries the next broker group. It adapts to the
+    duration of recent pops, because a group with a slow disk would otherwise lose every race
+    against the others.
+    """
     is_suspect: bool = False
-    """Whether a request has failed or was overdue since its last response."""
+    """Whether a request has failed or been overdue since the group's last response."""
     pops: int = 0
-    """In flight or being repeated."""
+    """The number of pops that are in flight or being retried."""
 
 
 @define(eq=False)
 class PopSender:
-    """The pops of all receives of one proxy."""
+    """Sends the pop requests for all receives in a proxy."""
 
     proxy: ProxyContext
     renewals: Renewals
     _health: defaultdict[str, _Health] = field(factory=lambda: defaultdict(_Health), init=False)
 
     async def start(self, receive: Receive) -> None:
-        """Schedule a pop in each broker group of a new receive.
+        """Schedule a pop from each broker group of a new receive.
 
-        The order is random, so that all backlogs shrink alike. A suspect broker group gets one pop
-        at a time, which shows when it has recovered. With only one broker group, this **blocks**
-        for the first attempt, which spares the common case a task.
+        The order is random, so that all backlogs shrink evenly. A suspect broker group gets only
+        one pop at a time, which detects when it has recovered. If there is only one broker group,
+        this method blocks for the first attempt, which saves a task in the common case.
         """
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
@@ -67,16 +70,16 @@ class PopSender:
                 receive.schedule(broker)
 
     def suspect(self, broker: str) -> None:
-        """Let no receive wait for this broker group until it responds to a pop."""
+        """Stop receives from waiting for this broker group until it responds to a pop."""
         self._health[broker].is_suspect = True
 
     async def send_next(self, receive: Receive) -> None:
-        """Start the next pop that is due. **Blocks** until it ends, fails or is overdue."""
+        """Start the next scheduled pop, and wait until it completes, fails or is overdue."""
         broker = receive.due.popleft()
         health = self._health[broker]
         health.pops += 1
         receive.in_flight.add(broker)
-        self.proxy.nursery.start_soon(self._repeat, receive, broker)
+        self.proxy.nursery.start_soon(self._pop_with_retries, receive, broker)
         if self._is_avoided(broker, receive.poll.brokers):
             return
         overdue_at = trio.current_time() + health.patience_s
@@ -89,17 +92,17 @@ class PopSender:
         receive.is_busy = False
 
     def give_back(self, poll: Poll, batch: ReceivedBatch) -> None:
-        """Return messages that the client will not get."""
+        """Release messages that will not be delivered to the client."""
         receipts = [delivery.receipt for delivery in batch.deliveries]
         self.renewals.give_back(poll.caller, receipts, suspend=True)
 
     def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
-        """Whether it is suspect while another of these broker groups is not."""
+        """Check whether the broker group is suspect while another one in `brokers` is not."""
         health = self._health
         return health[broker].is_suspect and not all(health[name].is_suspect for name in brokers)
 
-    async def _repeat(self, receive: Receive, broker: str) -> None:
-        """Pop until the broker group responds or the receive closes."""
+    async def _pop_with_retries(self, receive: Receive, broker: str) -> None:
+        """Retry the pop until the broker group responds or the receive closes."""
         failures = 0
         while not (receive.is_closed or await self._pop(receive, broker)):
             failures += 1
@@ -108,7 +111,7 @@ class PopSender:
         receive.finish(broker)
 
     async def _pop(self, receive: Receive, broker: str) -> bool:
-        """Make one attempt and record its outcome. Returns False if it should be repeated."""
+        """Attempt one pop and record its outcome. Return False if it should be retried."""
         poll, health = receive.poll, self._health[broker]
         try:
             config = await self.proxy.metadata.group(poll.consumer_group, broker)
@@ -129,7 +132,10 @@ class PopSender:
         return True
 
     async def _attempt(self, poll: Poll, broker: str, request: PopMessage) -> list[Delivery]:
-        """**Raises** ProxyError."""
+        """Send one pop request and return its messages.
+
+        **Raises** ProxyError if the request fails.
+        """
         started = trio.current_time()
         try:
             reply = await self.proxy.brokers.attempt(poll.caller, broker, request, accept=_POPPED)
@@ -143,7 +149,7 @@ class PopSender:
             if error.code != pb.TOPIC_NOT_FOUND or poll.topic_exists:
                 raise
             return []
-        if deliveries:  # an empty pop needs no commit, so its duration says little
+        if deliveries:  # An empty pop needs no commit, so its duration is not representative.
             patience_s = max(PATIENCE_S_MIN, 2 * (trio.current_time() - started))
             self._health[broker].patience_s = min(patience_s, PATIENCE_S_MAX)
         return deliveries

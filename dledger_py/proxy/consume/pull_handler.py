@@ -1,4 +1,7 @@
-"""PullMessage, UpdateOffset, GetOffset and QueryOffset: consumers that keep their own offsets."""
+"""Handles PullMessage, UpdateOffset, GetOffset and QueryOffset.
+
+These calls are used by consumers that manage their own offsets.
+"""
 
 from typing import Final
 
@@ -48,12 +51,12 @@ _MOVED: Final = pb.Status(code=pb.ILLEGAL_OFFSET, message="the offset is not in 
 
 @define(eq=False)
 class PullMessageHandler:
-    """The calls about one queue. All **raise** ProxyError."""
+    """Handles the calls that address a single queue. Failed calls raise ProxyError."""
 
     proxy: ProxyContext
 
     async def pull(self, caller: Caller, request: rpc.PullMessageRequest, call: GrpcCall) -> None:
-        """Answer with a status, the messages, and the offset of the next pull."""
+        """Stream a status, the messages, and the offset for the next pull."""
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         group = caller.group(request.group)
         broker, topic, queue_id = await self._queue(caller, request.message_queue)
@@ -69,15 +72,15 @@ class PullMessageHandler:
             expression_type=subscription.expression_type,
         )
         reply, tags = await self._poll(caller, broker, pull, until), subscription.tags_set
-        found = [
+        messages = [
             rpc.PullMessageResponse(message=message_of(record))
             for record in decode_records(reply.body)
             if not tags or record.property(TAGS) in tags
         ]
-        empty = _MOVED if reply.code == ResponseCode.PULL_OFFSET_MOVED else _NOT_FOUND
-        first = rpc.PullMessageResponse(status=OK if found else empty)
+        empty_status = _MOVED if reply.code == ResponseCode.PULL_OFFSET_MOVED else _NOT_FOUND
+        first = rpc.PullMessageResponse(status=OK if messages else empty_status)
         last = rpc.PullMessageResponse(next_offset=reply.header.next_begin_offset)
-        for response in (first, *found, last):
+        for response in (first, *messages, last):
             await call.send(response.SerializeToString())
 
     async def commit(
@@ -110,10 +113,16 @@ class PullMessageHandler:
     async def search(
         self, caller: Caller, request: rpc.QueryOffsetRequest
     ) -> rpc.QueryOffsetResponse:
-        """Asks as a server: brokers want Get for it, and Sub is enough here."""
+        """Look up the offset at the start or end of a queue, or at a timestamp.
+
+        The request is sent as a server, because brokers require the Get permission for it, whereas
+        this call requires only Sub.
+        """
         broker, topic, queue_id = await self._queue(caller, request.message_queue)
         if not caller.may(on_topic(topic, SUB), broker):
-            raise ProxyError(pb.UNAUTHORIZED, f"access denied: no Sub on {topic!r} at {broker}")
+            raise ProxyError(
+                pb.UNAUTHORIZED, f"access denied: no Sub permission on {topic!r} at {broker}"
+            )
         query: GetMinOffset | GetMaxOffset | SearchOffset
         match request.query_offset_policy:
             case pb.BEGINNING:
@@ -125,12 +134,15 @@ class PullMessageHandler:
                 at_ms = min(max(0, at_ms), NUMBER_MAX)
                 query = SearchOffset(topic=topic, queue_id=queue_id, timestamp=at_ms)
             case _:
-                raise ProxyError(pb.BAD_REQUEST, "BEGINNING, END or a timestamp is expected")
+                raise ProxyError(
+                    pb.BAD_REQUEST,
+                    "the offset policy must be BEGINNING, END, or TIMESTAMP with a timestamp",
+                )
         reply = await self.proxy.brokers.call(self.proxy.brokers.as_server(), broker, query)
         return rpc.QueryOffsetResponse(status=OK, offset=reply.header.offset)
 
     async def _queue(self, caller: Caller, queue: pb.MessageQueue) -> tuple[str, str, int]:
-        """Broker group, topic and id of a queue that can be read."""
+        """Check that a queue is readable, and return its broker group, topic and queue id."""
         topic, broker = caller.topic(queue.topic, SUB), queue.broker.name
         data = readable_queues(await self.proxy.metadata.topic(topic)).get(broker)
         if data is None or not 0 <= queue.id < data.read_queue_nums:
@@ -143,7 +155,7 @@ class PullMessageHandler:
         self, caller: Caller, broker: str, pull: PullMessage, until: float
     ) -> Reply[PullReply]:
         while True:
-            began = trio.current_time()
+            started = trio.current_time()
             pull = evolve(pull, suspend_timeout_millis=hold_ms(until))
             try:
                 reply = await self.proxy.brokers.attempt(
@@ -154,10 +166,10 @@ class PullMessageHandler:
             except Transient:
                 if is_out_of_time(caller, until):
                     raise
-            await trio.sleep_until(began + ROUND_S_MIN)
+            await trio.sleep_until(started + ROUND_S_MIN)
 
 
 def _checked_offset(offset: int) -> int:
     if offset < 0:
-        raise ProxyError(pb.ILLEGAL_OFFSET, f"offset {offset}: 0 or more is expected")
+        raise ProxyError(pb.ILLEGAL_OFFSET, f"the offset must not be negative, but is {offset}")
     return offset

@@ -1,8 +1,9 @@
-"""Receipts: what names a received message, and the requests that brokers get about it.
+"""Receipt handles, which identify received messages, and the broker requests that use them.
 
-A receipt handle is the broker's handle and the message's position, so every proxy can use it.
+A receipt handle consists of the broker's pop handle and the message's log position, so any proxy
+can process it.
 
-Invariant: a dead letter is stored before its original is acknowledged.
+Invariant: a dead letter is stored before the original message is acknowledged.
 
 Source: RocketMQ's ReceiptHandle.java.
 """
@@ -34,15 +35,17 @@ from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import Record, decode_records
 
-INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # as brokers allow
-HANDLE_CHARS_MAX: Final = 512  # seven numbers and a broker's name
+INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # the brokers' limit
+HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers and a broker name
 
 _GONE: Final = (ResponseCode.NO_MESSAGE, ResponseCode.MESSAGE_ILLEGAL, ResponseCode.TOPIC_NOT_EXIST)
-"""The message, its queue or its topic. Clients repeat a call for ever unless it gets 40013."""
+"""The codes which mean that the message, its queue or its topic does not exist. They become
+INVALID_RECEIPT_HANDLE (40013), because clients retry forever on any other status.
+"""
 
 
 class Expired(ProxyError):
-    """Refused: the message is not in flight by this handle."""
+    """Refused: the handle does not refer to a message that is in flight."""
 
     def __init__(self) -> None:
         super().__init__(pb.INVALID_RECEIPT_HANDLE, "receipt handle is expired")
@@ -50,7 +53,7 @@ class Expired(ProxyError):
 
 @frozen(kw_only=True)
 class ReceiptHandle:
-    """One delivery of a message. The async methods **raise** ProxyError."""
+    """Identifies one delivery of a message. The async methods raise ProxyError on failure."""
 
     group: str
     topic: str
@@ -58,16 +61,21 @@ class ReceiptHandle:
     position: int | None
 
     def encode(self) -> str:
-        """The receipt handle."""
+        """Return the receipt handle as the string that clients receive."""
         return f"{self.handle.encode()} {-1 if self.position is None else self.position}"
 
     def renewable(self) -> "ReceiptHandle":
-        """The form that stays valid when the invisible time is changed."""
+        """Return the form of this handle that stays valid when the invisible time changes."""
         return evolve(self, handle=evolve(self.handle, revive_qid=RENEWABLE))
 
     async def check_time(self, brokers: Brokers) -> None:
-        """**Raises** Expired if the invisible time is over by the broker's clock, which is read
-        again to be sure. Only the broker knows the time of a renewable receipt."""
+        """Check that the invisible time has not elapsed on the broker's clock.
+
+        The clock is read again before a handle is rejected. A renewable handle always passes,
+        because only the broker knows when it expires.
+
+        **Raises** Expired if the time has elapsed, and Transient if the broker does not respond.
+        """
         handle = self.handle
         if handle.revive_qid == RENEWABLE:
             return
@@ -75,7 +83,7 @@ class ReceiptHandle:
         if brokers.clocks.now_ms(broker) < until_ms:
             return
         if not await brokers.read_clock(broker):
-            raise Transient(f"{broker} has not confirmed in time that the handle has expired")
+            raise Transient(f"timed out while confirming with {broker} that the handle has expired")
         if until_ms <= brokers.clocks.now_ms(broker):
             raise Expired
 
@@ -94,8 +102,10 @@ class ReceiptHandle:
     async def change(
         self, brokers: Brokers, caller: Caller, invisible_ms: int, *, suspend: bool = False
     ) -> "ReceiptHandle":
-        """Hide the message for this time from now on; returns its next receipt. With `suspend`,
-        this delivery does not count as an attempt."""
+        """Keep the message invisible for `invisible_ms` from now, and return its new handle.
+
+        If `suspend` is set, this delivery does not count as an attempt.
+        """
         handle = self.handle
         request = ChangeInvisibleTime(
             consumer_group=self.group,
@@ -112,7 +122,7 @@ class ReceiptHandle:
             if error.broker_code in _GONE:
                 raise Expired from error
             raise
-        if pop_ms == handle.pop_ms:  # in order, a message keeps the time of its pop
+        if pop_ms == handle.pop_ms:  # An ordered message keeps its original pop time.
             invisible_ms += max(0, brokers.clocks.now_ms(handle.broker_name) - pop_ms)
         handle = evolve(
             handle,
@@ -124,7 +134,7 @@ class ReceiptHandle:
         return evolve(self, handle=handle)
 
     async def give_up(self, brokers: Brokers, caller: Caller) -> None:
-        """Move the message to the group's dead letters."""
+        """Move the message to the consumer group's dead-letter topic."""
         if self.position is None:
             raise ProxyError(pb.INVALID_RECEIPT_HANDLE, "commit log offset is empty")
         request = SendBack(
@@ -147,18 +157,19 @@ class Delivery:
     record: Record
     receipt: ReceiptHandle
     earlier_pops: int
-    """Counted for pops in order only; other retries are records of their own."""
+    """The number of earlier deliveries in an ordered pop. Other retries are stored as new records.
+    """
 
 
 def deliveries_of(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
-    """The messages in the answer to a pop, whose header lists them in the order of the body."""
+    """Yield the messages in a pop response, whose header lists them in the order of the body."""
     header = reply.header
-    places = (
+    locations = (
         (queue, offset, count)
         for queue in parse_popped(header).values()
         for offset, count in zip(queue.offsets, queue.counts, strict=True)
     )
-    for record, (queue, offset, count) in zip(decode_records(reply.body), places, strict=True):
+    for record, (queue, offset, count) in zip(decode_records(reply.body), locations, strict=True):
         handle = Handle(
             first_offset=queue.first_offset,
             pop_ms=header.pop_time,
@@ -179,20 +190,26 @@ def deliveries_of(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Itera
 
 
 def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
-    """The inverse of `ReceiptHandle.encode`. **Raises** ProxyError."""
+    """Parse a string that `ReceiptHandle.encode` produced.
+
+    **Raises** ProxyError if it is not a valid receipt handle.
+    """
     try:
         handle = decode_handle(text) if len(text) <= HANDLE_CHARS_MAX else None
     except MalformedHandle:
         handle = None
     if handle is None or handle.queue_id >= 2**31:
-        raise ProxyError(pb.INVALID_RECEIPT_HANDLE, f"{text[:100]!r} is no receipt handle")
+        raise ProxyError(pb.INVALID_RECEIPT_HANDLE, f"{text[:100]!r} is not a valid receipt handle")
     rest = " ".join(text.split(" ")[8:])
     position = int(rest) if rest.isdecimal() and len(rest) <= 18 else None
     return ReceiptHandle(group=group, topic=topic, handle=handle, position=position)
 
 
 def checked_invisible_ms(duration: Duration, *, least_ms: int) -> int:
-    """**Raises** ProxyError."""
+    """Convert an invisible duration to milliseconds.
+
+    **Raises** ProxyError if it is out of range.
+    """
     invisible_ms = duration.seconds * 1000 + duration.nanos // 10**6
     if invisible_ms < least_ms:
         reason = f"too small. min is {least_ms}"

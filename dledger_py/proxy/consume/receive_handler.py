@@ -1,7 +1,7 @@
-"""ReceiveMessage: answers with a status, the messages, and the time of delivery.
+"""Handles ReceiveMessage, which streams a status, the messages and the delivery time.
 
-Invariants: the proxy itself acknowledges only what the group's filter excludes, and what it has
-stored as a dead letter. Messages that it cannot send are given back.
+Invariants: the proxy itself acknowledges only messages that the consumer group's filter excludes or
+that it has dead-lettered. Messages that it cannot send to the client are released.
 
 Source: RocketMQ's ReceiveMessageActivity.java, ReceiveMessageResponseStreamWriter.java.
 """
@@ -30,14 +30,14 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.pop import ANY_QUEUE, Origin
 from dledger_py.remoting.wire.properties import TAGS
 
-INVISIBLE_MS_MIN: Final = 10_000  # Apache's
+INVISIBLE_MS_MIN: Final = 10_000  # the same as in Apache's proxy
 
 _FOUND: Final = rpc.ReceiveMessageResponse(status=OK).SerializeToString()
 
 
 @define(eq=False)
 class ReceiveMessageHandler:
-    """Serves simple and push consumers, by their group's settings at the broker."""
+    """Serves simple and push consumers according to their group's settings on the broker."""
 
     proxy: ProxyContext
     polls: ReceivePolls
@@ -46,51 +46,51 @@ class ReceiveMessageHandler:
     async def receive(
         self, caller: Caller, request: rpc.ReceiveMessageRequest, call: GrpcCall
     ) -> None:
-        """**Blocks** until there are messages, or for the polling time."""
-        taken: list[Delivery] = []
+        """Wait until messages are available or the polling time elapses, and send the result."""
+        popped: list[Delivery] = []
         try:
-            await self._take(caller, request, taken)
+            await self._pop_into(caller, request, popped)
             if request.auto_renew:
-                self.renewals.begin(caller, (each.receipt for each in taken))
+                self.renewals.begin(caller, (delivery.receipt for delivery in popped))
             await call.send(_FOUND)
-            for delivery in taken:
+            for delivery in popped:
                 await call.send(_encode(delivery, is_renewed=request.auto_renew))
             await call.send(self._delivery_time())
-            taken.clear()
+            popped.clear()
         except ProxyError as error:
             await call.send(rpc.ReceiveMessageResponse(status=error.status).SerializeToString())
             await call.send(self._delivery_time())
-        finally:  # clients use no message of a call that has failed
-            self.renewals.give_back(caller, [each.receipt for each in taken], suspend=True)
+        finally:  # Clients discard all the messages of a failed call.
+            self.renewals.give_back(caller, [delivery.receipt for delivery in popped], suspend=True)
 
     def _delivery_time(self) -> bytes:
         response = rpc.ReceiveMessageResponse()
         response.delivery_timestamp.FromMilliseconds(self.proxy.brokers.clocks.now_ms())
         return response.SerializeToString()
 
-    async def _take(
-        self, caller: Caller, request: rpc.ReceiveMessageRequest, taken: list[Delivery]
+    async def _pop_into(
+        self, caller: Caller, request: rpc.ReceiveMessageRequest, popped: list[Delivery]
     ) -> None:
-        """Fill `taken`, which has the messages in flight also when this **raises** ProxyError."""
+        """Pop messages into `popped`, which lists the messages in flight even after an error."""
         poll = await self._plan(caller, request)
         while batch := await self.polls.take(poll):
-            taken += batch.deliveries
+            popped += batch.deliveries
             retries_max = max(0, batch.config.retry_max_times)
             for delivery in batch.deliveries:
                 if _is_excluded(delivery, poll.subscription.tags_set):
                     await delivery.receipt.ack(self.proxy.brokers, caller)
-                    taken.remove(delivery)
-                elif delivery.earlier_pops > retries_max:  # brokers give up no message in order
+                    popped.remove(delivery)
+                elif delivery.earlier_pops > retries_max:  # Brokers never dead-letter ordered pops.
                     await delivery.receipt.give_up(self.proxy.brokers, caller)
-                    taken.remove(delivery)
-            if taken:
+                    popped.remove(delivery)
+            if popped:
                 return
             if trio.current_time() >= poll.until:
                 raise ProxyError(pb.MESSAGE_NOT_FOUND, "no match message")
         raise ProxyError(pb.MESSAGE_NOT_FOUND, "no new message")
 
     async def _plan(self, caller: Caller, request: rpc.ReceiveMessageRequest) -> Poll:
-        """Check the request in Apache's order."""
+        """Validate the request and build its `Poll`, checking in the order of Apache's proxy."""
         self.proxy.sessions.check_supported(caller)
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         queue = request.message_queue
@@ -101,12 +101,13 @@ class ReceiveMessageHandler:
                 request.invisible_duration, least_ms=INVISIBLE_MS_MIN
             )
         elif self.renewals.is_full:
-            raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are not acknowledged")
+            raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are awaiting acknowledgement")
         subscription = subscription_of(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)
-        # A push consumer has a receive for each of its assignments. A simple consumer has only one,
-        # which names the queues in turn and must not wait at an empty queue or broker group.
+        # A push consumer has one receive per assignment. A simple consumer has a single receive
+        # that names each queue in turn, so it must not be left waiting on an empty queue or broker
+        # group.
         assigned = queues.get(queue.broker.name) if request.auto_renew else None
         has_queue = assigned is not None and 0 <= queue.id < assigned.read_queue_nums
         return Poll(
@@ -126,7 +127,10 @@ class ReceiveMessageHandler:
 
 
 def _is_excluded(delivery: Delivery, tags: Collection[str]) -> bool:
-    """Brokers compare only the hashes of tags. A retry has passed an earlier filter."""
+    """Check whether a message fails the tag filter, since brokers compare only tag hashes.
+
+    A retry is never excluded, because it has already passed an earlier filter.
+    """
     if not tags or delivery.receipt.handle.origin is not Origin.TOPIC:
         return False
     return delivery.record.property(TAGS) not in tags

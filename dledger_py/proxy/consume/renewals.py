@@ -1,9 +1,9 @@
-"""Keeps the messages of push consumers invisible while they work, and gives messages back.
+"""Keeps messages invisible while push consumers process them, and releases abandoned messages.
 
 Invariants:
-- Losing this table loses no message: one that is not renewed is delivered again.
-- Clients have renewable receipts, and renewals use exact ones. So a call through another proxy
-  counts, and makes the next renewal here fail, which ends the lease.
+- Losing this state does not lose messages, because a message that is not renewed is redelivered.
+- Clients hold renewable handles, whereas renewals use exact handles. A client's call through
+  another proxy therefore takes effect and makes the next renewal here fail, which ends the lease.
 
 Source: RocketMQ's DefaultReceiptHandleManager.java.
 """
@@ -22,13 +22,13 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
 INVISIBLE_MS: Final = 60_000
-RENEW_AFTER_S: Final = 35.0  # leaves time for elections
-SILENT_S: Final = 32.0  # three heartbeats are missing
+RENEW_AFTER_S: Final = 35.0  # This leaves time for an election.
+SILENT_S: Final = 32.0  # three missed heartbeats
 LEASE_S_MAX: Final = 3 * 3600.0
 SCAN_S: Final = 2.0
-LAST_ACKS_MS: Final = 1_000  # acknowledgements may be on their way when a client shuts down
-LEASES_MAX: Final = 100_000  # a broker group gives no more messages a time of their own
-AT_ONCE_MAX: Final = 32  # requests for one client that are in flight together
+LAST_ACKS_MS: Final = 1_000  # Acknowledgements may still be in flight when a client shuts down.
+LEASES_MAX: Final = 100_000  # a broker group's limit on messages with an individual invisible time
+AT_ONCE_MAX: Final = 32  # the most concurrent requests for one client
 
 
 @define(eq=False)
@@ -43,34 +43,36 @@ class _Consumer:
     caller: Caller
     heard_at: float = 0.0
     leases: dict[ReceiptHandle, _Lease] = field(factory=dict)
-    """By the receipt that the client has."""
+    """The leases, keyed by the handle that the client holds."""
 
 
 @define(eq=False)
 class Renewals:
-    """A `sessions.Watcher`."""
+    """Manages the leases on push consumers' messages. It implements `sessions.Watcher`."""
 
     proxy: ProxyContext
     count: int = field(default=0, init=False)
     _consumers: dict[tuple[str, str], _Consumer] = field(factory=dict, init=False)
     _busy: set[tuple[_Consumer, str]] = field(factory=set, init=False)
-    """Whose renewals are under way, by broker group: one that is down delays no other."""
+    """The renewals in progress. They are tracked per broker group, so an unavailable group does not
+    delay the others.
+    """
 
     @property
     def is_full(self) -> bool:
         return self.count >= LEASES_MAX
 
     def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
-        """Renew these messages, which were popped for `INVISIBLE_MS`."""
+        """Start renewing messages that were popped with an invisible time of `INVISIBLE_MS`."""
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
         self.heard(caller)
-        now, before = trio.current_time(), len(leases)
+        now, count_before = trio.current_time(), len(leases)
         for receipt in receipts:
             leases[receipt.renewable()] = _Lease(receipt, now + RENEW_AFTER_S, now + LEASE_S_MAX)
-        self.count += len(leases) - before
+        self.count += len(leases) - count_before
 
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
-        """Stop renewing a message. Returns its latest receipt, which spares the broker a search."""
+        """Stop renewing a message. Return its latest handle, which saves the broker a search."""
         consumer = self._consumers.get(caller.key)
         lease = consumer.leases.pop(receipt, None) if consumer else None
         if lease is None:
@@ -86,11 +88,14 @@ class Renewals:
         *,
         suspend: bool = False,
     ) -> None:
-        """Let messages be delivered again. If that fails, they wait for their invisible time."""
-        left = iter([self.end(caller, each.renewable()) for each in receipts])
+        """Release messages for redelivery.
+
+        If a release fails, the message is redelivered once its invisible time has elapsed.
+        """
+        remaining = iter([self.end(caller, receipt.renewable()) for receipt in receipts])
 
         async def work() -> None:
-            for receipt in left:
+            for receipt in remaining:
                 with suppress(ProxyError):
                     await receipt.change(
                         self.proxy.brokers, caller.detached(), after_ms, suspend=suspend
@@ -105,8 +110,11 @@ class Renewals:
             consumer.caller, consumer.heard_at = caller.detached(), trio.current_time()
 
     def disconnected(self, caller: Caller) -> None:
-        """The client may have missed its last messages, or still work on them: they keep the rest
-        of their time."""
+        """Stop renewing a client's messages, but let their current invisible time run out.
+
+        The client may never have received its latest messages, but it may also still be processing
+        them.
+        """
         if consumer := self._consumers.pop(caller.key, None):
             self.count -= len(consumer.leases)
             consumer.leases.clear()
@@ -116,13 +124,13 @@ class Renewals:
             self.give_back(caller, list(consumer.leases), LAST_ACKS_MS)
 
     async def run(self) -> None:
-        """Renew what is due, until cancelled."""
+        """Renew leases as they become due, until cancelled."""
         while True:
             await trio.sleep(SCAN_S)
             self.start_due(self.proxy.nursery, trio.current_time())
 
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
-        """Start the renewals that are due, and end the leases that are over."""
+        """Start the renewals that are due, and drop the leases that have expired."""
         for consumer in list(self._consumers.values()):
             if not consumer.leases or now - consumer.heard_at > SILENT_S:
                 self.disconnected(consumer.caller)
@@ -138,14 +146,14 @@ class Renewals:
                     nursery.start_soon(self._renew_all, consumer, broker, receipts)
 
     async def _renew_all(self, consumer: _Consumer, broker: str, due: list[ReceiptHandle]) -> None:
-        left = iter(due)
+        remaining = iter(due)
         async with trio.open_nursery() as nursery:
             for _ in due[:AT_ONCE_MAX]:
-                nursery.start_soon(self._renew, consumer, left)
+                nursery.start_soon(self._renew, consumer, remaining)
         self._busy.remove((consumer, broker))
 
-    async def _renew(self, consumer: _Consumer, left: Iterator[ReceiptHandle]) -> None:
-        for receipt in left:
+    async def _renew(self, consumer: _Consumer, remaining: Iterator[ReceiptHandle]) -> None:
+        for receipt in remaining:
             lease = consumer.leases.get(receipt)
             if lease is None:
                 continue

@@ -1,1 +1,1 @@
-"""The calls of producers: sending, transactions and recalls."""
+"""Handles the calls that producers make: sends, transactions and recalls."""

@@ -1,8 +1,9 @@
-"""Checks a sent message, and makes the properties that it is stored with.
+"""Validates a message from a producer, and builds the properties that it is stored with.
 
-Invariant: no text of a client holds a separator of properties, so it cannot add reserved ones.
+Invariant: no string from a client contains a property separator, so a client cannot inject reserved
+properties.
 
-Source: RocketMQ's SendMessageActivity.java, for the order of the checks and their texts.
+Source: RocketMQ's SendMessageActivity.java, for the order of the checks and their error messages.
 """
 
 import re
@@ -18,12 +19,12 @@ from dledger_py.proxy.statuses import LiteUnsupported, ProxyError
 from dledger_py.remoting.wire import properties as props
 
 USER_PROPERTIES_MAX: Final = 128
-USER_BYTES_MAX: Final = 16 * 1024  # of user properties, tag and keys
-GROUP_BYTES_LIMIT: Final = 64  # a message group is shorter
-ID_CHARS_MAX: Final = 255  # clients make ids of 34
-TEXT_CHARS_MAX: Final = 8 * 1024  # of a trace context or a host's name
+USER_BYTES_MAX: Final = 16 * 1024  # the total size of user properties, tag and keys
+GROUP_BYTES_LIMIT: Final = 64  # A message group must be shorter than this.
+ID_CHARS_MAX: Final = 255  # Clients generate ids of 34 characters.
+TEXT_CHARS_MAX: Final = 8 * 1024  # for a trace context or a host name
 RECOVERY_S_MAX: Final = 3600
-DELAY_MS_MAX: Final = 100 * 365 * 86_400_000  # brokers take a century
+DELAY_MS_MAX: Final = 100 * 365 * 86_400_000  # Brokers accept delays of up to a century.
 
 _TYPES: Final = frozenset(pb.MessageType.values())
 _ENCODINGS: Final = frozenset(pb.Encoding.values())
@@ -32,15 +33,18 @@ _find_control: Final = re.compile("[\x00-\x1f\x7f-\x9f]").search
 
 
 def properties_of(message: pb.Message, caller: Caller, clocks: BrokerClocks) -> dict[str, str]:
-    """**Raises** ProxyError."""
+    """Validate a message, and return the properties to store with it.
+
+    **Raises** ProxyError if the message is invalid or uses an unsupported feature.
+    """
     system = message.system_properties
-    properties = _of_user(message, system)
+    properties = _user_properties(message, system)
     _check_supported(system, properties)
     message_id = system.message_id
     if not message_id.strip():
         raise ProxyError(pb.ILLEGAL_MESSAGE_ID, "message id cannot be empty")
     if system.message_type == pb.TRANSACTION:
-        properties |= _of_transaction(message)
+        properties |= _transaction_properties(message)
     if system.HasField("delivery_timestamp"):
         properties[props.TIMER_DELIVER_MS] = _delivery_time(system.delivery_timestamp, clocks)
     if group := system.message_group:
@@ -50,40 +54,42 @@ def properties_of(message: pb.Message, caller: Caller, clocks: BrokerClocks) -> 
             raise ProxyError(pb.BAD_REQUEST, "priority cannot be negative")
         properties[PRIORITY] = str(system.priority)
     if trace := system.trace_context:
-        properties[TRACE_CONTEXT] = _text(trace, "trace context", pb.BAD_REQUEST, TEXT_CHARS_MAX)
+        properties[TRACE_CONTEXT] = _checked_bounded_text(
+            trace, "trace context", pb.BAD_REQUEST, TEXT_CHARS_MAX
+        )
     host = system.born_host.strip() or caller.address
-    properties[BORN_HOST] = _text(host, "born host", pb.BAD_REQUEST, TEXT_CHARS_MAX)
-    # Last, where brokers look for it first.
-    properties[props.UNIQ_KEY] = _text(
+    properties[BORN_HOST] = _checked_bounded_text(host, "born host", pb.BAD_REQUEST, TEXT_CHARS_MAX)
+    # The id goes last, because brokers look for it there first.
+    properties[props.UNIQ_KEY] = _checked_bounded_text(
         message_id, "message id", pb.ILLEGAL_MESSAGE_ID, ID_CHARS_MAX
     )
     return properties
 
 
-def milliseconds(stamp: Timestamp) -> int:
-    """Since 1970; unlike `ToMilliseconds`, it takes any value."""
-    return stamp.seconds * 1000 + stamp.nanos // 1_000_000
+def milliseconds(timestamp: Timestamp) -> int:
+    """Return milliseconds since the epoch. Unlike `ToMilliseconds`, this accepts any value."""
+    return timestamp.seconds * 1000 + timestamp.nanos // 1_000_000
 
 
-def _of_user(message: pb.Message, system: pb.SystemProperties) -> dict[str, str]:
-    given, properties, size = message.user_properties, {}, 0
-    if len(given) > USER_PROPERTIES_MAX:
+def _user_properties(message: pb.Message, system: pb.SystemProperties) -> dict[str, str]:
+    user_properties, properties, size = message.user_properties, {}, 0
+    if len(user_properties) > USER_PROPERTIES_MAX:
         raise ProxyError(
             pb.MESSAGE_PROPERTIES_TOO_LARGE,
             f"too many user properties, max is {USER_PROPERTIES_MAX}",
         )
-    for key in sorted(given):
-        value = properties[key] = given[key]
+    for key in sorted(user_properties):
+        value = properties[key] = user_properties[key]
         _check_property(key, value)
         size += len(key.encode()) + len(value.encode())
     if tag := system.tag:
         if "|" in tag:
             raise ProxyError(pb.ILLEGAL_MESSAGE_TAG, "tag cannot contain '|'")
-        properties[props.TAGS] = _word(tag, "tag", pb.ILLEGAL_MESSAGE_TAG)
+        properties[props.TAGS] = _checked_text(tag, "tag", pb.ILLEGAL_MESSAGE_TAG)
         size += len(tag.encode())
     if keys := system.keys:
         for key in keys[: USER_BYTES_MAX + 1]:
-            size += len(_word(key, "key", pb.ILLEGAL_MESSAGE_KEY).encode()) or 1
+            size += len(_checked_text(key, "key", pb.ILLEGAL_MESSAGE_KEY).encode()) or 1
     if size > USER_BYTES_MAX:
         raise ProxyError(
             pb.MESSAGE_PROPERTIES_TOO_LARGE,
@@ -95,7 +101,7 @@ def _of_user(message: pb.Message, system: pb.SystemProperties) -> dict[str, str]
 
 
 def _check_supported(system: pb.SystemProperties, user_properties: dict[str, str]) -> None:
-    """Refuse a message that would be stored without the behaviour that it asks for."""
+    """Reject a message that requests behaviour which the broker would silently ignore."""
     message_type = system.message_type
     if message_type == pb.LITE or system.lite_topic or "__LITE_TOPIC" in user_properties:
         raise LiteUnsupported
@@ -122,7 +128,7 @@ def _check_property(key: str, value: str) -> None:
     raise ProxyError(pb.ILLEGAL_MESSAGE_PROPERTY_KEY, reason)
 
 
-def _of_transaction(message: pb.Message) -> dict[str, str]:
+def _transaction_properties(message: pb.Message) -> dict[str, str]:
     system = message.system_properties
     properties = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: message.topic.name}
     if system.HasField("orphaned_transaction_recovery_duration"):
@@ -137,8 +143,8 @@ def _of_transaction(message: pb.Message) -> dict[str, str]:
     return properties
 
 
-def _delivery_time(stamp: Timestamp, clocks: BrokerClocks) -> str:
-    due_ms = max(milliseconds(stamp), 0)
+def _delivery_time(timestamp: Timestamp, clocks: BrokerClocks) -> str:
+    due_ms = max(milliseconds(timestamp), 0)
     if due_ms - clocks.now_ms() > DELAY_MS_MAX:
         raise ProxyError(
             pb.ILLEGAL_DELIVERY_TIME,
@@ -152,18 +158,18 @@ def _message_group(group: str) -> str:
         raise ProxyError(
             pb.ILLEGAL_MESSAGE_GROUP, f"message group exceed the max size {GROUP_BYTES_LIMIT}"
         )
-    return _word(group, "message group", pb.ILLEGAL_MESSAGE_GROUP)
+    return _checked_text(group, "message group", pb.ILLEGAL_MESSAGE_GROUP)
 
 
-def _text(text: str, what: str, code: pb.Code, chars_max: int) -> str:
+def _checked_bounded_text(text: str, label: str, code: pb.Code, chars_max: int) -> str:
     if len(text) > chars_max:
-        raise ProxyError(code, f"{what} exceed the max size {chars_max}")
-    return _word(text, what, code)
+        raise ProxyError(code, f"{label} exceed the max size {chars_max}")
+    return _checked_text(text, label, code)
 
 
-def _word(text: str, what: str, code: pb.Code) -> str:
+def _checked_text(text: str, label: str, code: pb.Code) -> str:
     if text.isspace():
-        raise ProxyError(code, f"{what} cannot be the char sequence of whitespace")
+        raise ProxyError(code, f"{label} cannot be the char sequence of whitespace")
     if _find_control(text):
-        raise ProxyError(code, f"{what} cannot contain control character")
+        raise ProxyError(code, f"{label} cannot contain control character")
     return text

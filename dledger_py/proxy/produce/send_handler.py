@@ -1,9 +1,10 @@
-"""SendMessage and RecallMessage.
+"""Handles SendMessage and RecallMessage.
 
 Invariants:
-- All messages of a request are checked before the first is sent. Each then has its own outcome.
-- Those of one message group are stored in their order, and none after one that failed.
-- A message group has the queue that RocketMQ's proxy gives it.
+- All messages in a request are validated before the first one is sent. Each message then succeeds
+  or fails individually.
+- The messages of one message group are stored in order, and none is stored after one that failed.
+- A message group maps to the same queue as in RocketMQ's proxy.
 
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
 """
@@ -32,20 +33,20 @@ from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
 
-MESSAGES_MAX: Final = 1024  # of one request; each may become a task
-HANDLE_CHARS_MAX: Final = 2048  # as brokers allow
+MESSAGES_MAX: Final = 1024  # per request, since each message may need a task
+HANDLE_CHARS_MAX: Final = 2048  # the brokers' limit
 
 _SEND: Final = int(RequestCode.SEND_MESSAGE_V2)
 _NEW_QUEUES: Final = str(DEFAULT_TOPIC_QUEUES)
 _ONE_OK: Final = rpc.SendMessageResponse(
     status=OK, entries=[rpc.SendResultEntry(status=OK)]
 ).SerializeToString()
-"""Parsing this is cheaper than building it."""
+"""A successful response for one message. Parsing it is cheaper than building it."""
 
 
 @define
 class _Send:
-    """A message that has passed the checks, and its entry in the answer."""
+    """A validated message, and its entry in the response."""
 
     body: bytes
     properties: dict[str, str]
@@ -56,7 +57,7 @@ class _Send:
 
 @define(eq=False)
 class SendMessageHandler:
-    """Its handlers **raise** ProxyError."""
+    """Sends and recalls messages. Failed calls raise ProxyError."""
 
     proxy: ProxyContext
     transactions: TransactionHandler
@@ -64,7 +65,7 @@ class SendMessageHandler:
     async def send(
         self, caller: Caller, request: rpc.SendMessageRequest
     ) -> rpc.SendMessageResponse:
-        """Answered when the messages are committed."""
+        """Store the messages, and respond once they are committed."""
         messages = request.messages
         if not messages:
             raise ProxyError(pb.MESSAGE_CORRUPTED, "no message to send")
@@ -80,7 +81,7 @@ class SendMessageHandler:
     async def recall(
         self, caller: Caller, request: rpc.RecallMessageRequest
     ) -> rpc.RecallMessageResponse:
-        """Keep a delayed message from being delivered."""
+        """Cancel the delivery of a delayed message."""
         topic = await self.proxy.metadata.topic(caller.topic(request.topic, PUB))
         topic.check_type("DELAY")
         broker = _broker_in(request.recall_handle)
@@ -119,7 +120,7 @@ class SendMessageHandler:
 
     async def _store(self, caller: Caller, topic: Topic, send: _Send) -> None:
         broker, queue_id = self._queue(topic, send.properties.get(props.SHARDING_KEY))
-        fields = {  # as `commands.sending.LETTERS` names them
+        fields = {  # `commands.send.LETTERS` defines these keys.
             "a": topic.name,
             "b": topic.name,
             "c": DEFAULT_TOPIC,
@@ -133,16 +134,16 @@ class SendMessageHandler:
         is_half = send.sys_flag & records.TRANSACTION_PREPARED
         if is_half:
             self.proxy.sessions.add_topic(caller, topic.name)
-        answer = await self.proxy.brokers.exchange(caller, broker, _SEND, fields, send.body)
-        if answer.code:
-            raise error_of(answer)
+        response = await self.proxy.brokers.exchange(caller, broker, _SEND, fields, send.body)
+        if response.code:
+            raise error_of(response)
         entry = send.entry
         entry.message_id = entry.transaction_id = send.properties[props.UNIQ_KEY]
-        entry.offset = int(answer.fields["queueOffset"])
-        if handle := answer.fields.get("recallHandle"):
+        entry.offset = int(response.fields["queueOffset"])
+        if handle := response.fields.get("recallHandle"):
             entry.recall_handle = handle
         if is_half:
-            _host, _port, position = records.parse_offset_message_id(answer.fields["msgId"])
+            _host, _port, position = records.parse_offset_message_id(response.fields["msgId"])
             half = HalfLocation(broker=broker, offset=entry.offset, position=position)
             self.transactions.remember(topic.name, entry.transaction_id, half)
 
@@ -178,17 +179,17 @@ class SendMessageHandler:
 
 
 def consistent_hash(key: int, buckets: int) -> int:
-    """The jump consistent hash (Lamping and Veach, 2014), as Guava's `Hashing.consistentHash`."""
-    bucket = following = 0
-    while following < buckets:
-        bucket = following
+    """Compute the jump consistent hash (Lamping and Veach, 2014), like Guava's `consistentHash`."""
+    bucket = next_bucket = 0
+    while next_bucket < buckets:
+        bucket = next_bucket
         key = (key * 2862933555777941757 + 1) % 2**64
-        following = int((bucket + 1) / (((key >> 33) + 1) / 2**31))
+        next_bucket = int((bucket + 1) / (((key >> 33) + 1) / 2**31))
     return bucket
 
 
 def _broker_in(recall_handle: str) -> str:
-    """Empty if the handle cannot be read."""
+    """Return the broker name in a recall handle, or an empty string if the handle is invalid."""
     if len(recall_handle) <= HANDLE_CHARS_MAX:
         with suppress(ValueError, IndexError):
             return urlsafe_b64decode(recall_handle).decode().split(" ")[2]

@@ -1,7 +1,10 @@
-"""EndTransaction. A transaction's id is that of its message, and its producer group is its topic.
+"""Handles EndTransaction.
 
-Brokers name a half message by its position. The proxy remembers that from the send or the check;
-for a transaction that began at another proxy it asks the brokers' key index.
+A transaction's id is the id of its message, and its producer group is named after its topic.
+
+Brokers identify a half message by its log position. The proxy remembers that position from the send
+or from the transaction check. For a transaction that started on another proxy, it searches the
+brokers' key index.
 """
 
 from typing import Final
@@ -22,15 +25,15 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
-REMEMBERED_MAX: Final = 10_000  # half messages; older ones are looked up
-CANDIDATES_MAX: Final = 32  # half messages of any topic with one id
+REMEMBERED_MAX: Final = 10_000  # cached half message locations; older ones are looked up
+CANDIDATES_MAX: Final = 32  # the most half messages with the same id, across all topics
 
-_VERDICTS: Final = {pb.COMMIT: COMMIT, pb.ROLLBACK: ROLLBACK}
+_OUTCOMES: Final = {pb.COMMIT: COMMIT, pb.ROLLBACK: ROLLBACK}
 
 
 @frozen(kw_only=True)
 class HalfLocation:
-    """Where a half message is."""
+    """The location of a half message."""
 
     broker: str
     offset: int
@@ -39,43 +42,49 @@ class HalfLocation:
 
 @define(eq=False)
 class TransactionHandler:
-    """Ends transactions."""
+    """Commits and rolls back transactions."""
 
     proxy: ProxyContext
-    _halves: dict[tuple[str, str], HalfLocation] = field(factory=dict, init=False)
+    _half_locations: dict[tuple[str, str], HalfLocation] = field(factory=dict, init=False)
 
     def remember(self, topic: str, transaction_id: str, half: HalfLocation) -> None:
         if len(transaction_id) <= ID_CHARS_MAX:
-            self._halves[topic, transaction_id] = half
-        if len(self._halves) > REMEMBERED_MAX:
-            del self._halves[next(iter(self._halves))]
+            self._half_locations[topic, transaction_id] = half
+        if len(self._half_locations) > REMEMBERED_MAX:
+            del self._half_locations[next(iter(self._half_locations))]
 
     async def end(
         self, caller: Caller, request: rpc.EndTransactionRequest
     ) -> rpc.EndTransactionResponse:
-        """Answered when the transaction has ended. **Raises** ProxyError."""
+        """End a transaction, and respond once the broker has committed the outcome.
+
+        **Raises** ProxyError if the transaction is not found or the broker rejects the request.
+        """
         topic, transaction_id = caller.topic(request.topic, PUB), request.transaction_id
         if not transaction_id.strip():
             raise ProxyError(pb.INVALID_TRANSACTION_ID, "transaction id cannot be empty")
-        half = self._halves.get((topic, transaction_id)) or await self._find(topic, transaction_id)
-        if verdict := _VERDICTS.get(request.resolution):
-            await self._end(caller, topic, half, verdict)
-            self._halves.pop((topic, transaction_id), None)
+        half = self._half_locations.get((topic, transaction_id)) or await self._find(
+            topic, transaction_id
+        )
+        if outcome := _OUTCOMES.get(request.resolution):
+            await self._end(caller, topic, half, outcome)
+            self._half_locations.pop((topic, transaction_id), None)
         return rpc.EndTransactionResponse(status=OK)
 
-    async def _end(self, caller: Caller, topic: str, half: HalfLocation, verdict: int) -> None:
+    async def _end(self, caller: Caller, topic: str, half: HalfLocation, outcome: int) -> None:
         request = EndTransaction(
             topic=topic,
             producer_group=topic,
             tran_state_table_offset=half.offset,
             commit_log_offset=half.position,
-            commit_or_rollback=verdict,
-            from_transaction_check=True,  # else a late verdict is refused, which no client expects
+            commit_or_rollback=outcome,
+            from_transaction_check=True,  # Clients do not expect a late outcome to be rejected.
         )
         try:
             await self.proxy.brokers.call(caller, half.broker, request)
         except ProxyError as error:
-            # A new leader does not know how it has ended: mostly by this verdict's first attempt.
+            # Ignore the error if the transaction has ended but a new leader does not know how.
+            # Usually, the first attempt of this same request ended it.
             if str(error) != f"{NOT_PENDING} {half.position}":
                 raise
 

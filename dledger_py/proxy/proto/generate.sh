@@ -1,6 +1,6 @@
 #!/bin/sh
-# Generates the *_pb2 files. Run it in the repository's root, with grpcio-tools 1.74.0 installed:
-# a newer one needs a newer protobuf than pyproject.toml asks for.
+# Generates the *_pb2 files. Run it from the repository root with grpcio-tools 1.74.0 installed.
+# Later versions need a newer protobuf than pyproject.toml requires.
 set -eu
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
