@@ -41,7 +41,7 @@ async def test_a_group_of_which_no_member_runs_is_listed_and_unhealthy(tmp_path:
         lost.broker_id,
         lost.address,
     )
-    assert "broker-b has no leader: none of its members answers" == health.findings[0].text
+    assert "broker-b has no leader: none of its members responds" == health.findings[0].text
     assert not health.serves
 
 

@@ -75,32 +75,35 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
     "two voters down": (
         judged(member(0, **CANDIDATE), down(1), down(2)),
         Severity.UNAVAILABLE,
-        ["broker-a has lost its quorum: 1 of 3 voters takes part, and 2 are needed"],
+        ["broker-a has lost its quorum: 1 of 3 voters is active, but 2 are needed"],
     ),
     "a leader that has not noticed yet that it is alone": (
         judged(member(0), down(1), down(2)),
         Severity.UNAVAILABLE,
-        ["broker-a has lost its quorum: 1 of 3 voters takes part, and 2 are needed"],
+        ["broker-a has lost its quorum: 1 of 3 voters is active, but 2 are needed"],
     ),
     "registered, and all silent": (
         judged(down(0), down(1), down(2)),
         Severity.UNAVAILABLE,
-        ["broker-a has no leader: none of its members answers", f"h:0 of broker-a is down: {DOWN}"],
+        [
+            "broker-a has no leader: none of its members responds",
+            f"h:0 of broker-a is down: {DOWN}",
+        ],
     ),
     "an election": (
         judged(*(member(number, **CANDIDATE) for number in range(3))),
         Severity.UNAVAILABLE,
-        ["broker-a has no leader: its members elect one, or cannot reach each other"],
+        ["broker-a has no leader: its members are holding an election or cannot reach each other"],
     ),
     "a deposed leader": (
         judged(member(0, raftTerm="2"), member(1, raftRole="leader", raftLeader="n1"), member(2)),
         Severity.UNAVAILABLE,
-        ["broker-a has lost its quorum: 1 of 3 voters takes part, and 2 are needed"],
+        ["broker-a has lost its quorum: 1 of 3 voters is active, but 2 are needed"],
     ),
     "a member that hears no leader": (
         judged(member(0), member(1), member(2, **CANDIDATE)),
         Severity.DEGRADED,
-        ["n2 of broker-a runs at h:2, but does not follow the leader n0"],
+        ["n2 of broker-a is running at h:2, but does not follow the leader n0"],
     ),
     "a member close behind": (
         judged(member(0), member(1), member(2, raftDurableIndex="744")),
@@ -110,7 +113,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
     "a member that catches up": (
         judged(member(0), member(1), member(2, raftDurableIndex="743")),
         Severity.DEGRADED,
-        ["n2 of broker-a is 257 entries behind its leader, and catches up"],
+        ["n2 of broker-a is 257 entries behind its leader and is catching up"],
     ),
     "a learner down": (
         judged(*(member(number, raftMembership=LEARNER) for number in range(3)), down(3)),
@@ -120,7 +123,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
     "a removed member that still runs": (
         judged(*(member(number) for number in range(4)), at=(name_server(0, 1, 2, 3),)),
         Severity.NOTE,
-        ["n3 of broker-a runs at h:3, and its group has removed it: it can be stopped"],
+        ["n3 of broker-a is running at h:3, but was removed from its group and can be stopped"],
     ),
     "a change of members without a majority of the new ones": (
         judged(
@@ -128,7 +131,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
             *(down(number) for number in (2, 3, 4)),
         ),
         Severity.UNAVAILABLE,
-        ["broker-a has lost its quorum: 2 of 5 voters take part, and 3 are needed"],
+        ["broker-a has lost its quorum: 2 of 5 voters are active, but 3 are needed"],
     ),
     "a full disk": (
         judged(
@@ -138,7 +141,8 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
         ),
         Severity.UNAVAILABLE,
         [
-            "n0 of broker-a has 1 MiB of disk left, and keeps 2 MiB free: it refuses messages",
+            "n0 of broker-a has 1 MiB of disk space left and must keep 2 MiB free,"
+            " so it rejects messages",
         ],
     ),
     "a wrong clock": (
@@ -170,17 +174,17 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
             at=(name_server(0, 1, 2), name_server(address="ns2")),
         ),
         Severity.DEGRADED,
-        ["name server ns2 routes no messages to n0, which leads broker-a"],
+        ["name server ns2 does not route messages to n0, the leader of broker-a"],
     ),
     "a leader that is not registered as one": (
         judged(member(0), member(1), member(2), at=(name_server(1, 2),)),
         Severity.UNAVAILABLE,
-        ["name server ns1 routes no messages to n0, which leads broker-a"],
+        ["name server ns1 does not route messages to n0, the leader of broker-a"],
     ),
     "a follower that is not registered": (
         judged(member(0), member(1), member(2), at=(name_server(0, 1),)),
         Severity.DEGRADED,
-        ["name server ns1 does not know n2 of broker-a"],
+        ["name server ns1 has no registration for n2 of broker-a"],
     ),
     "a group of which no member runs": (
         judged(member(0), member(1), member(2), expected=("broker-a", "broker-b")),

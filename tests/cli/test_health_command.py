@@ -29,7 +29,7 @@ def test_an_unhealthy_cluster_is_code_1_with_the_findings(dledger: Any, fake: Fa
     serving = dledger("health", "-n", fake.name_server, "--serving")
 
     assert (1, 1) == (ended.code, serving.code)
-    assert "lost its quorum: 1 of 3 voters takes part, and 2 are needed" in ended.out
+    assert "lost its quorum: 1 of 3 voters is active, but 2 are needed" in ended.out
 
 
 def test_less_than_all_can_be_enough(dledger: Any, fake: FakeCluster) -> None:
