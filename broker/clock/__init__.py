@@ -1,7 +1,7 @@
-"""The time of a broker group, which one wrong wall clock cannot change.
+"""Maintains the group time: a clock shared by a broker group, which tolerates one wrong wall clock.
 
-`group_clock` decides what time it is, `channel` reads the clocks of the other members, `saved_time`
-carries the time across a restart, and `watch` is the task that connects them.
+`group_clock` computes the group time, `channel` reads the clocks of the other members, `saved_time`
+preserves the time across a restart, and `monitor` contains the task that connects them.
 
 See also: docs/decisions/group-time.md.
 """

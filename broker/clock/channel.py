@@ -1,10 +1,11 @@
-"""Reads the clocks of the other members, over the channel "clock" of their peer ports.
+"""Reads the clocks of the other members over the "clock" channel of their peer ports.
 
-Frames are those of `ledger.peer_frames`. The request is the array [1]. The response is [2, wall
-clock, group time, 1 if that is agreed or else 0], with times in nanoseconds since 1970.
+The channel uses the frames of `ledger.peer_frames`. The request is the array [1]. The response is
+[2, wall clock, group time, agreed], where `agreed` is 1 if the group time is agreed and 0
+otherwise. Times are in nanoseconds since 1970.
 
-The peer port is used because it is reachable whenever a leader can be elected, and because it
-opens before the client port does.
+The peer port is used because it is reachable whenever a leader can be elected, and because it opens
+before the client port does.
 """
 
 from typing import Final
@@ -32,17 +33,21 @@ log = structlog.get_logger()
 CLOCK_CHANNEL: Final = "clock"
 
 RESPONSE_S: Final = 1.0
-"""A slower response would say too little about the member's clock."""
+"""The timeout of a clock request. A slower response would be too imprecise to be useful."""
 
 IDLE_S: Final = 30.0
-"""A connection without requests is closed after this time. A member sends one every second."""
+"""The time after which an idle connection is closed. Members send one request per second."""
 
 _REQUEST_TAG: Final = 1
 _RESPONSE_TAG: Final = 2
 
 
 async def serve_clock(clock: GroupClock, hello: Hello, stream: FrameStream) -> None:
-    """Respond until the other member closes the connection. **Raises** FrameError, OSError."""
+    """Respond to clock requests until the other member closes the connection.
+
+    **Raises** `PeerFrameError` if a frame is not a clock request, and `OSError` if the connection
+    fails.
+    """
     with trio.move_on_after(IDLE_S) as idle:
         while (frame := await stream.receive()) is not None:
             header, body = frame
@@ -56,17 +61,17 @@ async def serve_clock(clock: GroupClock, hello: Hello, stream: FrameStream) -> N
 
 @define(eq=False)
 class PeerClock:
-    """The clock of one other member. The connection stays open between readings."""
+    """Reads the clock of another member. The connection stays open between readings."""
 
     peer: str
     ledger: Ledger
     clock: GroupClock
     unsupported: bool = field(default=False, init=False)
-    """Whether the member runs a release that does not have this channel."""
+    """Whether the member runs an older release that does not support the clock channel."""
     _stream: FrameStream | None = field(default=None, init=False)
 
     async def read(self) -> ClockReading | None:
-        """Read the member's clocks; None if it does not respond in time."""
+        """Read the member's clocks, or return None if it does not respond in time."""
         try:
             with trio.fail_after(RESPONSE_S):
                 return await self._request()
@@ -101,11 +106,17 @@ class PeerClock:
 
 
 def _decode_response(header: bytes, body: bytes) -> list[int]:
-    """The fields after the tag. **Raises** FrameError, with the reason if this is a refusal."""
+    """Return the fields that follow the tag of a clock response.
+
+    **Raises** `PeerFrameError` if the frame is not a clock response. If the peer rejected the
+    request, the error contains its reason.
+    """
     values = decode_array(header)
     if len(values) == 4 and values[0] == _RESPONSE_TAG and are_integers(values) and not body:
         return values[1:]
-    refusal = decode_answer(header, body)
+    response = decode_answer(header, body)
     raise PeerFrameError(
-        refusal.reason if isinstance(refusal, Unavailable) else "no clock response"
+        response.reason
+        if isinstance(response, Unavailable)
+        else "the peer sent a frame that is not a clock response"
     )

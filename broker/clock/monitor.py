@@ -1,8 +1,9 @@
-"""Compares the members' clocks once a second, and hands over leadership if this one is wrong.
+"""Compares the members' clocks once per second, and transfers leadership if the local clock is
+wrong.
 
-A member with a wrong wall clock still stands for election. It may have the only complete log, and
-it leads safely because it uses the group time. It only prefers to leave that job to a member whose
-machine is in order.
+A member with a wrong wall clock still stands for election, because it may have the only complete
+log. It is safe as a leader, since it uses the group time. However, it transfers leadership to a
+member with a correct clock when it can.
 """
 
 from collections.abc import Callable
@@ -25,12 +26,12 @@ log = structlog.get_logger()
 ROUND_S: Final = 1.0
 
 FIRST_ROUNDS_S: Final = 0.1
-"""The pause between rounds until the time is chosen, which a new leader waits for."""
+"""The pause between rounds until the time is chosen. It is short because a new leader must wait."""
 
 SAVE_S: Final = 60.0
 
 HANDOVER_PAUSE_S: Final = 30.0
-"""The pause after a failed handover, which stops writes for an election timeout."""
+"""The pause after a failed leadership transfer, which blocks writes for an election timeout."""
 
 
 @define(eq=False)
@@ -39,9 +40,9 @@ class ClockMonitor(SupervisedTask):
 
     broker: BrokerContext
     on_chosen: Callable[[], None]
-    """Called when the time may be used."""
+    """Called when the time has been chosen and may be used."""
     on_step: Callable[[int], None]
-    """Called with the size, in milliseconds, of each large step of the time."""
+    """Called after each large step of the group time, with the size of the step in milliseconds."""
     _peers: dict[str, PeerClock] = field(factory=dict, init=False)
     _readings: dict[str, ClockReading] = field(factory=dict, init=False)
     """The wall clocks of the other voters in the last round."""
@@ -56,7 +57,7 @@ class ClockMonitor(SupervisedTask):
             self._woken.set()
 
     def is_wrong(self, member: str) -> bool:
-        """Whether another member's wall clock was wrong in the last round."""
+        """Check whether another member's wall clock was wrong in the last round."""
         reading = self._readings.get(member)
         return reading is not None and self.broker.clock.is_wrong(reading)
 
@@ -81,7 +82,10 @@ class ClockMonitor(SupervisedTask):
                 peer.close()
 
     def _last_known_time(self) -> SavedTime | None:
-        """The saved time, or else the newest stamp in the log. **Blocks.**"""
+        """Return the saved time or, if there is none, the newest timestamp in the log.
+
+        This method blocks, so call it in a worker thread.
+        """
         broker = self.broker
         if saved := load_time(broker.environment.files, str(broker.config.data_dir)):
             return saved
@@ -128,7 +132,10 @@ class ClockMonitor(SupervisedTask):
         self._readings = readings
 
     def _has_led_for(self, duration_s: float) -> bool:
-        """A leader that cannot read the clocks of a majority must serve clients all the same."""
+        """Check whether this member has been the leader for at least `duration_s`.
+
+        A leader must serve clients even if it cannot read the clocks of a majority.
+        """
         if self.broker.ledger.view.role != "leader":
             self._elected_at = None
             return False
@@ -140,8 +147,8 @@ class ClockMonitor(SupervisedTask):
         clock, ledger = self.broker.clock, self.broker.ledger
         if not clock.agreed or not clock.is_wrong() or trio.current_time() < self._handover_at:
             return
-        right = [name for name in self._readings if not self.is_wrong(name)]
-        if (successor := ledger.best_successor(among=right)) is None:
+        candidates = [name for name in self._readings if not self.is_wrong(name)]
+        if (successor := ledger.best_successor(among=candidates)) is None:
             return
         group = self.broker.config.broker_name
         try:

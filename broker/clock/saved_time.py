@@ -1,7 +1,7 @@
-"""Keeps the group time in the data directory, so that a start can recognise a wrong wall clock.
+"""Saves the group time in the data directory, so that a wrong wall clock is detected at startup.
 
-The file is a hint. Without it a member uses the newest stamp in its log, and a failure to write it
-is only logged.
+The file is only a hint. If it is missing, the member uses the newest timestamp in its log. A
+failure to write the file is logged and otherwise ignored.
 """
 
 from contextlib import suppress
@@ -20,13 +20,13 @@ from dledger_py.storage.formats import KIND_COMMAND
 log = structlog.get_logger()
 
 FILE_NAME: Final = "clock.json"
-FILE_BYTES_MAX: Final = 64 * 1024  # the largest file has about 4 KiB
-ENTRIES_MAX: Final = 64  # only elections and changes of members write entries without a stamp
+FILE_BYTES_MAX: Final = 64 * 1024  # The largest valid file is about 4 KiB.
+ENTRIES_MAX: Final = 64  # Only entries for elections and membership changes have no timestamp.
 
 
 @frozen(kw_only=True)
 class ClockStep:
-    """A forward step of the group time that no majority of several members supported."""
+    """An unsupported forward step of the group time, as defined in `group_clock`."""
 
     to_ms: int
     size_ms: int
@@ -44,7 +44,7 @@ class SavedTime:
 
 
 def load_time(files: FileSystem, directory: str) -> SavedTime | None:
-    """Read the saved time; None if there is no usable file. **Blocks.**"""
+    """Read the saved time, or return None if there is no usable file. This function blocks."""
     try:
         file = files.open(f"{directory}/{FILE_NAME}")
         try:
@@ -59,7 +59,10 @@ def load_time(files: FileSystem, directory: str) -> SavedTime | None:
 
 
 def newest_stamp(entries: Log) -> int | None:
-    """The time of the last command in the log; None if none is near its end. **Blocks.**"""
+    """Return the timestamp of the last command in the log, or None if no command is near its end.
+
+    This function blocks.
+    """
     first_index = max(entries.first_index, entries.last_index - ENTRIES_MAX)
     # Other readers of the log report these errors.
     with suppress(LookupError, Corrupt, OSError, Unappliable):
@@ -71,7 +74,7 @@ def newest_stamp(entries: Log) -> int | None:
 
 
 def save_time(files: FileSystem, directory: str, saved: SavedTime) -> None:
-    """Replace the saved time. **Blocks.**"""
+    """Replace the saved time. This function blocks."""
     try:
         replace_file(files, directory, FILE_NAME, msgspec.json.encode(saved))
     except OSError as error:
