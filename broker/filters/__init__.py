@@ -1,9 +1,9 @@
-"""Filters over the properties of messages: SQL92 expressions.
+"""SQL92 filters, which select messages by their properties.
 
-    sql          compiles an expression, and matches messages
-    grammar      parses the text
-    conditions   the meaning of each part of an expression
+    sql          compiles an expression and matches messages against it
+    grammar      parses the text of an expression
+    conditions   turns each part of an expression into a function
     values       compares values as Java does
 
-See also: filters by tag, which need no properties (`store.message_reader.matching`).
+See also: `store.message_reader.matching` filters by tag, which does not require the properties.
 """

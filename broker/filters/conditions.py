@@ -1,15 +1,15 @@
-"""The meaning of each part of a filter expression, as functions over properties.
+"""Turns each part of a filter expression into a function of the message properties.
 
-Conditions are True, False or None (null), and can be compared like any value. Operands are
-evaluated from left to right until one decides, so an error behind that one has no effect.
-Expressions that RocketMQ refuses are refused here too, with line and column.
+A condition evaluates to True, False or None (null), and can be compared like any other value.
+Operands are evaluated from left to right until the result is known, so an error in a later operand
+has no effect. Expressions that RocketMQ rejects are also rejected here, with a line and a column.
 
-Invariants: parts do not change, so any thread may evaluate them. A part is at most `DEPTH_MAX`
-deep, so evaluation cannot exhaust the stack, and has at most `PARTS_MAX` parts. A chain of AND or
-of OR is one part, however long.
+Invariants: Parts are immutable, so any thread may evaluate them. A part is at most `DEPTH_MAX`
+levels deep, so evaluation cannot exhaust the stack, and it consists of at most `PARTS_MAX` parts. A
+chain of AND or OR operators counts as one part, regardless of its length.
 
-Source: docs/development/protocol/consuming.md; ComparisonExpression, LogicExpression,
-UnaryExpression (RocketMQ).
+Source: docs/development/protocol/consuming.md, and RocketMQ's ComparisonExpression, LogicExpression
+and UnaryExpression.
 """
 
 import operator
@@ -29,14 +29,14 @@ from dledger_py.broker.filters.values import (
     parse_double,
 )
 
-DEPTH_MAX: Final = 64  # nested parts; written expressions have about five
-PARTS_MAX: Final = 1_024  # operands and operators: some 250 comparisons
+DEPTH_MAX: Final = 64  # Typical expressions are nested about five levels deep.
+PARTS_MAX: Final = 1_024  # This counts operands and operators, and allows about 250 comparisons.
 
 Properties = Mapping[str, str]
 Evaluate = Callable[[Properties], Any]
-Holds = Callable[[int, int], bool]
+Comparison = Callable[[int, int], bool]
 
-_ORDERS: Final[Mapping[str, Holds]] = {
+_ORDERS: Final[Mapping[str, Comparison]] = {
     ">": operator.gt,
     ">=": operator.ge,
     "<": operator.lt,
@@ -51,18 +51,18 @@ _SEARCHES: Final[Mapping[str, Callable[[str, str], bool]]] = {
 
 @frozen(kw_only=True)
 class Part:
-    """A part of an expression, and what is known of it before there is a message."""
+    """A subexpression, together with the facts that are known about it at compile time."""
 
     evaluate: Evaluate
     line: int
     column: int
     is_condition: bool = False
-    """Whether it evaluates to true, false or null."""
+    """Whether the part evaluates to true, false or null."""
     is_literal: bool = False
     value: Any = None
-    """Of a literal, or a negated one."""
+    """The value, if the part is a literal or a negated literal."""
     name: str | None = None
-    """Of a property."""
+    """The property name, if the part is a property."""
     size: int = 1
     depth: int = 1
 
@@ -72,17 +72,22 @@ def _error(part: Part, reason: str) -> FilterError:
 
 
 def _combined(token: Any, evaluate: Evaluate, parts: Sequence[Part], *, value: Any = None) -> Part:
-    """A part that combines others. **Raises** FilterError beyond a limit."""
+    """Create a part that combines other parts.
+
+    **Raises** `FilterError` if the result would exceed `PARTS_MAX` or `DEPTH_MAX`.
+    """
     size, depth = 1, 0
     for part in parts:
         size += part.size
         if part.depth > depth:
             depth = part.depth
     if size > PARTS_MAX:
-        reason = f"more than {PARTS_MAX} operands and operators up to here"
+        reason = f"the expression has more than {PARTS_MAX} operands and operators"
         raise FilterError(reason, token.line, token.column)
     if depth >= DEPTH_MAX:
-        raise FilterError(f"nested more than {DEPTH_MAX} deep", token.line, token.column)
+        raise FilterError(
+            f"the expression is nested more than {DEPTH_MAX} levels deep", token.line, token.column
+        )
     return Part(
         evaluate=evaluate,
         line=token.line,
@@ -110,12 +115,15 @@ def _unquoted(token: str) -> str:
 
 
 class Meanings:
-    """One method for each rule of the grammar; it gets the results of the parts, and the words."""
+    """The Lark transformer that builds a `Part` for each rule of the grammar.
+
+    Each method receives the children of its rule, which are parts and tokens.
+    """
 
     # --- operands --------------------------------------------------------------------------------
 
-    def property(self, found: list[Any]) -> Part:
-        (token,) = found
+    def property(self, children: list[Any]) -> Part:
+        (token,) = children
         name = str(token)
         return Part(
             evaluate=lambda properties: properties.get(name),
@@ -124,41 +132,41 @@ class Meanings:
             name=name,
         )
 
-    def string(self, found: list[Any]) -> Part:
-        return _literal(found[0], _unquoted(found[0]))
+    def string(self, children: list[Any]) -> Part:
+        return _literal(children[0], _unquoted(children[0]))
 
-    def whole(self, found: list[Any]) -> Part:
-        (token,) = found
+    def whole(self, children: list[Any]) -> Part:
+        (token,) = children
         digits = token.rstrip("lL")
         if len(digits) > 1 and digits[0] == "0":
-            raise FilterError("a number begins with 0", token.line, token.column)
+            raise FilterError("the integer must not have a leading zero", token.line, token.column)
         if len(digits) > 19 or int(digits) > LONG_MAX:
-            raise FilterError("the number is outside of 64 bits", token.line, token.column)
+            raise FilterError("the integer does not fit in 64 bits", token.line, token.column)
         number = int(digits)
         return _literal(token, Integer(number) if number <= INTEGER_MAX else Long(number))
 
-    def decimal(self, found: list[Any]) -> Part:
-        (token,) = found
+    def decimal(self, children: list[Any]) -> Part:
+        (token,) = children
         number = float(token)
         if number in (0.0, float("inf")):
             size = "large" if number else "small"
             raise FilterError(f"the number is too {size} for a double", token.line, token.column)
         return _literal(token, number)
 
-    def boolean(self, found: list[Any]) -> Part:
-        return _literal(found[0], found[0].type == "TRUE", is_condition=True)
+    def boolean(self, children: list[Any]) -> Part:
+        return _literal(children[0], children[0].type == "TRUE", is_condition=True)
 
-    def null(self, found: list[Any]) -> Part:
-        return _literal(found[0], None, is_condition=True)
+    def null(self, children: list[Any]) -> Part:
+        return _literal(children[0], None, is_condition=True)
 
-    def negative(self, found: list[Any]) -> Part:
-        """Null unless the operand is a number: properties are strings."""
-        token, part = found
+    def negative(self, children: list[Any]) -> Part:
+        """Negate a number. Other operands yield null, including properties, which are strings."""
+        token, part = children
         inner = part.evaluate
         if isinstance(part.value, bool | str | None):
 
             def evaluate(properties: Properties) -> None:
-                inner(properties)  # which may raise
+                inner(properties)  # The operand is evaluated because it may raise.
 
             return _combined(token, evaluate, (part,))
         value = type(part.value)(-part.value)
@@ -166,97 +174,99 @@ class Meanings:
 
     # --- logic -----------------------------------------------------------------------------------
 
-    def start(self, found: list[Any]) -> Part:
-        return _condition(found[0])
+    def start(self, children: list[Any]) -> Part:
+        return _condition(children[0])
 
-    def or_(self, found: list[Any]) -> Part:
-        return _chain(found, decisive=True)
+    def or_(self, children: list[Any]) -> Part:
+        return _chain(children, decisive=True)
 
-    def and_(self, found: list[Any]) -> Part:
-        return _chain(found, decisive=False)
+    def and_(self, children: list[Any]) -> Part:
+        return _chain(children, decisive=False)
 
-    def not_(self, found: list[Any]) -> Part:
-        token, part = found[0], _condition(found[1])
+    def not_(self, children: list[Any]) -> Part:
+        token, part = children[0], _condition(children[1])
         return _combined(token, _negation(part.evaluate), (part,))
 
     # --- comparisons -----------------------------------------------------------------------------
 
-    def equal(self, found: list[Any]) -> Part:
-        left, token, right = found
+    def equal(self, children: list[Any]) -> Part:
+        left, token, right = children
         return _combined(token, _equality(left, right), (left, right))
 
-    def unequal(self, found: list[Any]) -> Part:
-        left, token, right = found
+    def unequal(self, children: list[Any]) -> Part:
+        left, token, right = children
         return _combined(token, _negation(_equality(left, right)), (left, right))
 
-    def ordered(self, found: list[Any]) -> Part:
-        left, token, right = found
+    def ordered(self, children: list[Any]) -> Part:
+        left, token, right = children
         return _combined(token, _order(left, right, _ORDERS[token]), (left, right))
 
-    def between(self, found: list[Any]) -> Part:
-        part, token, low, _, high = found
+    def between(self, children: list[Any]) -> Part:
+        part, token, low, _, high = children
         above, below = _order(part, low, operator.ge), _order(part, high, operator.le)
         # `_order` has checked that literals are numbers.
         if low.is_literal and high.is_literal and compare(low.value, high.value) > 0:
-            raise _error(low, "BETWEEN: the first bound is above the second")
+            raise _error(low, "the lower bound of BETWEEN is greater than the upper bound")
         evaluate = _junction((above, below), decisive=False)
         return _combined(token, evaluate, (part, low, high))
 
-    def not_between(self, found: list[Any]) -> Part:
-        part, token, _, low, _, high = found
+    def not_between(self, children: list[Any]) -> Part:
+        part, token, _, low, _, high = children
         below, above = _order(part, low, operator.lt), _order(part, high, operator.gt)
         evaluate = _junction((below, above), decisive=True)
         return _combined(token, evaluate, (part, low, high))
 
-    def is_null(self, found: list[Any]) -> Part:
-        part, token = found[:2]
+    def is_null(self, children: list[Any]) -> Part:
+        part, token = children[:2]
         inner = part.evaluate
         return _combined(token, lambda properties: inner(properties) is None, (part,))
 
-    def is_not_null(self, found: list[Any]) -> Part:
-        part, token = found[:2]
+    def is_not_null(self, children: list[Any]) -> Part:
+        part, token = children[:2]
         inner = part.evaluate
         return _combined(token, lambda properties: inner(properties) is not None, (part,))
 
-    def within(self, found: list[Any]) -> Part:
-        part, token, *texts = found
-        return _combined(token, _membership(part, texts, wanted=True), (part,))
+    def within(self, children: list[Any]) -> Part:
+        part, token, *texts = children
+        return _combined(token, _membership(part, texts, expected=True), (part,))
 
-    def not_within(self, found: list[Any]) -> Part:
-        part, token, _, *texts = found
-        return _combined(token, _membership(part, texts, wanted=False), (part,))
+    def not_within(self, children: list[Any]) -> Part:
+        part, token, _, *texts = children
+        return _combined(token, _membership(part, texts, expected=False), (part,))
 
-    def search(self, found: list[Any]) -> Part:
-        part, token, text = found
-        return _combined(token, _search(part, token.type, text, wanted=True), (part,))
+    def search(self, children: list[Any]) -> Part:
+        part, token, text = children
+        return _combined(token, _search(part, token.type, text, expected=True), (part,))
 
-    def search_not(self, found: list[Any]) -> Part:
-        part, token, kind, text = found
-        return _combined(token, _search(part, kind.type, text, wanted=False), (part,))
+    def search_not(self, children: list[Any]) -> Part:
+        part, token, kind, text = children
+        return _combined(token, _search(part, kind.type, text, expected=False), (part,))
 
 
 def _condition(part: Part) -> Part:
-    """The part as a condition. **Raises** FilterError for a value."""
+    """Return the part as a condition. **Raises** `FilterError` if it is a plain value."""
     if part.is_condition:
         return part
     if part.name is None:
-        raise _error(part, "a value is no condition: compare it with something")
+        raise _error(part, "expected a condition but found a value; use the value in a comparison")
     name = part.name
 
     def evaluate(properties: Properties) -> bool | None:
-        return False if name in properties else None  # properties are strings, never true
+        return False if name in properties else None  # A property is a string, so it is never true.
 
     return Part(evaluate=evaluate, line=part.line, column=part.column, is_condition=True)
 
 
-def _chain(found: list[Any], *, decisive: bool) -> Part:
-    parts = [_condition(part) for part in found[::2]]
+def _chain(children: list[Any], *, decisive: bool) -> Part:
+    parts = [_condition(part) for part in children[::2]]
     evaluate = _junction([part.evaluate for part in parts], decisive=decisive)
-    return _combined(found[1], evaluate, parts)
+    return _combined(children[1], evaluate, parts)
 
 
 def _junction(conditions: Sequence[Evaluate], *, decisive: bool) -> Evaluate:
-    """OR, which ends at the first true, or AND, which ends at the first false."""
+    """Build an OR, which stops at the first true operand, or an AND, which stops at the first false
+    one.
+    """
 
     def evaluate(properties: Properties) -> bool | None:
         unknown = False
@@ -283,15 +293,15 @@ def _negation(condition: Evaluate) -> Evaluate:
 def _equality(left: Part, right: Part) -> Evaluate:
     for part in (left, right):
         if part.is_literal and part.value is None:
-            raise _error(part, "nothing equals NULL: write IS NULL")
+            raise _error(part, "cannot compare with NULL; use IS NULL or IS NOT NULL")
     if left.is_literal and right.is_literal and left.is_condition and not right.is_condition:
-        raise _error(right, "a boolean cannot be compared with this")
+        raise _error(right, "a boolean cannot be compared with a literal of another type")
     if left.name is not None and isinstance(right.value, str):
         return _same_text(left.name, right.value)
-    of_left, of_right = left.evaluate, right.evaluate
+    evaluate_left, evaluate_right = left.evaluate, right.evaluate
 
     def evaluate(properties: Properties) -> bool | None:
-        a, b = of_left(properties), of_right(properties)
+        a, b = evaluate_left(properties), evaluate_right(properties)
         if a is None:
             return True if b is None else None
         return compare(a, b) == 0 if b is not None else False
@@ -300,7 +310,9 @@ def _equality(left: Part, right: Part) -> Evaluate:
 
 
 def _same_text(name: str, text: str) -> Evaluate:
-    """The most frequent comparison, in a third of the time."""
+    """Build the fast path for `property = 'text'`, the most common comparison. It is three times
+    faster.
+    """
 
     def evaluate(properties: Properties) -> bool | None:
         value = properties.get(name)
@@ -309,47 +321,53 @@ def _same_text(name: str, text: str) -> Evaluate:
     return evaluate
 
 
-def _order(left: Part, right: Part, holds: Holds) -> Evaluate:
+def _order(left: Part, right: Part, comparison: Comparison) -> Evaluate:
     for part in (left, right):
         is_number = isinstance(part.value, int | float) and not isinstance(part.value, bool)
         if part.is_condition or (part.is_literal and not is_number):
-            raise _error(part, "only numbers and properties have an order")
-    of_left, of_right = left.evaluate, right.evaluate
+            raise _error(
+                part, "only numbers and properties can be compared with <, <=, >, >= or BETWEEN"
+            )
+    evaluate_left, evaluate_right = left.evaluate, right.evaluate
 
     def evaluate(properties: Properties) -> bool | None:
-        a = of_left(properties)
+        a = evaluate_left(properties)
         if a is None:
             return None
-        b = of_right(properties)
+        b = evaluate_right(properties)
         if b is None:
             return None
         if isinstance(a, str) and isinstance(b, str):
-            return holds(compare_doubles(parse_double(a), parse_double(b)), 0)
-        return holds(compare(a, b), 0)
+            return comparison(compare_doubles(parse_double(a), parse_double(b)), 0)
+        return comparison(compare(a, b), 0)
 
     return evaluate
 
 
-def _membership(part: Part, texts: Sequence[str], *, wanted: bool) -> Evaluate:
+def _membership(part: Part, texts: Sequence[str], *, expected: bool) -> Evaluate:
     if part.name is None:
-        raise _error(part, "IN needs a property on its left")
-    name, among = part.name, frozenset(map(_unquoted, texts))
+        raise _error(part, "the left operand of IN must be a property")
+    name, choices = part.name, frozenset(map(_unquoted, texts))
 
     def evaluate(properties: Properties) -> bool | None:
         value = properties.get(name)
-        return None if value is None else (value in among) is wanted
+        return None if value is None else (value in choices) is expected
 
     return evaluate
 
 
-def _search(part: Part, kind: str, text: str, *, wanted: bool) -> Evaluate:
-    """False for null, for values that are no strings, and for an empty text, also with NOT."""
-    inner, needle, found = part.evaluate, _unquoted(text), _SEARCHES[kind]
+def _search(part: Part, kind: str, text: str, *, expected: bool) -> Evaluate:
+    """Build a CONTAINS, STARTSWITH or ENDSWITH condition.
+
+    Even with NOT, the result is false if the value is null or not a string, or if the search string
+    is empty.
+    """
+    inner, needle, search = part.evaluate, _unquoted(text), _SEARCHES[kind]
     if not needle:
         return lambda _: False
 
     def evaluate(properties: Properties) -> bool:
         value = inner(properties)
-        return isinstance(value, str) and found(value, needle) is wanted
+        return isinstance(value, str) and search(value, needle) is expected
 
     return evaluate

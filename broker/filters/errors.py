@@ -1,11 +1,11 @@
-"""The error of a malformed filter expression."""
+"""The exception raised for a malformed filter expression."""
 
 from attrs import define
 
 
 @define(eq=False, slots=False)
 class FilterError(ValueError):
-    """Refused: the expression is malformed. `line` and `column` count characters from 1."""
+    """Refused: the expression is malformed. `line` and `column` start at 1 and count characters."""
 
     reason: str
     line: int

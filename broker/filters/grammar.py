@@ -1,12 +1,14 @@
-"""The grammar of filter expressions, for an LALR(1) parser.
+"""The LALR(1) grammar of filter expressions, and its parser.
 
-Invariants: parsing takes time in proportion to the text, and no stack for nested parts. Words are
-reserved in any case and at any place. The whole text must be one expression: RocketMQ's parser
-stops where an expression ends and ignores the rest, so a mistake there silently changes what a
-consumer gets.
+Invariants: Parsing takes time proportional to the length of the text, and does not recurse for
+nested parts. Keywords are case-insensitive and reserved everywhere. The entire text must be a
+single expression. In contrast, RocketMQ's parser stops at the end of the first expression and
+ignores the rest, so a mistake there silently changes which messages a consumer receives.
 
-The parser's library is imported with the first expression, because that takes longer than the start
-of a broker. Source: docs/development/protocol/consuming.md; SelectorParser.jj.
+The parser library is imported when the first expression is parsed, because importing it takes
+longer than starting a broker.
+
+Source: docs/development/protocol/consuming.md and SelectorParser.jj.
 """
 
 from functools import cache
@@ -73,9 +75,9 @@ BLOCK_COMMENT.2: /\/\*([^*]|\*(?!\/))*\*\//
 
 
 def read(text: str, meanings: Any) -> Any:
-    """Parse the text, and return the result of `meanings`, a Lark transformer.
+    """Parse the text and return the result of `meanings`, which is a Lark transformer.
 
-    **Raises** FilterError at the first mistake, and what `meanings` raises.
+    **Raises** `FilterError` at the first syntax error. Exceptions from `meanings` are propagated.
     """
     from lark.exceptions import UnexpectedCharacters, UnexpectedToken
 
@@ -83,15 +85,15 @@ def read(text: str, meanings: Any) -> Any:
         return _parser(meanings).parse(text)
     except UnexpectedCharacters as error:
         raise FilterError(
-            _bad_start(text, error.pos_in_stream or 0), error.line, error.column
+            _invalid_token_reason(text, error.pos_in_stream or 0), error.line, error.column
         ) from None
     except UnexpectedToken as error:
-        raise _misplaced(text, error.token) from None
+        raise _unexpected_token_error(text, error.token) from None
 
 
 @cache
 def _parser(meanings: Any) -> "Lark":
-    """The parser; its tables are built once."""
+    """Return the parser. It is cached, so that its tables are built only once."""
     from lark import Lark
 
     return Lark(
@@ -99,31 +101,31 @@ def _parser(meanings: Any) -> "Lark":
         parser="lalr",
         lexer="basic",
         transformer=meanings,
-        lexer_callbacks={"NAME": _word_or_name},
+        lexer_callbacks={"NAME": _classify_keyword},
         maybe_placeholders=False,
     )
 
 
-def _word_or_name(token: "Token") -> "Token":
+def _classify_keyword(token: "Token") -> "Token":
     upper = token.upper()
     return token.update(type=upper) if upper in WORDS else token
 
 
-def _misplaced(text: str, token: "Token") -> FilterError:
+def _unexpected_token_error(text: str, token: "Token") -> FilterError:
     if token.type == "$END":
         line = text.count("\n") + 1
-        return FilterError("the expression ends too early", line, len(text) - text.rfind("\n"))
+        return FilterError("unexpected end of the expression", line, len(text) - text.rfind("\n"))
     shown = token if len(token) <= 40 else f"{token[:40]}…"
     assert token.line is not None
     assert token.column is not None
     return FilterError(f"{shown!s} is not expected here", token.line, token.column)
 
 
-def _bad_start(text: str, at: int) -> str:
-    if text[at] == "'":
-        return "a string has no end"
-    if text[at] == '"':
-        return "strings are in single quotes"
-    if text.startswith("/*", at):
-        return "a comment has no end"
-    return f"the character {text[at]!r} is not expected here"
+def _invalid_token_reason(text: str, position: int) -> str:
+    if text[position] == "'":
+        return "unterminated string"
+    if text[position] == '"':
+        return "strings must be enclosed in single quotes"
+    if text.startswith("/*", position):
+        return "unterminated comment"
+    return f"the character {text[position]!r} is not expected here"

@@ -1,11 +1,11 @@
-"""SQL92 filters: an expression is compiled once, and then matches messages by their properties.
+"""Compiles SQL92 expressions into filters that match messages by their properties.
 
-Invariants: compiling any text raises only `FilterError`, in time bounded by `LENGTH_MAX`; matching
-never raises. Filters and errors of the newest texts are cached, `KEPT_MAX` characters in all, so
-equal texts share a filter, and a repeated mistake costs nothing. One thread compiles; any thread
-may match.
+Invariants: Compiling raises no exception other than `FilterError`, and `LENGTH_MAX` bounds the time
+it takes. Matching never raises. The filters and errors of recently used expressions are cached, up
+to a total of `KEPT_MAX` characters, so identical expressions share a filter and an invalid
+expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
 
-Source: docs/development/protocol/consuming.md; SqlFilter.java, ConsumerFilterManager.java.
+Source: docs/development/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.
 """
 
 from typing import Final
@@ -17,25 +17,25 @@ from dledger_py.broker.filters.errors import FilterError
 from dledger_py.broker.filters.grammar import read
 from dledger_py.broker.filters.values import Incomparable
 
-LENGTH_MAX: Final = 8_192  # characters; the worst of this length takes 0.1 s to read
-KEPT_MAX: Final = 512 * 1024  # characters; a filter takes up to 100 bytes for each of them
-_OVERHEAD: Final = 64  # characters: the size of an entry without its text
+LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.
+KEPT_MAX: Final = 512 * 1024  # This counts characters. A filter uses up to 100 bytes per character.
+_OVERHEAD: Final = 64  # A cache entry counts as this many characters in addition to its text.
 
 _MEANINGS: Final = Meanings()
 
 
 @frozen
 class SqlFilter:
-    """A compiled expression. Filters of the same text are equal."""
+    """A compiled expression. Two filters are equal if they have the same text."""
 
     text: str
     _evaluate: Evaluate = field(eq=False, repr=False)
 
     def matches(self, properties: Properties) -> bool:
-        """Whether the expression is true for a message with these properties.
+        """Check whether the expression is true for a message with these properties.
 
-        False also if it is null, or if evaluating it fails: an error ends the whole expression,
-        even under OR and NOT.
+        Return False if the expression evaluates to null, or if evaluation fails. An error aborts
+        the entire expression, even inside OR and NOT.
         """
         try:
             return self._evaluate(properties) is True
@@ -44,46 +44,51 @@ class SqlFilter:
 
 
 def compile_sql(text: str) -> SqlFilter:
-    """The filter of an expression. **Raises** FilterError with the reason and the place.
+    """Compile an expression into a filter.
 
-    **Blocks**: for 0.1 s the first time, while the parser is loaded.
+    **Raises** `FilterError`, with the reason and the position, if the expression is invalid.
+
+    **Blocks** for 0.1 s on the first call, while the parser is loaded.
     """
-    if len(text) > LENGTH_MAX:  # not cached
-        raise FilterError(f"{len(text)} characters, at most {LENGTH_MAX} are read", 1, 1)
-    found = _KEPT.get(text)
-    if isinstance(found, FilterError):
-        raise FilterError(found.reason, found.line, found.column)
-    return found
+    if len(text) > LENGTH_MAX:  # This error is not cached.
+        raise FilterError(
+            f"the expression has {len(text)} characters, but at most {LENGTH_MAX} are allowed", 1, 1
+        )
+    result = _CACHE.get(text)
+    if isinstance(result, FilterError):
+        raise FilterError(result.reason, result.line, result.column)
+    return result
 
 
 @define(eq=False)
-class _Kept:
-    """A cache of filters and errors by their text; the least recently used are dropped."""
+class _FilterCache:
+    """An LRU cache of filters and errors, keyed by the text of the expression."""
 
-    _found: dict[str, SqlFilter | FilterError] = field(factory=dict)
+    _results: dict[str, SqlFilter | FilterError] = field(factory=dict)
     _size: int = 0
 
     def get(self, text: str) -> SqlFilter | FilterError:
-        found = self._found.pop(text, None)
-        if found is None:
-            found = _compiled(text)
+        result = self._results.pop(text, None)
+        if result is None:
+            result = _compile(text)
             self._size += len(text) + _OVERHEAD
-        self._found[text] = found
+        self._results[text] = result
         while self._size > KEPT_MAX:
-            oldest = next(iter(self._found))
-            del self._found[oldest]
+            oldest = next(iter(self._results))
+            del self._results[oldest]
             self._size -= len(oldest) + _OVERHEAD
-        return found
+        return result
 
 
-_KEPT: Final = _Kept()
+_CACHE: Final = _FilterCache()
 
 
-def _compiled(text: str) -> SqlFilter | FilterError:
+def _compile(text: str) -> SqlFilter | FilterError:
     if not text.strip():
         return FilterError("the expression is empty", 1, 1)
     try:
         return SqlFilter(text, read(text, _MEANINGS).evaluate)
     except FilterError as error:
-        # A new error: the original one refers to the parser's error and its stack.
+        # Create a new error, because the original references the parser's exception and its
+        # traceback.
         return FilterError(error.reason, error.line, error.column)

@@ -1,12 +1,13 @@
-"""Values of an expression, compared as Java does.
+"""Parses and compares the values of an expression as Java does.
 
 A value is null (None), a bool, a str, or a number of one of Java's types: `Integer`, `Long` or
-float. Properties are always strings; numbers are literals. The type of a literal decides how a
-property is parsed that is compared with it: `3` parses it as an Integer, so the property `3.5` is
-an error, and `3.0` parses it as a double.
+float. Properties are always strings, and numbers are always literals. When a property is compared
+with a literal, the type of the literal determines how the property is parsed. For example, `3`
+parses it as an Integer, so the property value `3.5` is an error, whereas `3.0` parses it as a
+double.
 
-Source: docs/development/protocol/consuming.md; ComparisonExpression.java, and java.lang for what a
-number looks like.
+Source: docs/development/protocol/consuming.md, ComparisonExpression.java, and java.lang for the
+syntax of numbers.
 """
 
 import re
@@ -17,54 +18,53 @@ LONG_MAX: Final = 2**63 - 1
 
 
 class Integer(int):
-    """A literal of 32 bits."""
+    """An integer literal that fits in 32 bits."""
 
     __slots__ = ()
 
 
 class Long(int):
-    """A literal that needs 64 bits."""
+    """An integer literal that requires 64 bits."""
 
     __slots__ = ()
 
 
 class Incomparable(Exception):
-    """Two values have no order, or a text is not the number it is compared with.
+    """Two values cannot be compared, or a string cannot be parsed as the required type of number.
 
-    It ends the evaluation of the whole expression: the message does not match.
+    This exception aborts the evaluation of the entire expression, and the message does not match.
     """
 
 
-# No digit may match two adjacent parts of a pattern: a text of up to 32,767 characters that is no
-# number would be tried in every combination. Java accepts every decimal digit of the basic plane;
-# \d
-# would also accept those beyond.
-_WHOLE: Final = re.compile(r"([+-]?)(?=\d)0*(?!0)((?:(?![\U00010000-\U0010ffff])\d){0,19})")
+# A digit must not be able to match two adjacent parts of a pattern. Otherwise, a non-numeric string
+# of up to 32,767 characters would cause excessive backtracking. Java accepts every decimal digit of
+# the Basic Multilingual Plane, whereas \d alone would also accept digits from other planes.
+_INTEGER: Final = re.compile(r"([+-]?)(?=\d)0*(?!0)((?:(?![\U00010000-\U0010ffff])\d){0,19})")
 _DECIMAL: Final = re.compile(
     r"([+-]?(?:NaN|Infinity|(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?))[fFdD]?|"
     r"([+-]?0[xX](?:[0-9a-fA-F]+\.?|[0-9a-fA-F]*\.[0-9a-fA-F]+)[pP][+-]?[0-9]+)[fFdD]?"
 )
-_JAVA_BLANKS: Final = "".join(map(chr, range(0x21)))  # removed by String.trim
+_JAVA_WHITESPACE: Final = "".join(map(chr, range(0x21)))  # String.trim removes these characters.
 
 
 def parse_integer(text: str) -> int:
-    """As Integer.valueOf. **Raises** Incomparable."""
-    return _parse_whole(text, INTEGER_MAX)
+    """Parse like Java's Integer.valueOf. **Raises** `Incomparable` if the text is invalid."""
+    return _parse_integer_up_to(text, INTEGER_MAX)
 
 
 def parse_long(text: str) -> int:
-    """As Long.valueOf. **Raises** Incomparable."""
-    return _parse_whole(text, LONG_MAX)
+    """Parse like Java's Long.valueOf. **Raises** `Incomparable` if the text is invalid."""
+    return _parse_integer_up_to(text, LONG_MAX)
 
 
-def _parse_whole(text: str, largest: int) -> int:
-    if len(text) < 10 and text.isascii() and text.isdigit():  # nearly always
+def _parse_integer_up_to(text: str, largest: int) -> int:
+    if len(text) < 10 and text.isascii() and text.isdigit():  # This is the common case.
         return int(text)
-    found = _WHOLE.fullmatch(text)
-    if found is None:
+    match = _INTEGER.fullmatch(text)
+    if match is None:
         raise Incomparable
-    number = int(found[2] or 0)
-    if found[1] == "-":
+    number = int(match[2] or 0)
+    if match[1] == "-":
         number = -number
     if not -largest - 1 <= number <= largest:
         raise Incomparable
@@ -72,28 +72,33 @@ def _parse_whole(text: str, largest: int) -> int:
 
 
 def parse_double(text: str) -> float:
-    """As Double.valueOf: with blanks around it, exponents, suffixes, and hexadecimal digits.
+    """Parse like Java's Double.valueOf.
 
-    **Raises** Incomparable.
+    It accepts surrounding whitespace, exponents, type suffixes and hexadecimal digits.
+
+    **Raises** `Incomparable` if the text is invalid.
     """
-    found = _DECIMAL.fullmatch(text.strip(_JAVA_BLANKS))
-    if found is None:
+    match = _DECIMAL.fullmatch(text.strip(_JAVA_WHITESPACE))
+    if match is None:
         raise Incomparable
-    if found[1] is not None:
-        return float(found[1])
+    if match[1] is not None:
+        return float(match[1])
     try:
-        return float.fromhex(found[2])
+        return float.fromhex(match[2])
     except OverflowError:
-        return float("-inf" if found[2].startswith("-") else "inf")
+        return float("-inf" if match[2].startswith("-") else "inf")
 
 
 def parse_boolean(text: str) -> bool:
-    """As Boolean.valueOf: any text but "true" is false."""
+    """Parse like Java's Boolean.valueOf, for which every string except "true" is false."""
     return text.lower() == "true"
 
 
 def compare_doubles(left: float, right: float) -> int:
-    """As Double.compareTo: NaN equals itself and is above all, -0.0 is below 0.0."""
+    """Compare like Java's Double.compareTo.
+
+    NaN is equal to itself and greater than every other value, and -0.0 is less than 0.0.
+    """
     if left < right:
         return -1
     if left > right:
@@ -102,27 +107,29 @@ def compare_doubles(left: float, right: float) -> int:
 
 
 def _rank(number: float) -> int:
-    """Orders numbers that < and > do not distinguish: -0.0, 0.0, NaN."""
+    """Rank the numbers that < and > do not distinguish, in the order -0.0, 0.0, NaN."""
     if number != number:
         return 2
     return int(str(number) != "-0.0")
 
 
 def compare(left: Any, right: Any) -> int:
-    """Below, at or above 0 as `left` is less, equal or greater; neither is null.
+    """Return a negative number, 0 or a positive number if `left` is less, equal or greater.
 
-    Values of unrelated types count as less, as in Java. For two strings only equality is
-    meaningful. **Raises** Incomparable.
+    Neither value may be null. If the types are unrelated, `left` counts as less, as in Java. For
+    two strings, only equality is meaningful.
+
+    **Raises** `Incomparable` if a string cannot be converted to the type of the other value.
     """
     kinds = type(left), type(right)
     match kinds:
-        case (k, m) if k is str and m is not str:
-            return _compare_read(left, right)
-        case (k, m) if k is bool and m is str:
-            raise Incomparable  # as in Java, where a cast fails here
-        case (k, m) if m is str and k is not str:
-            return -_compare_read(right, left)
-        case (k, m) if k is not m and bool in kinds:
+        case (left_type, right_type) if left_type is str and right_type is not str:
+            return _compare_parsed(left, right)
+        case (left_type, right_type) if left_type is bool and right_type is str:
+            raise Incomparable  # In Java, a cast fails at this point.
+        case (left_type, right_type) if right_type is str and left_type is not str:
+            return -_compare_parsed(right, left)
+        case (left_type, right_type) if left_type is not right_type and bool in kinds:
             return -1
         case _ if float in kinds:
             return compare_doubles(float(left), float(right))
@@ -130,8 +137,8 @@ def compare(left: Any, right: Any) -> int:
             return int(left > right) - int(left < right)
 
 
-def _compare_read(text: str, value: Any) -> int:
-    """Compare a string with a value of another type, which decides how to parse the string."""
+def _compare_parsed(text: str, value: Any) -> int:
+    """Parse a string as the type of `value`, and compare the result with `value`."""
     if isinstance(value, bool):
         return parse_boolean(text) - value
     if isinstance(value, float):
