@@ -1,1 +1,1 @@
-"""What is counted and timed for operators."""
+"""Counters, rates and latency measurements for operators."""

@@ -1,6 +1,6 @@
-"""Measures how long something takes: the longest time, and the distribution over a minute.
+"""Measures the latency of an operation: its maximum, and its distribution over one minute.
 
-The ranges are those of RocketMQ's `putMessageDistributeTime`, which tools read.
+The ranges match those of RocketMQ's `putMessageDistributeTime`, which tools parse.
 
 Source: StoreStatsService.java.
 """
@@ -27,72 +27,75 @@ RANGES: Final = (
     ("5~10s", 10_000),
     ("10s~", None),
 )
-"""Names, and the milliseconds below which a time is in the range; 0 ms has a range of its own."""
+"""The name and the exclusive upper bound, in ms, of each range. The first range is for 0 ms."""
 
-BUCKETS_MS: Final = (1, 3, 5, 7, 10, 100, 1_000, 2_000, 3_000)  # of rocketmq_rpc_latency
+BUCKETS_MS: Final = (1, 3, 5, 7, 10, 100, 1_000, 2_000, 3_000)  # buckets of rocketmq_rpc_latency
 
 KEPT_MS: Final = 60_000
 LONGEST_MS: Final = 20_000
-"""Longer times are counted as this long, which limits what is kept of a minute."""
+"""Longer durations are counted as this value, which bounds the memory used per minute."""
 
 
 @define(eq=False)
 class Durations:
-    """Times in milliseconds, counted for the current minute and kept for the one before."""
+    """Counts durations, in milliseconds, for the current minute and the previous minute."""
 
     monotonic_ms: Callable[[], int]
     longest_ms: int = 0
     since_start: Histogram = field(factory=lambda: Histogram(BUCKETS_MS))
     _since_ms: int = 0
-    _running: dict[int, int] = field(factory=dict)  # milliseconds → how often
-    _before: dict[int, int] = field(factory=dict)
+    _current: dict[int, int] = field(factory=dict)  # count per duration in ms
+    _previous: dict[int, int] = field(factory=dict)
 
     def add(self, began_ms: int, count: int = 1) -> None:
-        """So many have ended that began then."""
+        """Record that `count` operations that started at `began_ms` have just completed."""
         now_ms = self.monotonic_ms()
-        took_ms = now_ms - began_ms
-        self.longest_ms = max(self.longest_ms, took_ms)
-        self.since_start.add(took_ms, count)
+        duration_ms = now_ms - began_ms
+        self.longest_ms = max(self.longest_ms, duration_ms)
+        self.since_start.add(duration_ms, count)
         self._rotate(now_ms)
-        took_ms = min(took_ms, LONGEST_MS)
-        self._running[took_ms] = self._running.get(took_ms, 0) + count
+        duration_ms = min(duration_ms, LONGEST_MS)
+        self._current[duration_ms] = self._current.get(duration_ms, 0) + count
 
     def text(self) -> str:
-        """How many took how long, as RocketMQ's tools read it: `[<=0ms]:3 [0~10ms]:12 …`."""
+        """Format the distribution for RocketMQ's tools, as in `[<=0ms]:3 [0~10ms]:12 …`."""
         counts = [0] * len(RANGES)
-        for took_ms, count in self._counted().items():
-            counts[_span(took_ms)] += count
+        for duration_ms, count in self._counted().items():
+            counts[_range_index(duration_ms)] += count
         return " ".join(
             f"[{name}]:{count}" for (name, _end), count in zip(RANGES, counts, strict=True)
         )
 
     def percentile(self, share: float) -> int:
-        """The milliseconds within which this share of them ended; 0 if there were none."""
+        """Return the time in ms within which this fraction of the operations completed.
+
+        Return 0 if there were no operations.
+        """
         counted = sorted(self._counted().items())
-        wanted = share * sum(count for _took_ms, count in counted)
-        passed = 0
-        for took_ms, count in counted:
-            passed += count
-            if passed >= wanted:
-                return took_ms
+        threshold = share * sum(count for _duration_ms, count in counted)
+        cumulative = 0
+        for duration_ms, count in counted:
+            cumulative += count
+            if cumulative >= threshold:
+                return duration_ms
         return 0
 
     def _counted(self) -> dict[int, int]:
-        """The last whole minute; the one that runs if there was nothing in that."""
+        """Return the counts of the last full minute, or of the current minute if that was empty."""
         self._rotate(self.monotonic_ms())
-        return self._before or self._running
+        return self._previous or self._current
 
     def _rotate(self, now_ms: int) -> None:
-        passed_ms = now_ms - self._since_ms
-        if passed_ms >= KEPT_MS:
-            self._before = self._running if passed_ms < 2 * KEPT_MS else {}
-            self._running, self._since_ms = {}, now_ms
+        elapsed_ms = now_ms - self._since_ms
+        if elapsed_ms >= KEPT_MS:
+            self._previous = self._current if elapsed_ms < 2 * KEPT_MS else {}
+            self._current, self._since_ms = {}, now_ms
 
 
-def _span(took_ms: int) -> int:
-    if took_ms <= 0:
+def _range_index(duration_ms: int) -> int:
+    if duration_ms <= 0:
         return 0
     for number, (_name, end_ms) in enumerate(RANGES):
-        if end_ms is None or took_ms < end_ms:
+        if end_ms is None or duration_ms < end_ms:
             return number
-    raise AssertionError("the last span has no end")
+    raise AssertionError("the last range must be unbounded")

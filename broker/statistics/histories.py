@@ -1,8 +1,8 @@
-"""Counts the messages of topics and groups in the last minute, hour and day.
+"""Counts the messages of each topic and consumer group over the last minute, hour and day.
 
-Counts are kept in slots of ten seconds, ten minutes and an hour. A slot exists only where there was
-a message, and a subject without any for a day is forgotten. The counts begin with the process, are
-of this member, and are up to one slot late.
+The counts are stored in slots of ten seconds, ten minutes and one hour. A slot exists only if it
+had traffic, and a key without traffic for a day is removed. The counts cover only this member,
+start when the process starts, and lag by up to one slot.
 """
 
 from collections.abc import Iterator
@@ -13,20 +13,22 @@ from attrs import define, field, frozen
 from dledger_py.broker.indexed_dict import IndexedDict
 
 SLOTS: Final = ((10, 6), (600, 6), (3600, 24))
-"""Of the minute, the hour and the day: seconds of a slot, number of slots."""
+"""The (slot length in seconds, number of slots) for the minute, the hour and the day."""
 
 NOTED_EVERY_S: Final = SLOTS[0][0]
 
 HISTORIES_MAX: Final = 100_000
-"""Topics, or pairs of topic and group, that are remembered; further ones are not counted until some
-are forgotten. Some hundred bytes each, 3 KB with constant traffic."""
+"""The maximum number of topics, or (topic, group) pairs, that are tracked. Further keys are not
+counted until others are removed. A history uses a few hundred bytes, or 3 KB under constant
+traffic.
+"""
 
 KeyT = TypeVar("KeyT")
 
 
 @frozen(kw_only=True)
 class TrafficWindows:
-    """Messages in the last minute, hour and day."""
+    """The number of messages in the last minute, hour and day."""
 
     minute: int = 0
     hour: int = 0
@@ -35,21 +37,21 @@ class TrafficWindows:
 
 @define(eq=False)
 class TrafficHistory:
-    """The counts of one subject, by slot: the number of a slot is its begin over its length."""
+    """The counts of one key per slot. A slot's number is its start time divided by its length."""
 
     _counts: tuple[dict[int, int], ...] = field(factory=lambda: tuple({} for _ in SLOTS))
 
     def add(self, count: int, now_s: int) -> None:
-        """So many more messages passed."""
+        """Add `count` messages to the current slots."""
         for (slot_s, slots), counts in zip(SLOTS, self._counts, strict=True):
-            now = now_s // slot_s
-            if now not in counts:
-                for old in [slot for slot in counts if slot <= now - slots]:
+            current_slot = now_s // slot_s
+            if current_slot not in counts:
+                for old in [slot for slot in counts if slot <= current_slot - slots]:
                     del counts[old]
-            counts[now] = counts.get(now, 0) + count
+            counts[current_slot] = counts.get(current_slot, 0) + count
 
     def passed(self, now_s: int) -> TrafficWindows:
-        """What passed until now."""
+        """Return the traffic in the minute, hour and day up to `now_s`."""
         minute, hour, day = (
             sum(count for slot, count in counts.items() if slot > now_s // slot_s - slots)
             for (slot_s, slots), counts in zip(SLOTS, self._counts, strict=True)
@@ -59,13 +61,13 @@ class TrafficHistory:
 
 @define(eq=False)
 class TrafficHistories(Generic[KeyT]):
-    """The histories of many subjects."""
+    """The traffic histories of many keys."""
 
     _by_key: IndexedDict[KeyT, TrafficHistory] = field(factory=IndexedDict)
     _swept: int = 0
 
     def add(self, key: KeyT, count: int, now_s: int) -> None:
-        """So many more messages of this subject passed."""
+        """Add `count` messages to the history of a key."""
         history = self._by_key.get(key)
         if history is None:
             if len(self._by_key) >= HISTORIES_MAX:
@@ -74,12 +76,12 @@ class TrafficHistories(Generic[KeyT]):
         history.add(count, now_s)
 
     def passed(self, key: KeyT, now_s: int) -> TrafficWindows | None:
-        """What passed of a subject until now; None if nothing did for a day."""
+        """Return the recent traffic of a key, or None if it had no traffic for a day."""
         history = self._by_key.get(key)
         return history.passed(now_s) if history else None
 
     def sweeping(self, now_s: int) -> Iterator[None]:
-        """Once an hour, forget what had nothing for a day. Each step takes one subject."""
+        """Once per hour, remove the keys that had no traffic for a day. Yield after each key."""
         hour = now_s // 3600
         if hour != self._swept:
             self._swept = hour
@@ -89,7 +91,7 @@ class TrafficHistories(Generic[KeyT]):
                 yield
 
     def forget(self, position: int, name: str) -> None:
-        """The subjects with this name at this position of their key were deleted."""
+        """Remove the histories whose key contains `name` at index `position`."""
         self._by_key.remove_with(position, name)
 
     def __iter__(self) -> Iterator[KeyT]:

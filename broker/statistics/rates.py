@@ -1,8 +1,9 @@
-"""Counts what passes through this member: totals, and rates over the last 10 s, 60 s and 600 s.
+"""Counts this member's traffic, as totals and as rates over the last 10, 60 and 600 seconds.
 
-The meters of single topics and groups remember ten seconds only, and are dropped when nothing was
-counted in that time: their memory depends on what is busy, not on what exists. The counts of the
-last minute, hour and day come from them (`histories`).
+The meters for individual topics and consumer groups cover only ten seconds, and are dropped after
+being idle for that long. Their memory use therefore depends on the number of active topics and
+groups rather than on the total number. They also feed the counts for the last minute, hour and day
+(see `histories`).
 """
 
 from collections import deque
@@ -20,19 +21,20 @@ from dledger_py.runtime.histogram import Histogram
 KeyT = TypeVar("KeyT")
 
 WINDOWS_S = (10, 60, 600)
-SIZES_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)  # of rocketmq_message_size
+# The bucket bounds of the metric rocketmq_message_size.
+SIZES_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)
 
 
 @define(eq=False)
 class Meter:
-    """A counter that remembers one sample a second for its longest window."""
+    """A counter that keeps one sample per second for the length of its longest window."""
 
     total: int = 0
     window_s: int = WINDOWS_S[-1]
     noted: int = 0
-    """How much of the total is in a history."""
+    """The part of the total that has been added to a history."""
     totalled: int = 0
-    """How much of it is in the totals."""
+    """The part of the total that has been added to the `Totals`."""
     _samples: deque[tuple[int, int]] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -40,16 +42,16 @@ class Meter:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing was counted in the whole window."""
+        """Whether the total was unchanged during the entire window."""
         samples = self._samples
         return len(samples) == samples.maxlen and samples[0][1] == self.total
 
     def sample(self, now_s: int) -> None:
-        """Note the total; called about once a second."""
+        """Record the current total. Call this about once per second."""
         self._samples.append((now_s, self.total))
 
     def per_second(self, window_s: int) -> float:
-        """The mean rate over the last `window_s` seconds of samples; 0.0 before two samples."""
+        """Return the mean rate over the last `window_s` seconds, or 0.0 before two samples."""
         if len(self._samples) < 2:
             return 0.0
         end_s, end = self._samples[-1]
@@ -61,12 +63,12 @@ class Meter:
         return (end - start) / (end_s - start_s) if end_s > start_s else 0.0
 
     def text(self) -> str:
-        """The three rates as RocketMQ's tools print them: `12.3 11.9 10.0`."""
+        """Format the three rates as RocketMQ's tools print them, as in `12.3 11.9 10.0`."""
         return " ".join(f"{self.per_second(window):.1f}" for window in WINDOWS_S)
 
 
 class _Meters(IndexedDict[KeyT, Meter]):
-    """Creates the meter of a subject at its first use."""
+    """A dictionary that creates the meter for a key on first use."""
 
     def __missing__(self, key: KeyT) -> Meter:
         meter = self[key] = Meter(window_s=WINDOWS_S[0])
@@ -75,24 +77,24 @@ class _Meters(IndexedDict[KeyT, Meter]):
 
 @define(eq=False)
 class Tally(Generic[KeyT]):
-    """What passed of many subjects: meters of what is busy, histories of a day, and totals."""
+    """Counts traffic per key, with meters for active keys, one-day histories, and totals."""
 
     meters: _Meters[KeyT] = field(factory=_Meters)
     totals: Totals[KeyT] = field(factory=Totals)
-    """Up to date after `add_up`."""
+    """The totals since startup. Call `add_up` to bring them up to date."""
     _histories: TrafficHistories[KeyT] = field(factory=TrafficHistories)
     _now_s: int = 0
 
     def of(self, key: KeyT) -> Meter:
-        """The meter of a subject."""
+        """Return the meter for a key, creating it if necessary."""
         return self.meters[key]
 
     def passed(self, key: KeyT) -> TrafficWindows | None:
-        """The last minute, hour and day; None if nothing passed for a day."""
+        """Return the recent traffic of a key, or None if it had no traffic for a day."""
         return self._histories.passed(key, self._now_s)
 
     def add_up(self, keys: Iterable[KeyT]) -> None:
-        """Put what passed of these subjects into the totals."""
+        """Add the new traffic of these keys to the totals."""
         for key in keys:
             meter = self.meters.get(key)
             if meter is not None and meter.total != meter.totalled:
@@ -100,23 +102,23 @@ class Tally(Generic[KeyT]):
                 meter.totalled = meter.total
 
     def sampling(self, now_s: int) -> Iterator[None]:
-        """Note the totals, and once in each slot of the histories what passed: see `Rates`."""
+        """Sample every meter, and update the histories once per slot. See `Rates.sampling`."""
         new_slot = now_s // NOTED_EVERY_S != self._now_s // NOTED_EVERY_S
         self._now_s = now_s
         for key in tuple(self.meters):
             if (meter := self.meters.get(key)) is None:
-                continue  # deleted between two steps
+                continue  # The key was deleted between two steps.
             if new_slot:
-                _note(self._histories, key, meter, now_s)
+                _update_history(self._histories, key, meter, now_s)
                 self.add_up((key,))
             meter.sample(now_s)
-            if meter.idle:  # for a slot of the histories, so all of it is noted
+            if meter.idle:  # It was idle for a full slot, so the history has all its traffic.
                 del self.meters[key]
             yield
         yield from self._histories.sweeping(now_s)
 
     def forget(self, position: int, name: str) -> None:
-        """The subjects with this name at this position of their key were deleted."""
+        """Remove all counts whose key contains `name` at index `position`."""
         self.meters.remove_with(position, name)
         self._histories.forget(position, name)
         self.totals.forget(position, name)
@@ -124,7 +126,7 @@ class Tally(Generic[KeyT]):
 
 @define
 class DailyBaselines:
-    """What a total was when this day began, and the day before."""
+    """The value of a total at the start of today and at the start of yesterday."""
 
     yesterday: int = 0
     today: int = 0
@@ -135,17 +137,17 @@ class Rates:
     """The meters of one member."""
 
     names_max: int = 0
-    """Subjects with totals of their own."""
-    put: Meter = field(factory=Meter)  # messages stored for a client of this member
+    """The maximum number of keys that get separate totals."""
+    put: Meter = field(factory=Meter)  # messages stored for this member's clients
     put_bytes: Meter = field(factory=Meter)
     put_refused: Meter = field(factory=Meter)
-    put_duplicates: Meter = field(factory=Meter)  # sent again, answered and not stored
-    got: Meter = field(factory=Meter)  # messages handed out
+    put_duplicates: Meter = field(factory=Meter)  # resent messages that were not stored again
+    got: Meter = field(factory=Meter)  # messages delivered
     got_bytes: Meter = field(factory=Meter)
-    logged_bytes: Meter = field(factory=Meter)  # by which this member's log has grown
+    logged_bytes: Meter = field(factory=Meter)  # growth of this member's log
     pulls_found: Meter = field(factory=Meter)
     pulls_missed: Meter = field(factory=Meter)
-    transactions_committed: Meter = field(factory=Meter)  # by this member, while it led
+    transactions_committed: Meter = field(factory=Meter)  # while this member was the leader
     transactions_rolled_back: Meter = field(factory=Meter)
     transactions_expired: Meter = field(factory=Meter)
     transaction_checks: Meter = field(factory=Meter)
@@ -158,14 +160,14 @@ class Rates:
     committed_by_topic: Tally[str] = field(factory=Tally)
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
     sizes: Histogram = field(factory=lambda: Histogram(SIZES_BYTES))
-    """Of bodies; those of a topic that are stored together count with their mean."""
+    """The body sizes. Messages stored together in a topic are counted with their mean size."""
     put_mornings: DailyBaselines = field(factory=DailyBaselines)
     got_mornings: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     """Messages that retention deleted before the group had consumed them."""
     longest_read_ms: int = 0
-    """Of pulls that waited for the disk; the others take less than a millisecond."""
-    _passed: TrafficHistories[str] = field(factory=TrafficHistories)
+    """The longest disk read of a pull. Other reads take less than a millisecond."""
+    _histories: TrafficHistories[str] = field(factory=TrafficHistories)
     _now_s: int = 0
     _day: tuple[int, ...] = ()
 
@@ -174,22 +176,25 @@ class Rates:
             tally.totals.names_max = self.names_max
 
     def stored(self, topic: str, messages: int, size: int) -> None:
-        """Messages were stored in a topic; `size` is that of their bodies."""
+        """Count messages that were stored in a topic. `size` is the total size of their bodies."""
         self.put_by_topic.meters[topic].total += messages
         self.put_bytes_by_topic.meters[topic].total += size
-        if messages and topic != HALF_TOPIC:  # a transaction counts when it is committed
+        # A transactional message is counted when it is committed.
+        if messages and topic != HALF_TOPIC:
             self.sizes.add(size / messages, messages)
 
     def handed_out(self, topic: str, group: str, messages: int, size: int) -> None:
-        """A group got messages of a topic; `size` is that of the answer."""
+        """Count messages that were delivered to a group. `size` is the size of the response."""
         self.got.total += messages
         self.got_bytes.total += size
         self.got_by_group.of((topic, group)).total += messages
         self.got_bytes_by_group.of((topic, group)).total += size
 
     def sampling(self, now_s: int) -> Iterator[None]:
-        """Note all totals, about once a second. Each step takes one topic or group, and other tasks
-        may run between steps."""
+        """Sample all meters. Run this generator about once per second.
+
+        It yields after each topic or group, so that other tasks can run between the steps.
+        """
         for meter in (
             self.put,
             self.put_bytes,
@@ -208,34 +213,36 @@ class Rates:
             meter.sample(now_s)
         if now_s // NOTED_EVERY_S != self._now_s // NOTED_EVERY_S:
             for name, meter in (("put", self.put), ("got", self.got)):
-                _note(self._passed, name, meter, now_s)
+                _update_history(self._histories, name, meter, now_s)
         self._now_s = now_s
         for tally in self._tallies():
             yield from tally.sampling(now_s)
 
     def day_is(self, day: tuple[int, ...]) -> None:
-        """Tell which day it is where the broker runs. With a new one the totals of its morning are
-        noted: tools show what passed today, and yesterday."""
+        """Set the broker's local date, and record the current totals if the date has changed.
+
+        Tools use these baselines to show the traffic of today and yesterday.
+        """
         if self._day and day != self._day:
-            for mornings, meter in ((self.put_mornings, self.put), (self.got_mornings, self.got)):
-                mornings.yesterday, mornings.today = mornings.today, meter.total
+            for baselines, meter in ((self.put_mornings, self.put), (self.got_mornings, self.got)):
+                baselines.yesterday, baselines.today = baselines.today, meter.total
         self._day = day
 
     def put_passed(self) -> TrafficWindows:
-        """Messages stored for clients of this member, in the last minute, hour and day."""
-        return self._passed.passed("put", self._now_s) or TrafficWindows()
+        """Return the messages stored for this member's clients in the last minute, hour and day."""
+        return self._histories.passed("put", self._now_s) or TrafficWindows()
 
     def got_passed(self) -> TrafficWindows:
-        """Messages handed out."""
-        return self._passed.passed("got", self._now_s) or TrafficWindows()
+        """Return the messages delivered in the last minute, hour and day."""
+        return self._histories.passed("got", self._now_s) or TrafficWindows()
 
     def forget_topic(self, name: str) -> None:
-        """The topic was deleted."""
+        """Remove the counts of a deleted topic."""
         for tally in self._tallies():
             tally.forget(0, name)
 
     def forget_group(self, name: str) -> None:
-        """The group was deleted."""
+        """Remove the counts of a deleted consumer group."""
         for by_group in self._by_group():
             by_group.forget(1, name)
 
@@ -260,7 +267,7 @@ class Rates:
         return *self._by_topic(), *self._by_group()
 
 
-def _note(histories: TrafficHistories[KeyT], key: KeyT, meter: Meter, now_s: int) -> None:
+def _update_history(histories: TrafficHistories[KeyT], key: KeyT, meter: Meter, now_s: int) -> None:
     if meter.total != meter.noted:
         histories.add(key, meter.total - meter.noted, now_s)
         meter.noted = meter.total

@@ -1,7 +1,7 @@
-"""Counts by topic or group since the start, for metrics.
+"""Counts traffic per topic or consumer group since startup, for metrics.
 
-Invariants: a count never falls. So the first subjects keep their own counts until they are deleted,
-and all further ones share one.
+Invariants: A count never decreases. For this reason, the first keys keep their separate counts
+until they are deleted, and all later keys share a single count.
 """
 
 from typing import Generic, TypeVar
@@ -15,7 +15,7 @@ KeyT = TypeVar("KeyT")
 
 @define(eq=False)
 class Totals(Generic[KeyT]):
-    """A count for each of `names_max` subjects, and under None one for the others."""
+    """Separate counts for up to `names_max` keys, and a shared count under None for all others."""
 
     names_max: int = 0
     counts: IndexedDict[KeyT | None, int] = field(factory=IndexedDict)
@@ -23,9 +23,9 @@ class Totals(Generic[KeyT]):
     def add(self, key: KeyT, count: int = 1) -> None:
         counts = self.counts
         named = key in counts or len(counts) - (None in counts) < self.names_max
-        under = key if named else None
-        counts[under] = counts.get(under, 0) + count
+        counted_key = key if named else None
+        counts[counted_key] = counts.get(counted_key, 0) + count
 
     def forget(self, position: int, name: str) -> None:
-        """The subjects with this name at this position of their key were deleted."""
+        """Remove the counts whose key contains `name` at index `position`."""
         self.counts.remove_with(position, name)
