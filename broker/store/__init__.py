@@ -1,8 +1,9 @@
-"""Finding and reading messages: indexes derived from the log, and readers of its records.
+"""The indexes that are derived from the log, and the code that finds and reads messages.
 
-    consume_queues   offset of a queue → record; files in `queue_files`, durable by `checkpoints`
-    key_index        key → records, searched by `key_search`
-    message_reader   index units → records, and their store times
+    consume_queues   maps queue offsets to records; see also `queue_files` and `checkpoints`
+    key_index        maps keys to records; `key_search` queries it
+    message_reader   reads the records, and their store times, that index units point to
 
-Everything on disk here is derived: it can be deleted, and applying the log builds it again.
+All files written by this package are derived data. They can be deleted, and replaying the log
+rebuilds them.
 """

@@ -1,21 +1,23 @@
-"""Checkpoints of the consume queues: the files that a start after a crash continues from.
+"""Checkpoints the consume queue files, so that a member can resume from them after a crash.
 
-    work = queues.checkpoint()                 on the loop, together with the snapshot's capture
-    while create := work.creation(): create()  optional; `create` in a worker thread: new files
-    while work.write_some(): ...               on the loop, in slices: tails go to the files
-    work.sync()                                in a worker thread: files, then folders
+    work = queues.checkpoint()                 on the event loop, when the snapshot is captured
+    while create := work.creation(): create()  optional; creates new files in a worker thread
+    while work.write_some(): ...               on the event loop; writes the tails in slices
+    work.sync()                                in a worker thread; syncs files, then directories
     ... the caller makes its snapshot durable ...
-    work.release()                             in a worker thread: remove files that no start needs
-    queues.end_checkpoint()                    on the loop
+    work.release()                             in a worker thread; removes obsolete files
+    queues.end_checkpoint()                    on the event loop
 
-Invariants: when `sync` returns, everything that the queues held when the checkpoint began is on the
-disk. Later units may be there too, and are overwritten in place when they are applied again. The
-caller's snapshot, which exists only after `sync`, says how far the files can be trusted. The files
-of topics that were deleted since the last snapshot are set aside, since a start from that snapshot
-has these topics. A failed sync is `FailStop`, never tried again.
+Invariants: When `sync` returns, everything that the queues contained at the start of the checkpoint
+is on disk. The files may also contain later units, which are overwritten in place when their
+entries are replayed. The caller's snapshot is written only after `sync`, and determines how much of
+each file can be trusted. The files of topics that were deleted since the last snapshot are set
+aside rather than removed, because a restart from that snapshot needs them. A failed sync raises
+`FailStop` and is never retried.
 
-Only the loop writes; the thread opens the files that it syncs. It may sync files of a topic that
-is being deleted or created again: this is harmless, since syncing changes nothing.
+Only the event loop writes units, and the worker thread opens its own descriptors for syncing. It
+may sync the files of a topic that is being deleted or re-created. This is harmless, because syncing
+does not change their contents.
 """
 
 import os
@@ -32,18 +34,19 @@ from dledger_py.broker.formats import UNIT, UNIT_PLACE, place_in_file, queue_fil
 from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, folder_name, remove
 from dledger_py.runtime import system
 
-TAILS_PER_SLICE: Final = 2  # 0.1 to 0.4 ms each where folders are new, far less where not
+# A tail takes 0.1 to 0.4 ms if its directory is new, and far less otherwise.
+TAILS_PER_SLICE: Final = 2
 
-FILES_PER_CREATION: Final = 32  # some 5 ms
+FILES_PER_CREATION: Final = 32  # Creating this many files takes about 5 ms.
 
 
 class CannotResume(Exception):
-    """Refused: the files do not match the snapshot. They are unchanged."""
+    """Refused: the files do not match the snapshot. They have not been modified."""
 
 
 @frozen(kw_only=True)
 class Reached:
-    """How far one queue reached when the checkpoint began."""
+    """The offset range of a queue at the start of the checkpoint."""
 
     min_offset: int
     next_offset: int
@@ -51,162 +54,194 @@ class Reached:
 
 @define(eq=False)
 class QueueCheckpoint:
-    """One checkpoint, made by `ConsumeQueues.checkpoint`."""
+    """A checkpoint in progress, created by `ConsumeQueues.checkpoint`."""
 
     _files: QueueFiles
     _tails: list[tuple[str, int]]
     _flush_tail: Callable[[str, int], None]
     _new: list[tuple[str, int, int]]
-    """(topic, queue id, offset) of tails that begin a file."""
+    """The (topic, queue id, offset) of each tail that starts a new file."""
     _moved: dict[str, list[Path]] = field(factory=dict, init=False)
     _unsynced: dict[Key, bool] = field(factory=dict, init=False)
     _synced: bool = field(default=False, init=False)
     _written: bool = field(default=False, init=False)
     released: bool = field(default=False, init=False)
-    """Whether this is the oldest checkpoint that a start may use."""
+    """Whether this is the oldest checkpoint that a restart may use."""
     _aside_before: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._tails.reverse()  # the oldest are written first
+        self._tails.reverse()  # The oldest tails are written first.
         self._aside_before = self._files.aside_number
 
     def creation(self) -> Callable[[], None] | None:
-        """Work for a thread: creating some of the new files. None if all were handed out."""
-        some = self._new[:FILES_PER_CREATION]
+        """Return a function that creates the next batch of new files in a worker thread.
+
+        Return None if there are no more files to create.
+        """
+        batch = self._new[:FILES_PER_CREATION]
         del self._new[:FILES_PER_CREATION]
-        keys = [(topic, queue_id, queue_file_name(offset)) for topic, queue_id, offset in some]
+        keys = [(topic, queue_id, queue_file_name(offset)) for topic, queue_id, offset in batch]
         return partial(self._files.create, keys) if keys else None
 
     def write_some(self, tails_max: int = TAILS_PER_SLICE) -> bool:
-        """Write some of the tails to the files. Returns whether there are more. Loop only.
+        """Write some tails to their files, and return whether any remain.
 
-        **Blocks**: for writes into the page cache. **Raises** `FailStop`.
+        Call this only on the event loop.
+
+        **Blocks** while writing to the page cache. **Raises** `FailStop` if a write fails.
         """
         for _ in range(min(tails_max, len(self._tails))):
             self._flush_tail(*self._tails.pop())
         if not self._tails and not self._written:
             self._written = True
             self._files.prepare_aside()
-            self._files.give_back_unsynced(self._unsynced)  # those of topics set aside meanwhile
+            # These files belong to topics that were set aside during the checkpoint.
+            self._files.give_back_unsynced(self._unsynced)
             self._unsynced = self._files.take_unsynced()
         return bool(self._tails)
 
     def sync(self) -> None:
-        """Make the files and their names durable. Any thread, after `write_some` returned False.
+        """Make the files and their directory entries durable.
 
-        **Blocks**: for one fdatasync per file written since the last checkpoint, one fsync per
-        folder with a new one. **Durability**: what was indexed when the checkpoint began.
-        **Raises** `FailStop`.
+        Call this in any thread, after `write_some` has returned False.
+
+        **Blocks** for one fdatasync per file written since the last checkpoint, and one fsync per
+        directory that contains a new file.
+
+        **Durability**: On return, everything that was indexed before the checkpoint started is
+        durable.
+
+        **Raises** `FailStop` if a sync fails.
         """
-        assert self._written, "tails are not written yet"
+        assert self._written, "the tails have not been written yet"
         self._sync_each()
-        # Also if no file is new: topics may have been removed. The folder for topics set aside
-        # exists by now, so the directory need not be synced again for those set aside later.
+        # Sync the root even if no file is new, because topics may have been removed. The directory
+        # for set-aside topics already exists, so the root does not need another sync when more
+        # topics are set aside later.
         root = self._files.directory
-        _sync_folder(root.parent)
-        _sync_folder(root)
-        for places in list(self._moved.values()):
-            for place in places:
-                _sync_folder(place.parent)
-        _sync_folder(root / ASIDE)
+        _sync_directory(root.parent)
+        _sync_directory(root)
+        for aside_paths in list(self._moved.values()):
+            for aside_path in aside_paths:
+                _sync_directory(aside_path.parent)
+        _sync_directory(root / ASIDE)
         self._synced = True
 
     def release(self) -> None:
-        """Remove topics that were set aside before this checkpoint began. Any thread.
+        """Remove the topics that were set aside before this checkpoint started.
 
-        Call it when the snapshot of this checkpoint is durable and no older one will be used.
-        **Raises** `FailStop`.
+        Call this in any thread, once the snapshot for this checkpoint is durable and no older
+        snapshot will be used.
+
+        **Raises** `FailStop` if a directory cannot be removed.
         """
         assert self._synced
-        for number, folder in _asides(self._files.directory):
+        for number, directory in _aside_directories(self._files.directory):
             if number < self._aside_before:
-                remove(folder)
+                remove(directory)
         self.released = True
 
-    def moves(self, topic: str, place: Path, unsynced: Mapping[Key, bool]) -> None:
-        """Note that a topic is about to be set aside, with these unsynced files. Loop only."""
-        # A new list: the thread may be iterating over the old one.
-        self._moved[topic] = [*self._moved.get(topic, ()), place]
+    def moves(self, topic: str, aside_path: Path, unsynced: Mapping[Key, bool]) -> None:
+        """Record that a topic with these unsynced files is about to be set aside.
+
+        Call this only on the event loop.
+        """
+        # Create a new list, because the worker thread may be iterating over the old one.
+        self._moved[topic] = [*self._moved.get(topic, ()), aside_path]
         if not self._written:
             self._unsynced.update(unsynced)
 
     def give_up_unless_synced(self) -> None:
-        """Leave unsynced files to the next checkpoint. Loop only, while no `sync` runs."""
+        """Pass any unsynced files on to the next checkpoint.
+
+        Call this only on the event loop, and only while `sync` is not running.
+        """
         if self._synced:
             return
         self._files.give_back_unsynced(
             {
                 (topic, queue_id, name): new
                 for (topic, queue_id, name), new in self._unsynced.items()
-                # Of a topic that was set aside, only files created afterwards matter.
+                # If a topic was set aside, only files created afterwards need a sync.
                 if topic not in self._moved
                 or os.path.exists(f"{self._files.folder(topic, queue_id)}/{name}")
             }
         )
 
     def _sync_each(self) -> None:
-        new_folders: dict[tuple[str, str], None] = {}
+        new_directories: dict[tuple[str, str], None] = {}
         for (topic, queue_id, name), new in self._unsynced.items():
             self._sync(topic, f"{queue_id}/{name}", _sync_file)
             if new:
-                new_folders[topic, str(queue_id)] = None
-                new_folders[topic, ""] = None
-        for topic, within in new_folders:
-            self._sync(topic, within, _sync_folder)
+                new_directories[topic, str(queue_id)] = None
+                new_directories[topic, ""] = None
+        for topic, relative_path in new_directories:
+            self._sync(topic, relative_path, _sync_directory)
 
-    def _sync(self, topic: str, within: str, sync: Callable[[Path], bool]) -> None:
-        """Sync a file or folder of a topic, also if the topic was set aside."""
-        live = self._files.topic_folder(topic) / within
+    def _sync(self, topic: str, relative_path: str, sync: Callable[[Path], bool]) -> None:
+        """Sync a file or directory of a topic, even if the topic has been set aside."""
+        live = self._files.topic_folder(topic) / relative_path
         found = sync(live)
-        # Read after the first attempt: a topic is in `_moved` before its folder moves.
-        for place in self._moved.get(topic, ()):
-            found = sync(place / within) or found
+        # Read `_moved` after the first attempt. A topic is added to it before its directory is
+        # moved.
+        for aside_path in self._moved.get(topic, ()):
+            found = sync(aside_path / relative_path) or found
         if not found:
-            raise FailStop(f"consume queue {live}: it is gone")
+            raise FailStop(f"cannot sync consume queue {live}: it does not exist")
 
 
 def resume(files: QueueFiles, reached: Mapping[tuple[str, int], Reached], below: int) -> None:
-    """Restore the files of a checkpoint, or raise `CannotResume`.
+    """Restore the files to the state of a checkpoint.
 
-    It checks all files first; then it puts back topics that were deleted since, and removes files
-    that no queue of `reached` needs. After a crash in between, it can run again.
+    This function first checks all files. It then restores the topics that were deleted after the
+    checkpoint, and removes the files that no queue in `reached` needs. It is safe to run it again
+    after a crash at any point.
+
+    **Raises** `CannotResume` if the files do not match the checkpoint.
     """
     topics: dict[str, dict[int, Reached]] = {}
-    for (topic, queue_id), of_queue in reached.items():
-        topics.setdefault(topic, {})[queue_id] = of_queue
-    asides = [folder for _number, folder in sorted(_asides(files.directory), reverse=True)]
-    back: list[tuple[Path, Path]] = []
+    for (topic, queue_id), offsets in reached.items():
+        topics.setdefault(topic, {})[queue_id] = offsets
+    asides = [
+        folder for _number, folder in sorted(_aside_directories(files.directory), reverse=True)
+    ]
+    to_restore: list[tuple[Path, Path]] = []
     for topic, queues in topics.items():
         live = files.topic_folder(topic)
         error = _topic_error(live, queues, below)
         if error is None:
             continue
-        # A topic may have been deleted and created several times: the snapshot has the youngest
-        # one whose messages are older than the snapshot.
-        places = [folder / live.name for folder in asides]
-        place = next((p for p in places if _topic_error(p, queues, below) is None), None)
-        if place is None:
+        # A topic may have been deleted and re-created several times. The snapshot contains the most
+        # recent incarnation whose messages are older than the snapshot.
+        candidates = [folder / live.name for folder in asides]
+        aside_path = next(
+            (path for path in candidates if _topic_error(path, queues, below) is None), None
+        )
+        if aside_path is None:
             raise CannotResume(error)
-        back.append((place, live))
-    for place, live in back:
+        to_restore.append((aside_path, live))
+    for aside_path, live in to_restore:
         remove(live)
         try:
-            place.rename(live)
+            aside_path.rename(live)
         except OSError as error:
-            raise FailStop(f"putting consume queues {place} back: {error}") from error
-    # The names of all remaining files are synced: later, only those of new files must be.
+            raise FailStop(
+                f"cannot restore the consume queues from {aside_path}: {error}"
+            ) from error
+    # The directory entries of all remaining files are durable, so later checkpoints need to sync
+    # only those of new files.
     known = {folder_name(topic): topic for topic in topics}
-    for folder in _listed(files.directory):
+    for folder in _list_directory(files.directory):
         if folder.name in known:
-            _tidy(folder, topics[known[folder.name]])
+            _remove_unneeded_files(folder, topics[known[folder.name]])
         else:
             remove(folder)
 
 
-def _tidy(folder: Path, queues: Mapping[int, Reached]) -> None:
-    """Remove files of a topic that lie behind the checkpoint, or before the queue begins."""
-    known = {str(queue_id): of_queue for queue_id, of_queue in queues.items()}
-    for queue in _listed(folder):
+def _remove_unneeded_files(directory: Path, queues: Mapping[int, Reached]) -> None:
+    """Remove a topic's files that are past the checkpoint or before the start of their queue."""
+    known = {str(queue_id): offsets for queue_id, offsets in queues.items()}
+    for queue in _list_directory(directory):
         if queue.name not in known:
             remove(queue)
             continue
@@ -216,45 +251,52 @@ def _tidy(folder: Path, queues: Mapping[int, Reached]) -> None:
                 if name not in expected:
                     os.unlink(queue / name)
         except OSError as error:
-            raise FailStop(f"removing from consume queue {queue}: {error}") from error
+            raise FailStop(f"cannot remove files from consume queue {queue}: {error}") from error
 
 
-def _topic_error(folder: Path, queues: Mapping[int, Reached], below: int) -> str | None:
+def _topic_error(directory: Path, queues: Mapping[int, Reached], below: int) -> str | None:
     errors = (
-        _queue_error(f"{folder}/{queue_id}", of_queue, below)
-        for queue_id, of_queue in queues.items()
-        if of_queue.min_offset < of_queue.next_offset
+        _queue_error(f"{directory}/{queue_id}", offsets, below)
+        for queue_id, offsets in queues.items()
+        if offsets.min_offset < offsets.next_offset
     )
     return next((error for error in errors if error is not None), None)
 
 
-def _queue_error(folder: str, reached: Reached, below: int) -> str | None:
-    """Why these files do not match the checkpoint, or None.
+def _queue_error(directory: str, reached: Reached, below: int) -> str | None:
+    """Return the reason why a queue's files do not match the checkpoint, or None.
 
-    Positions ascend with offsets: if the last one lies below the snapshot's, all of them do.
+    Log positions increase with offsets, so only the last position needs to be compared with the
+    position of the snapshot.
     """
     last = reached.next_offset - 1
     try:
         for name, size in _expected_files(reached):
-            found = os.stat(f"{folder}/{name}").st_size
-            if found < size:
-                return f"consume queue {folder}/{name}: {found} bytes, the checkpoint had {size}"
-        with open(f"{folder}/{queue_file_name(last)}", "rb", buffering=0) as file:
+            actual_size = os.stat(f"{directory}/{name}").st_size
+            if actual_size < size:
+                return (
+                    f"consume queue file {directory}/{name} has {actual_size} bytes, but the "
+                    f"checkpoint requires {size}"
+                )
+        with open(f"{directory}/{queue_file_name(last)}", "rb", buffering=0) as file:
             unit = os.pread(file.fileno(), UNIT.size, place_in_file(last))
     except FileNotFoundError as error:
-        return f"consume queue {error.filename}: the checkpoint had it, now it is gone"
+        return f"consume queue file {error.filename} is missing, but the checkpoint requires it"
     except OSError as error:
-        raise FailStop(f"reading consume queue {folder}: {error}") from error
+        raise FailStop(f"cannot read consume queue {directory}: {error}") from error
     position, size = UNIT_PLACE.unpack(unit)
     if size <= 0:
-        return f"consume queue {folder}: offset {last} was never written"
+        return f"consume queue {directory}: offset {last} was never written"
     if position >= below:
-        return f"consume queue {folder}: offset {last} is at {position}, not below {below}"
+        return (
+            f"consume queue {directory}: offset {last} points to log position {position}, which "
+            f"is not below the snapshot's position {below}"
+        )
     return None
 
 
 def _expected_files(reached: Reached) -> Iterator[tuple[str, int]]:
-    """The files of a queue, each with its minimum size in bytes."""
+    """Yield the name and the minimum size, in bytes, of each file that a queue requires."""
     per_file = formats.UNITS_PER_FILE
     first = reached.min_offset // per_file * per_file
     for begin in range(first, reached.next_offset, per_file):
@@ -263,12 +305,12 @@ def _expected_files(reached: Reached) -> Iterator[tuple[str, int]]:
 
 
 def _sync_file(path: Path) -> bool:
-    """Sync a file; False if it does not exist."""
+    """Sync a file. Return False if it does not exist."""
     return _sync_with(system.sync_data, path, os.O_RDONLY)
 
 
-def _sync_folder(path: Path) -> bool:
-    """Sync the names in a folder; False if it does not exist."""
+def _sync_directory(path: Path) -> bool:
+    """Sync the entries of a directory. Return False if it does not exist."""
     return _sync_with(os.fsync, path, os.O_RDONLY | os.O_DIRECTORY)
 
 
@@ -278,24 +320,24 @@ def _sync_with(sync: Callable[[int], None], path: Path, flags: int) -> bool:
     except FileNotFoundError:
         return False
     except OSError as error:
-        raise FailStop(f"syncing consume queue {path}: {error}") from error
+        raise FailStop(f"cannot sync consume queue {path}: {error}") from error
     try:
         sync(descriptor)
     except OSError as error:
-        raise FailStop(f"syncing consume queue {path}: {error}") from error
+        raise FailStop(f"cannot sync consume queue {path}: {error}") from error
     finally:
         os.close(descriptor)
     return True
 
 
-def _asides(directory: Path) -> list[tuple[int, Path]]:
-    return [(int(folder.name), folder) for folder in _listed(directory / ASIDE)]
+def _aside_directories(directory: Path) -> list[tuple[int, Path]]:
+    return [(int(path.name), path) for path in _list_directory(directory / ASIDE)]
 
 
-def _listed(directory: Path) -> list[Path]:
+def _list_directory(directory: Path) -> list[Path]:
     try:
         return list(directory.iterdir())
     except FileNotFoundError:
         return []
     except OSError as error:
-        raise FailStop(f"reading folder {directory}: {error}") from error
+        raise FailStop(f"cannot list directory {directory}: {error}") from error

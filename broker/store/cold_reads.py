@@ -1,7 +1,7 @@
-"""Runs reads that wait for the disk in worker threads, so that the event loop never waits.
+"""Runs reads that need the disk in worker threads, so that they never block the event loop.
 
-A read that finds corruption raises FailStop, which ends the process: a member that cannot read
-acknowledged messages must not serve.
+A read that detects corruption raises `FailStop`, which stops the process. A member that cannot read
+acknowledged messages must not serve clients.
 """
 
 from collections.abc import Callable
@@ -16,8 +16,8 @@ from dledger_py.broker.errors import TooBusy
 from dledger_py.remoting.router import Refused
 from dledger_py.runtime.host import Host
 
-THREADS = 4  # more concurrent reads make a disk no faster
-WAITING_MAX = 10_000  # beyond that, consumers are refused and try again
+THREADS = 4  # More concurrent reads would not make the disk any faster.
+WAITING_MAX = 10_000  # Further reads are rejected, and their consumers retry.
 
 Found = Callable[[Any], None]
 Failed = Callable[[Exception], None]
@@ -25,7 +25,7 @@ Job = tuple[Callable[[], Any], Found, Failed]
 
 
 class Read(Protocol):
-    """A read that raises `BlockingIOError` rather than wait for the disk, if `nowait` is set."""
+    """A read function. With `nowait`, it raises `BlockingIOError` instead of blocking."""
 
     def __call__(self, *, nowait: bool) -> Any: ...
 
@@ -35,16 +35,17 @@ class ColdReads:
     """Runs blocking reads, and passes their results to callbacks on the event loop."""
 
     flush: Callable[[], None]
-    """Sends responses: a read ends outside of the server's event-loop iterations."""
+    """Sends pending responses. It is needed because reads complete outside the server's loop."""
     host: Host
     _jobs: tuple[trio.MemorySendChannel[Job], trio.MemoryReceiveChannel[Job]] = field(
         factory=lambda: trio.open_memory_channel[Job](WAITING_MAX)
     )
 
     def read(self, read: Read, found: Found, failed: Failed) -> None:
-        """Read at once from the page cache, or else in a thread; then call `found` on the loop.
+        """Read from the page cache if possible, and in a worker thread otherwise.
 
-        A refusal, by the read or by `found`, goes to `failed`.
+        Then call `found` with the result on the event loop. If the read or `found` raises
+        `Refused`, call `failed` with the error.
         """
 
         def deliver(result: object) -> None:
@@ -63,10 +64,10 @@ class ColdReads:
             deliver(result)
 
     def submit(self, read: Callable[[], Any], found: Found, failed: Failed) -> None:
-        """Run `read` in a thread, then `found` with its result on the loop.
+        """Run `read` in a worker thread, and then call `found` with its result on the event loop.
 
-        It calls `failed` instead: at once if too many reads wait, or on the loop if the read is
-        refused.
+        If too many reads are queued, call `failed` immediately instead. If the read raises
+        `Refused`, call `failed` on the event loop.
         """
         try:
             self._jobs[0].send_nowait((read, found, failed))
@@ -74,7 +75,7 @@ class ColdReads:
             failed(TooBusy())
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """Run until the inbox is closed. **Raises** FailStop if a read finds corruption."""
+        """Run until the inbox is closed. **Raises** `FailStop` if a read detects corruption."""
         async with trio.open_nursery() as nursery:
             for _ in range(THREADS):
                 nursery.start_soon(self._work)
@@ -85,7 +86,7 @@ class ColdReads:
     async def _work(self) -> None:
         async for read, found, failed in self._jobs[1]:
             try:
-                # A disk that hangs must not keep the process from ending.
+                # A hung disk must not prevent the process from exiting.
                 result = await self.host.run_in_thread(read, abandon_on_cancel=True)
             except Refused as error:
                 failed(error)

@@ -1,16 +1,19 @@
-"""The consume queues: the log position of the record at each offset of each queue.
+"""The consume queues, which map each queue offset to the log position of its record.
 
-The newest units of a queue (its *tail*) are in memory, the rest in files.
+Each offset has a fixed-size index entry, called a *unit*. The newest units of a queue (its *tail*)
+are in memory, and the rest are in files.
 
-Invariants: units can be read as soon as `index` returns. A queue's units are dense; indexing units
-again changes nothing. A tail goes to the files when it has `TAIL_UNITS_MAX`, or when all tails
-together exceed `TAILS_BYTES_MAX`, which bounds memory. Used by one thread only.
+Invariants: Units can be read as soon as `index` returns. The units of a queue have no gaps, and
+indexing the same units again has no effect. To bound memory, a tail is written to its file when it
+reaches `TAIL_UNITS_MAX` units, or when all tails together exceed `TAILS_BYTES_MAX`. Only one thread
+may use the queues.
 
-A start either begins with empty queues (`create`) and applies the whole log again, or continues
-from a checkpoint (`open`) and applies the entries behind it.
+At startup, a member either creates empty queues (`create`) and replays the entire log, or resumes
+from a checkpoint (`open`) and replays the entries after it.
 
-See also: the files (`queue_files`), checkpoints (`checkpoints`), the records (`message_reader`).
-The replicated state decides offsets (`state.queues`); this index follows it.
+See also: `queue_files` manages the files, `checkpoints` makes them durable, and `message_reader`
+reads the records. Offsets are assigned by the replicated state (`state.queues`), and this index
+only records them.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -27,39 +30,43 @@ from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.checkpoints import QueueCheckpoint, Reached, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 
-TAIL_UNITS_MAX: Final = 512  # one write of 10 KiB: some ns a message
+TAIL_UNITS_MAX: Final = 512  # A full tail is one 10 KiB write, or a few ns per message.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Reached by many quiet queues; then the oldest tail is written."""
+"""The maximum total size of all tails. Many low-traffic queues can reach it, in which case the
+oldest tail is written.
+"""
 
 FULL_TAILS_PER_ENTRY: Final = 8
-"""Queues that get messages in turn fill up together, and a new file takes 0.2 ms. The other full
-tails are written with a later message."""
+"""The maximum number of full tails that are written per entry. Queues that receive messages in
+rotation fill up at the same time, and creating a file takes 0.2 ms. The remaining full tails are
+written when a later message arrives.
+"""
 
 
 class Boundary(Enum):
-    """Which message a search by time returns."""
+    """Selects which message a search by time returns."""
 
     LOWER = "LOWER"
-    """The first message stored at that time or later."""
+    """The first message stored at or after the given time."""
     UPPER = "UPPER"
-    """The last message stored at that time or earlier."""
+    """The last message stored at or before the given time."""
 
 
 @frozen(kw_only=True)
 class ConsumeQueuesStatistics:
-    """A snapshot for metrics."""
+    """The current statistics of the consume queues, for metrics."""
 
     queues: int
     tail_bytes: int
     open_files: int
     unsynced_files: int
-    """Written since the last checkpoint."""
+    """The number of files written since the last checkpoint."""
     flushes: int
 
 
 @define(eq=False)
 class ConsumeQueue:
-    """One queue: it holds the offsets `min_offset` <= offset < `next_offset`."""
+    """The index of one queue, which covers `min_offset` <= offset < `next_offset`."""
 
     min_offset: int
     next_offset: int
@@ -67,7 +74,7 @@ class ConsumeQueue:
 
     @property
     def tail_offset(self) -> int:
-        """Units below are in the files."""
+        """The offset of the first unit in the tail. Earlier units are in the files."""
         return self.next_offset - len(self.tail) // UNIT.size
 
 
@@ -76,27 +83,29 @@ _NONE: Final[Mapping[int, ConsumeQueue]] = MappingProxyType({})
 
 @define(eq=False)
 class ConsumeQueues:
-    """All queues of this member. Made by `create` or `open`."""
+    """All consume queues of this member. Use `create` or `open` to construct an instance."""
 
     _files: QueueFiles
     tail_units_max: int = TAIL_UNITS_MAX
     tails_bytes_max: int = TAILS_BYTES_MAX
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
     _waiting: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
-    """Queues with a tail, the oldest tail first."""
+    """The queues that have a tail, ordered by the age of the tail, oldest first."""
     _tail_bytes: int = field(default=0, init=False)
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _trimmed: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The first offsets of queues that were trimmed past a file since the last checkpoint began."""
+    """The new first offsets of queues trimmed past a file boundary since the last checkpoint
+    started.
+    """
     _outgrown: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The same, before the current checkpoint began."""
+    """Like `_trimmed`, but for the queues trimmed before the current checkpoint started."""
     _covered: bool = field(default=False, init=False)
-    """Whether a start may need the files of a checkpoint."""
+    """Whether a restart may need the files of a checkpoint."""
 
     @classmethod
     def create(cls, directory: Path) -> "ConsumeQueues":
-        """Empty queues. Removes the files in the directory, since the log rebuilds them."""
+        """Create empty queues, and remove any existing files. Replaying the log rebuilds them."""
         queues = cls(QueueFiles(directory))
         queues.clear()
         return queues
@@ -105,31 +114,33 @@ class ConsumeQueues:
     def open(
         cls, directory: Path, reached: Mapping[tuple[str, int], Reached], *, below: int
     ) -> "ConsumeQueues":
-        """The queues as they were when a checkpoint began: see `resume`."""
+        """Open the queues in the state of a checkpoint. See `resume` for details."""
         queues = cls(QueueFiles(directory))
         queues.resume(reached, below=below)
         return queues
 
     def resume(self, reached: Mapping[tuple[str, int], Reached], *, below: int) -> None:
-        """Restore the queues of a checkpoint from its files; they must be empty before.
+        """Restore the queues from the files of a checkpoint. The queues must be empty.
 
-        `reached` says how far each queue reached when the checkpoint began, `below` the log
-        position behind the last entry applied then. The caller applies later entries again; they
-        overwrite their units in the files.
+        `reached` contains the offset range of each queue at the start of the checkpoint, and
+        `below` is the log position after the last entry that had been applied at that time. The
+        caller replays the later entries, which overwrite their units in the files.
 
-        **Blocks**: some 30 µs a queue. **Raises** `CannotResume` if the files do not match, and
-        leaves them unchanged: then `clear`, and index the whole log again.
+        **Blocks** for about 30 µs per queue.
+
+        **Raises** `CannotResume` if the files do not match, and leaves them unchanged. In that
+        case, call `clear` and index the entire log again.
         """
-        assert not self._topics, "units were indexed already"
+        assert not self._topics, "units have already been indexed"
         resume(self._files, reached, below)
-        for (topic, queue_id), of_queue in reached.items():
-            queue = ConsumeQueue(of_queue.min_offset, of_queue.next_offset)
+        for (topic, queue_id), offsets in reached.items():
+            queue = ConsumeQueue(offsets.min_offset, offsets.next_offset)
             self._topics.setdefault(topic, {})[queue_id] = queue
         self._covered = True
 
     def clear(self) -> None:
-        """Remove all queues and files. **Raises** `FailStop`."""
-        assert self._checkpoint is None, "a checkpoint is under way"
+        """Remove all queues and their files. **Raises** `FailStop` if the removal fails."""
+        assert self._checkpoint is None, "a checkpoint is in progress"
         self._files.clear()
         self._topics.clear()
         self._waiting.clear()
@@ -138,11 +149,11 @@ class ConsumeQueues:
         self._covered = False
 
     def checkpoint(self) -> QueueCheckpoint:
-        """Begin a checkpoint of the units indexed so far; see `checkpoints` for the next steps.
+        """Start a checkpoint of the units indexed so far. See `checkpoints` for the next steps.
 
-        One at a time: call `end_checkpoint` before the next.
+        Only one checkpoint can be in progress, so call `end_checkpoint` before starting another.
         """
-        assert self._checkpoint is None, "a checkpoint is under way"
+        assert self._checkpoint is None, "a checkpoint is in progress"
         self._covered = True
         new = [
             (topic, queue_id, offset)
@@ -154,10 +165,12 @@ class ConsumeQueues:
         return self._checkpoint
 
     def end_checkpoint(self) -> None:
-        """End the current checkpoint; if it was not synced, the next one syncs its files.
+        """Finish the current checkpoint.
 
-        If it was released, remove files that hold only units trimmed before it began. **Raises**
-        `FailStop`.
+        If it was not synced, the next checkpoint syncs its files. If it was released, remove the
+        files that contain only units that were trimmed before it started.
+
+        **Raises** `FailStop` if a file cannot be removed.
         """
         assert self._checkpoint is not None
         self._checkpoint.give_up_unless_synced()
@@ -170,14 +183,19 @@ class ConsumeQueues:
         self._checkpoint = None
 
     def index(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
-        """Append units to one queue, as `index_all` does."""
+        """Append units to one queue. See `index_all` for details."""
         self.index_all([IndexMessages(topic, queue_id, first_offset, units)])
 
     def index_all(self, effects: Sequence[IndexMessages]) -> None:
-        """Append the units of one entry, which can be read at once. A queue occurs at most once.
+        """Append the units of one log entry, and make them readable immediately.
 
-        **Blocks**: for a write of some KiB into the page cache, once in 512 messages.
-        **Durability**: none; the log has them. **Raises** `FailStop` if a write fails.
+        Each queue may occur at most once in `effects`.
+
+        **Blocks** once per 512 messages, to write a few KiB to the page cache.
+
+        **Durability**: The units are not synced, because they can be rebuilt from the log.
+
+        **Raises** `FailStop` if a write fails.
         """
         full_bytes, writes_left = self.tail_units_max * UNIT.size, FULL_TAILS_PER_ENTRY
         if native.compiled:
@@ -192,29 +210,29 @@ class ConsumeQueues:
             self._flush(*next(iter(self._waiting)))
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
-        """At most `limit` units from `offset` on; none if it lies outside of the queue.
+        """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
 
-        **Blocks**: for a page of the file that is not in the page cache.
+        **Blocks** if a page of the file is not in the page cache.
         """
         queue = self._get(topic, queue_id)
         if queue is None or not queue.min_offset <= offset < queue.next_offset:
             return b""
         end = min(offset + limit, queue.next_offset)
         tail_offset = queue.tail_offset
-        from_tail, upto = (offset - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
+        from_tail, tail_end = (offset - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
         if from_tail >= 0:
-            return bytes(queue.tail[from_tail:upto])
-        of_files = self._files.read(topic, queue_id, offset, min(end, tail_offset) - offset)
-        return of_files + queue.tail[:upto] if upto > 0 else of_files
+            return bytes(queue.tail[from_tail:tail_end])
+        file_units = self._files.read(topic, queue_id, offset, min(end, tail_offset) - offset)
+        return file_units + queue.tail[:tail_end] if tail_end > 0 else file_units
 
     def begin(self, topic: str, queue_id: int, offset: int) -> None:
-        """Add an empty queue that begins at this offset."""
-        of_topic = self._topics.setdefault(topic, {})
-        assert queue_id not in of_topic
-        of_topic[queue_id] = ConsumeQueue(offset, offset)
+        """Add an empty queue that starts at this offset."""
+        queues = self._topics.setdefault(topic, {})
+        assert queue_id not in queues
+        queues[queue_id] = ConsumeQueue(offset, offset)
 
     def trim(self, topic: str, queue_id: int, first_offset: int) -> None:
-        """Let a queue begin later. A later checkpoint removes its files."""
+        """Raise the first offset of a queue. A later checkpoint removes the obsolete files."""
         queue = self._get(topic, queue_id)
         if queue is not None and queue.min_offset < first_offset:
             assert first_offset <= queue.next_offset
@@ -223,36 +241,40 @@ class ConsumeQueues:
             queue.min_offset = first_offset
 
     def first_at(self, topic: str, queue_id: int, position: int) -> int:
-        """The first offset whose message is at this log position or behind it.
+        """Return the first offset whose message is at or after this log position.
 
-        The next offset if there is none. **Blocks**: for some pages of the files.
+        If there is no such message, return the queue's next offset.
+
+        **Blocks** while reading a few pages of the files.
         """
         first, end = self.min_offset(topic, queue_id), self.next_offset(topic, queue_id)
-        return _first(first, end, lambda offset: self._place(topic, queue_id, offset) >= position)
+        return _binary_search(
+            first, end, lambda offset: self._position_at(topic, queue_id, offset) >= position
+        )
 
     def min_offset(self, topic: str, queue_id: int) -> int:
-        """The first offset that can be looked up; 0 for a queue without messages."""
+        """Return the first offset that can be looked up, or 0 if the queue never had a message."""
         queue = self._get(topic, queue_id)
         return queue.min_offset if queue else 0
 
     def next_offset(self, topic: str, queue_id: int) -> int:
-        """The offset the next unit gets; 0 for a queue without messages."""
+        """Return the offset of the next unit, or 0 if the queue never had a message."""
         queue = self._get(topic, queue_id)
         return queue.next_offset if queue else 0
 
     def of_topic(self, topic: str) -> Mapping[int, ConsumeQueue]:
-        """The queues of a topic that have, or had, a message, by id. For reading only."""
+        """Return a topic's queues that ever had a message, keyed by id. Do not modify them."""
         return self._topics.get(topic, _NONE)
 
     def offset_of(self, topic: str, queue_id: int, position: int) -> int | None:
-        """The offset of the record at this log position; None if the queue has none there.
+        """Return the offset of the record at this log position, or None if it is not in the queue.
 
-        So it also checks a position that a client named.
+        This can be used to validate a position that a client supplied.
         """
         end = self.next_offset(topic, queue_id)
-        found = self.first_at(topic, queue_id, position)
-        if found < end and self._place(topic, queue_id, found) == position:
-            return found
+        offset = self.first_at(topic, queue_id, position)
+        if offset < end and self._position_at(topic, queue_id, offset) == position:
+            return offset
         return None
 
     def offset_by_time(
@@ -263,25 +285,32 @@ class ConsumeQueues:
         time_ms: int,
         boundary: Boundary = Boundary.LOWER,
     ) -> int:
-        """The offset for a point in time; `stored_ms_of` returns the time of a log position.
+        """Find the offset for a point in time with a binary search.
 
-        LOWER: the next offset if all messages are older. UPPER: the min offset if all are younger.
-        It calls `stored_ms_of` some twenty times, and passes on what that raises.
+        With LOWER, return the next offset if all messages are older. With UPPER, return the min
+        offset if all messages are newer.
+
+        `stored_ms_of` returns the store time of the record at a log position. It is called about
+        twenty times, and its exceptions are propagated.
         """
         first, end = self.min_offset(topic, queue_id), self.next_offset(topic, queue_id)
 
         def stored_ms(offset: int) -> int:
-            return stored_ms_of(self._place(topic, queue_id, offset))
+            return stored_ms_of(self._position_at(topic, queue_id, offset))
 
         if boundary is Boundary.LOWER:
-            return _first(first, end, lambda offset: stored_ms(offset) >= time_ms)
-        return max(first, _first(first, end, lambda offset: stored_ms(offset) > time_ms) - 1)
+            return _binary_search(first, end, lambda offset: stored_ms(offset) >= time_ms)
+        return max(
+            first, _binary_search(first, end, lambda offset: stored_ms(offset) > time_ms) - 1
+        )
 
     def drop(self, topic: str) -> None:
-        """Remove a deleted topic. **Blocks**: to remove its files. **Raises** `FailStop`.
+        """Remove a deleted topic.
 
-        It sets files aside that a checkpoint may need: after a crash, the topic exists until its
-        deletion is applied again.
+        Files that a checkpoint may need are set aside instead of removed, because after a crash the
+        topic exists again until its deletion is replayed.
+
+        **Blocks** while removing the files. **Raises** `FailStop` if a file operation fails.
         """
         if self._checkpoint is not None:
             for queue_id in self._topics.get(topic, {}):
@@ -295,13 +324,13 @@ class ConsumeQueues:
         if not self._covered:
             self._files.delete(topic)
             return
-        unsynced, place = self._files.take_unsynced(topic), self._files.next_aside(topic)
+        unsynced, aside_path = self._files.take_unsynced(topic), self._files.next_aside(topic)
         if self._checkpoint is not None:
-            self._checkpoint.moves(topic, place, unsynced)
+            self._checkpoint.moves(topic, aside_path, unsynced)
         self._files.set_aside(topic)
 
     def statistics(self) -> ConsumeQueuesStatistics:
-        """For metrics."""
+        """Return the current statistics for metrics."""
         return ConsumeQueuesStatistics(
             queues=sum(map(len, self._topics.values())),
             tail_bytes=self._tail_bytes,
@@ -311,25 +340,27 @@ class ConsumeQueues:
         )
 
     def close(self) -> None:
-        """Close the files. Tails in memory are lost; the next start rebuilds them."""
+        """Close the files and discard the tails, which are rebuilt at the next startup."""
         self._files.close()
 
     def _get(self, topic: str, queue_id: int) -> ConsumeQueue | None:
-        of_topic = self._topics.get(topic)
-        return of_topic.get(queue_id) if of_topic else None
+        queues = self._topics.get(topic)
+        return queues.get(queue_id) if queues else None
 
-    def _place(self, topic: str, queue_id: int, offset: int) -> int:
+    def _position_at(self, topic: str, queue_id: int, offset: int) -> int:
         position: int = UNIT_PLACE.unpack(self.range(topic, queue_id, offset, 1))[0]
         return position
 
     def _append(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> ConsumeQueue:
-        of_topic = self._topics.setdefault(topic, {})
-        queue = of_topic.get(queue_id)
+        queues = self._topics.setdefault(topic, {})
+        queue = queues.get(queue_id)
         if queue is None:
-            # After retention, a queue begins with the first unit that the log still has.
-            queue = of_topic[queue_id] = ConsumeQueue(first_offset, first_offset)
+            # After the log was trimmed, a queue starts at the first unit that remains in the log.
+            queue = queues[queue_id] = ConsumeQueue(first_offset, first_offset)
         known = queue.next_offset - first_offset
-        assert known >= 0, f"queue {queue_id} of {topic!r}: no units for {-known} offsets"
+        assert known >= 0, (
+            f"queue {queue_id} of topic {topic!r} would have a gap of {-known} offsets"
+        )
         if units := units[known * UNIT.size :]:
             if not queue.tail:
                 self._waiting[topic, queue_id] = queue
@@ -339,7 +370,7 @@ class ConsumeQueues:
         return queue
 
     def _flush(self, topic: str, queue_id: int) -> None:
-        """Write a queue's tail to its file, if it has one."""
+        """Write a queue's tail, if it has one, to the queue's files."""
         queue = self._waiting.get((topic, queue_id))
         if queue is None:
             return
@@ -350,11 +381,11 @@ class ConsumeQueues:
         self._flushes += 1
 
 
-def _first(first: int, end: int, holds: Callable[[int], bool]) -> int:
-    """Binary search: the first offset from `first` for which `holds` is true; `end` if none."""
+def _binary_search(first: int, end: int, predicate: Callable[[int], bool]) -> int:
+    """Return the first offset in [first, end) that satisfies the predicate, or else `end`."""
     while first < end:
         middle = (first + end) // 2
-        if holds(middle):
+        if predicate(middle):
             end = middle
         else:
             first = middle + 1

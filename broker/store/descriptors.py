@@ -1,4 +1,6 @@
-"""How many file descriptors the members of a process need for storage and for their peers."""
+"""Reserves the file descriptors that the members in a process need for storage and peer
+connections.
+"""
 
 from contextvars import ContextVar
 from typing import Final
@@ -9,17 +11,18 @@ from dledger_py.runtime import descriptors
 from dledger_py.storage.segment import READ_FILES_MAX
 
 MEMBER_DESCRIPTORS: Final = 48
-"""Beside its two caches of open files, a member has listeners, the files that it appends to, one
-file for each thread that works on a snapshot, a checkpoint or the key index, and a few connections
-to each peer and name server."""
+"""The descriptors that a member needs in addition to its two caches of open files. They cover its
+listeners, the files that it appends to, one file for each thread that works on a snapshot, a
+checkpoint or the key index, and a few connections to each peer and name server.
+"""
 
-QUEUE_FILES_SHARE: Final = 4  # consume queues keep at most a quarter of the limit open
+QUEUE_FILES_SHARE: Final = 4  # Consume queues may use at most a quarter of the descriptor limit.
 
 _QUEUE_FILES_MAX: Final = ContextVar("open queue files of a member", default=OPEN_FILES_MAX)
 
 
 def reserve_for_members(members: int) -> None:
-    """Keep clients from using the descriptors of this many members, which this task will start."""
+    """Reserve descriptors for the members that this task will start, so clients cannot use them."""
     share = descriptors.file_limit() // QUEUE_FILES_SHARE // members
     _QUEUE_FILES_MAX.set(max(1, min(OPEN_FILES_MAX, share)))
     per_member = queue_files_max() + READ_FILES_MAX + MEMBER_DESCRIPTORS
@@ -27,5 +30,5 @@ def reserve_for_members(members: int) -> None:
 
 
 def queue_files_max() -> int:
-    """How many files of consume queues each member of this process may keep open."""
+    """Return the number of consume queue files that each member in this process may keep open."""
     return _QUEUE_FILES_MAX.get()

@@ -1,14 +1,14 @@
-"""Refuses messages while the disk is nearly full, before a write fails and ends the process.
+"""Rejects messages while the disk is nearly full, before a failed write can stop the process.
 
-There are two limits in bytes, because a percentage of a large disk is a lot and of a small one
-nothing:
+There are two thresholds. They are in bytes, because a fixed percentage would be too much on a large
+disk and too little on a small one.
 
-    below `disk_floor_bytes`   the member refuses sends with a remark that says so; it still serves
-                               reads, offsets and changes by operators, so that consumers catch up
-    below half of it           the member also gives up leadership and does not stand for election
+- Below `disk_floor_bytes`, the member rejects sends with an explanatory remark. It still serves
+  reads, offset commits and administrative changes, so that consumers can catch up.
+- Below half of that value, the member also gives up leadership and does not stand for election.
 
-Each state ends by itself, at slightly more free space than it began with. A member whose disk is
-full still stops at the failed write.
+Each state ends automatically once the free space has risen somewhat above its threshold. If the
+disk fills up anyway, the member stops at the first failed write.
 """
 
 from typing import Final
@@ -23,12 +23,13 @@ from dledger_py.storage import FileSystem
 
 log = structlog.get_logger()
 
-RELIEF_PERCENT: Final = 110  # of the floor, where sends are taken again, so that it does not flap
+# Sends resume at this percentage of the floor, which prevents flapping.
+RELIEF_PERCENT: Final = 110
 
 
 @frozen(kw_only=True)
 class DiskStatistics:
-    """The free space at the last check, and what follows from it."""
+    """The free space at the last check, and the resulting state of the member."""
 
     free_bytes: int
     floor_bytes: int
@@ -38,7 +39,7 @@ class DiskStatistics:
 
 @define(eq=False)
 class DiskMonitor:
-    """Compares the free space with the limits when `look` is called."""
+    """Compares the free disk space with the thresholds whenever `look` is called."""
 
     settings: LiveSettings
     files: FileSystem
@@ -49,11 +50,11 @@ class DiskMonitor:
 
     @property
     def floor_bytes(self) -> int:
-        """Free bytes below which sends are refused."""
+        """The free space, in bytes, below which sends are rejected."""
         return self.settings.config.disk_floor_bytes
 
     def admit(self) -> None:
-        """Raises: DiskLow while no message may be stored."""
+        """Check that messages may be stored. **Raises** `DiskLow` if the disk is nearly full."""
         if self.refusing:
             raise DiskLow(self._seen_bytes, self.floor_bytes)
 
@@ -66,7 +67,10 @@ class DiskMonitor:
         )
 
     def look(self) -> None:
-        """Check the free space; called about once a second. Raises: OSError."""
+        """Check the free space and update the state. Call this about once per second.
+
+        **Raises** `OSError` if the free space cannot be determined.
+        """
         free = self._seen_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
         percent = RELIEF_PERCENT if self.refusing else 100

@@ -1,4 +1,4 @@
-"""Reads entries near a position of the log to find out how old that part of the log is."""
+"""Determines the age of a part of the log by reading the entries near it."""
 
 from typing import Any, Final, Protocol
 
@@ -8,40 +8,49 @@ from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import KIND_COMMAND
 
 FIRST_MESSAGE_WITHIN_BYTES: Final = 64 * 1024
-"""How far from the log's beginning its oldest message is looked for: topics come first."""
+"""How far to search from the start of the log for the oldest message. The first entries create
+topics.
+"""
 
 STAMP_WITHIN_BYTES: Final = 256 * 1024
-"""How far from a boundary a stamped entry is looked for: few entries have no stamp."""
+"""How far to search from a boundary for a timestamped entry. Few entries have no timestamp."""
 
 
 class EntrySource(Protocol):
-    """The entries of a log."""
+    """A log whose entries can be read by index."""
 
     def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]: ...
 
 
-def stamp_behind(of: EntrySource, index: int) -> int | None:
-    """When the first stamped entry behind this one was; None if there is none nearby. Blocks.
-    **Raises** FailStop."""
-    for entry in _read(of, index + 1, STAMP_WITHIN_BYTES):
+def stamp_behind(log: EntrySource, index: int) -> int | None:
+    """Return the timestamp of the first command after `index`, or None if none is nearby.
+
+    This function blocks. **Raises** `FailStop` if the log cannot be read.
+    """
+    for entry in _read(log, index + 1, STAMP_WITHIN_BYTES):
         if entry.kind == KIND_COMMAND:
             return decode_command(entry.payload).stamped_ms
     return None
 
 
-def first_message(of: EntrySource, first_index: int) -> int | None:
-    """The log position of the oldest message, looked for near the log's beginning. Blocks.
-    **Raises** FailStop."""
-    for entry in _read(of, first_index, FIRST_MESSAGE_WITHIN_BYTES):
-        if entry.kind == KIND_COMMAND and (at := first_record_at(entry.payload)) is not None:
-            return int(entry.payload_position + at)
+def first_message(log: EntrySource, first_index: int) -> int | None:
+    """Return the log position of the oldest message, or None if it is not near `first_index`.
+
+    This function blocks. **Raises** `FailStop` if the log cannot be read.
+    """
+    for entry in _read(log, first_index, FIRST_MESSAGE_WITHIN_BYTES):
+        if (
+            entry.kind == KIND_COMMAND
+            and (record_offset := first_record_at(entry.payload)) is not None
+        ):
+            return int(entry.payload_position + record_offset)
     return None
 
 
-def _read(of: EntrySource, first_index: int, max_bytes: int) -> tuple[Any, ...]:
-    """Nothing if this entry is not there."""
+def _read(log: EntrySource, first_index: int, max_bytes: int) -> tuple[Any, ...]:
+    """Return the entries from `first_index` on, or an empty tuple if that entry does not exist."""
     try:
-        return of.read(first_index, max_bytes)
+        return log.read(first_index, max_bytes)
     except LookupError:
         return ()
     except (Corrupt, OSError) as error:

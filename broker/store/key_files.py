@@ -1,26 +1,26 @@
-"""Files of the key index: consecutive ranges of the log, with the hashes of their keys.
+"""The files of the key index. Each contains the key hashes for consecutive ranges of the log.
 
     offset  size  field                                    integers are big-endian
     0       8     magic "DLEDGKI\\0"
     8       2     version (1)
     10      2     flags (0)
-    12      8     first entry
-    20      8     last entry
-    28      4     crc of the last entry, from the log
-    32      8     first_ms: the stamp of its oldest put, signed
-    40      8     last_ms: the newest, signed
+    12      8     index of the first entry
+    20      8     index of the last entry
+    28      4     CRC of the last entry, copied from the log
+    32      8     first_ms: timestamp of the oldest put, signed
+    40      8     last_ms: timestamp of the newest put, signed
     48      4     number of ranges s
     52      4     number of hashes h
-    56      4     crc of the rest of the file
-    60      4     crc of bytes 0 to 59
+    56      4     CRC of everything after the header
+    60      4     CRC of bytes 0 to 59
     64      28 s  s times: last entry u64, first_ms i64, last_ms i64, number of hashes u32
-    ...     4 h   the hashes, range by range
+    ...     4 h   the hashes, grouped by range
 
-CRCs are CRC-32C, as in the log. A file is written once, under another name until it is durable. A
-damaged file is removed, and built again from the log. Its name is the index of the first entry in
-20 digits.
+All CRCs are CRC-32C, as in the log. A file is named after the index of its first entry, padded to
+20 digits. It is written once, and has a temporary name until it is durable. A corrupt file is
+removed and rebuilt from the log.
 
-See also: what a hash means (`key_ranges`), which files there are (`key_index`).
+See also: `key_ranges` computes the hashes, and `key_index` manages the set of files.
 """
 
 import os
@@ -51,12 +51,12 @@ _UNFINISHED: Final = ".new"
 
 
 class DamagedFile(Exception):
-    """Refused: the file is corrupt. Remove it; the index builds it again from the log."""
+    """Refused: the file is corrupt. Remove it, and the index will rebuild it from the log."""
 
 
 @frozen(kw_only=True)
 class KeyFile:
-    """The header of a file."""
+    """The path and the header fields of a key index file."""
 
     path: Path
     first_index: int
@@ -74,77 +74,86 @@ class KeyFile:
 
 
 def write_key_file(directory: Path, ranges: Sequence[KeyRange]) -> KeyFile:
-    """Write consecutive ranges. **Blocks**. **Durability**: durable on return.
+    """Write consecutive ranges to a new file, which is durable when this function returns.
 
-    **Raises** OSError; `key_files` removes a file that was left unfinished.
+    This function blocks.
+
+    **Raises** `OSError` if the file cannot be written. `key_files` later removes the incomplete
+    file.
     """
     first, last = ranges[0], ranges[-1]
     rows = b"".join(
-        RANGE.pack(each.last_index, each.first_ms, each.last_ms, len(each.hashes) // 4)
-        for each in ranges
+        RANGE.pack(
+            key_range.last_index, key_range.first_ms, key_range.last_ms, len(key_range.hashes) // 4
+        )
+        for key_range in ranges
     )
-    hashes = b"".join([each.hashes for each in ranges])
+    hashes = b"".join([key_range.hashes for key_range in ranges])
     file = KeyFile(
         path=directory / f"{first.first_index:020d}",
         first_index=first.first_index,
         last_index=last.last_index,
         last_crc=last.last_crc,
-        first_ms=min(each.first_ms for each in ranges),
-        last_ms=max(each.last_ms for each in ranges),
+        first_ms=min(key_range.first_ms for key_range in ranges),
+        last_ms=max(key_range.last_ms for key_range in ranges),
         ranges=len(ranges),
         hashes=len(hashes) // 4,
         body_crc=crc32c(hashes, crc32c(rows)),
     )
     directory.mkdir(parents=True, exist_ok=True)
     unfinished = file.path.with_suffix(_UNFINISHED)
-    with open(unfinished, "wb") as writing:
-        writing.write(_encode(file) + rows)
-        writing.write(hashes)
-        writing.flush()
-        system.sync_data(writing.fileno())
+    with open(unfinished, "wb") as output:
+        output.write(_encode(file) + rows)
+        output.write(hashes)
+        output.flush()
+        system.sync_data(output.fileno())
     unfinished.rename(file.path)
-    _sync_folder(directory)
+    _sync_directory(directory)
     return file
 
 
 def key_files(directory: Path) -> list[KeyFile]:
-    """The valid files of a directory, in the order of the log. **Blocks**. **Raises** OSError.
+    """Return the valid files in a directory, in log order.
 
-    It removes files without a whole header, and those that do not continue the file before.
+    Files with an invalid header, and files that do not continue the previous file, are removed.
+
+    This function blocks. **Raises** `OSError` if a file operation fails.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    found: list[KeyFile] = []
+    files: list[KeyFile] = []
     for path in sorted(directory.iterdir()):
-        file = _headed(path)
-        if file is not None and (not found or found[-1].last_index + 1 == file.first_index):
-            found.append(file)
+        file = _read_header(path)
+        if file is not None and (not files or files[-1].last_index + 1 == file.first_index):
+            files.append(file)
         else:
             path.unlink()
-    return found
+    return files
 
 
 def remove(file: KeyFile) -> None:
-    """Remove a file, if it is there. **Blocks**. **Raises** OSError."""
+    """Remove a file if it exists. This function blocks. **Raises** `OSError` on failure."""
     file.path.unlink(missing_ok=True)
 
 
-def likely(file: KeyFile, wanted: bytes, begin_ms: int, end_ms: int) -> list[tuple[int, int]]:
-    """The ranges that may have a key in a time, newest first: (first, last entry).
+def likely(file: KeyFile, key_hash: bytes, begin_ms: int, end_ms: int) -> list[tuple[int, int]]:
+    """Return the ranges that may contain the key within the time interval, newest first.
 
-    **Blocks**. **Raises** `DamagedFile`, OSError.
+    Each range is a pair of (first entry index, last entry index). This function blocks.
+
+    **Raises** `DamagedFile` if the file is corrupt, and `OSError` if it cannot be read.
     """
     if not within(file.first_ms, file.last_ms, begin_ms, end_ms):
         return []
     raw = file.path.read_bytes()
     body = memoryview(raw)[HEADER_BYTES:]
     if len(raw) != file.size_bytes or crc32c(body) != file.body_crc:
-        raise DamagedFile(f"{file.path}: the file is corrupt")
+        raise DamagedFile(f"key index file {file.path} is corrupt")
     hashes_at = HEADER_BYTES + file.ranges * RANGE.size
-    numbers = places(raw, wanted, start=hashes_at)
+    numbers = places(raw, key_hash, start=hashes_at)
     if not numbers:
         return []
     rows = list(RANGE.iter_unpack(raw[HEADER_BYTES:hashes_at]))
-    found = []
+    candidates = []
     for number, end in enumerate(accumulate(row[3] for row in rows)):
         if numbers and numbers[0] < end:
             while numbers and numbers[0] < end:
@@ -152,8 +161,8 @@ def likely(file: KeyFile, wanted: bytes, begin_ms: int, end_ms: int) -> list[tup
             last_index, first_ms, last_ms, _count = rows[number]
             if within(first_ms, last_ms, begin_ms, end_ms):
                 first_index = rows[number - 1][0] + 1 if number else file.first_index
-                found.append((first_index, last_index))
-    return found[::-1]
+                candidates.append((first_index, last_index))
+    return candidates[::-1]
 
 
 def _encode(file: KeyFile) -> bytes:
@@ -173,11 +182,14 @@ def _encode(file: KeyFile) -> bytes:
     return head + _CRC.pack(crc32c(head))
 
 
-def _headed(path: Path) -> KeyFile | None:
-    """The header, if it is whole, of this version, and fits name and size."""
-    with open(path, "rb") as reading:
-        raw = reading.read(HEADER_BYTES)
-        size = os.fstat(reading.fileno()).st_size
+def _read_header(path: Path) -> KeyFile | None:
+    """Read a file's header. Return None unless it is intact, supported and consistent.
+
+    A consistent header matches the name and the size of the file.
+    """
+    with open(path, "rb") as source:
+        raw = source.read(HEADER_BYTES)
+        size = os.fstat(source.fileno()).st_size
     if len(raw) < HEADER_BYTES or _CRC.unpack(raw[-4:])[0] != crc32c(raw[:-4]):
         return None
     magic, version, flags, first, last, last_crc, first_ms, last_ms, ranges, hashes, body_crc = (
@@ -199,7 +211,7 @@ def _headed(path: Path) -> KeyFile | None:
     return file if path.name == f"{first:020d}" and size == file.size_bytes else None
 
 
-def _sync_folder(directory: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

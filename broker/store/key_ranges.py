@@ -1,16 +1,17 @@
-"""The hashes of the keys in a range of the log, so that a search can skip most ranges.
+"""Hashes the message keys in each range of the log, so that a search can skip most ranges.
 
-A range is a run of whole entries of about `RANGE_BYTES`. Its bytes are searched for the names of
-the properties that hold keys, without decoding records, so a body that looks like a property counts
-too. If a range does not have the hash of a key, no record in it has the key; if it does, the range
-must be searched.
+A range is a sequence of complete entries with a total size of about `RANGE_BYTES`. Its raw bytes
+are scanned for the names of the key properties without decoding the records, so a message body that
+looks like such a property is also indexed. If a range does not contain the hash of a key, none of
+its records has that key. If it does contain the hash, the range must be searched.
 
-Invariants: no key of a record is missed. A value ends at the byte 0x02; or, as the last property
-need not have one, where the next record begins: its first byte is 0, as no record has 16 MiB. Keys
-with one of the bytes 0, 1 and 2 cannot be found (`is_key`). Times are the stamps of the puts; the
-stamps of their records differ by at most `STAMP_SLACK_MS`.
+Invariants: No key of a record is missed. A property value ends at the byte 0x02. The last property
+may omit that terminator, in which case the value ends at the first byte of the next record. That
+byte is 0, because every record is smaller than 16 MiB. Keys that contain the byte 0, 1 or 2 cannot
+be found (see `is_key`). The times of a range are the timestamps of its put commands, which differ
+from the timestamps of their records by at most `STAMP_SLACK_MS`.
 
-See also: searching a range (`stored_records`), files (`key_files`).
+See also: `stored_records` searches a range, and `key_files` stores ranges on disk.
 """
 
 import sys
@@ -26,10 +27,12 @@ from dledger_py.broker.store.stored_records import SearchedEntry
 from dledger_py.storage.formats import KIND_COMMAND, entry_crc
 
 RANGE_BYTES: Final = 128 * 1024
-"""Indexing one takes some 0.3 to 0.7 ms, and searching it as long."""
+"""The size of a range. Indexing or searching one range takes about 0.3 to 0.7 ms."""
 
 STAMP_SLACK_MS: Final = 5 * 60_000
-"""A record may wait for its batch, or for earlier entries to be committed, before it is put."""
+"""The maximum difference between the timestamps of a record and of its put command. A record may
+wait for its batch to fill, or for earlier entries to be committed.
+"""
 
 NEVER_MS: Final = (1 << 63) - 1
 
@@ -40,50 +43,52 @@ assert array("I").itemsize == 4
 
 
 class LogEntries(Protocol):
-    """The log, as far as this module reads it."""
+    """The part of the log's interface that this module uses."""
 
     def read(self, first_index: int, max_bytes: int) -> Sequence[SearchedEntry]: ...
 
 
 @frozen(kw_only=True)
 class KeyRange:
-    """A range of entries, and the keys of their records."""
+    """A range of log entries, and the key hashes of their records."""
 
     first_index: int
     last_index: int
     end_position: int
-    """Log position behind the last entry."""
+    """The log position after the last entry."""
     last_crc: int
-    """The crc of the last entry. It covers all entries before, so it identifies the log."""
+    """The CRC of the last entry. It covers all earlier entries, so it identifies the log."""
     first_ms: int
     last_ms: int
-    """The stamps of the oldest and the newest put; first > last if there is none."""
+    """The timestamps of the oldest and the newest put. Without puts, `first_ms` > `last_ms`."""
     hashes: bytes
-    """CRC-32 of each key, 4 bytes, big-endian; unordered, without duplicates."""
+    """The CRC-32 of each key as 4 big-endian bytes, unordered and without duplicates."""
 
 
 def is_key(text: str) -> bool:
-    """Whether the index can find messages with this key."""
+    """Check whether the index can find messages with this key."""
     return bool(text) and not any(separator in text for separator in "\x00\x01\x02")
 
 
 def hash_of(key: str) -> bytes:
-    """The hash of a key, as ranges have it."""
+    """Return the hash of a key in the format of `KeyRange.hashes`."""
     return crc32(key.encode()).to_bytes(4, "big")
 
 
 def read_range(log: LogEntries, first_index: int, through_index: int) -> KeyRange | None:
-    """The range that begins at an entry and ends at `through_index` at the latest.
+    """Index the range that starts at `first_index` and ends no later than `through_index`.
 
-    None if the log does not have that entry yet. **Blocks**. **Raises** what reading the log
-    raises.
+    Return None if the log does not contain the first entry yet. This function blocks, and
+    propagates the errors from reading the log.
     """
-    entries = [e for e in log.read(first_index, RANGE_BYTES) if e.index <= through_index]
+    entries = [
+        entry for entry in log.read(first_index, RANGE_BYTES) if entry.index <= through_index
+    ]
     if not entries:
         return None
     payloads = [entry.payload for entry in entries if entry.kind == KIND_COMMAND]
     carried = [messages_in(payload) for payload in payloads]
-    stamps = [each[1].stamped_ms for each in carried if each is not None]
+    stamps = [messages[1].stamped_ms for messages in carried if messages is not None]
     last = entries[-1]
     return KeyRange(
         first_index=first_index,
@@ -97,9 +102,9 @@ def read_range(log: LogEntries, first_index: int, through_index: int) -> KeyRang
 
 
 def hashes_in(raw: bytes) -> bytes:
-    """The hashes of everything in these bytes that may be a key."""
-    # Two passes of `split` cost a third of taking each record apart; a pattern that finds both
-    # names costs more than both passes.
+    """Return the hashes of all byte sequences in `raw` that could be keys."""
+    # Two passes of `split` take a third of the time needed to decode each record. A regular
+    # expression that matches both names is slower than the two passes together.
     words = [
         piece.partition(b"\x02")[0].partition(b"\0")[0] for piece in raw.split(_UNIQUE_KEY)[1:]
     ]
@@ -112,28 +117,32 @@ def hashes_in(raw: bytes) -> bytes:
 
 
 def likely_ranges(
-    ranges: Sequence[KeyRange], wanted: bytes, begin_ms: int, end_ms: int
+    ranges: Sequence[KeyRange], key_hash: bytes, begin_ms: int, end_ms: int
 ) -> list[tuple[int, int]]:
-    """The ranges that may have a key in a time, newest first: (first, last entry)."""
+    """Return the ranges that may contain the key within the time interval, newest first.
+
+    Each range is returned as a pair of (first entry index, last entry index).
+    """
     return [
-        (each.first_index, each.last_index)
-        for each in reversed(ranges)
-        if within(each.first_ms, each.last_ms, begin_ms, end_ms) and places(each.hashes, wanted)
+        (key_range.first_index, key_range.last_index)
+        for key_range in reversed(ranges)
+        if within(key_range.first_ms, key_range.last_ms, begin_ms, end_ms)
+        and places(key_range.hashes, key_hash)
     ]
 
 
 def within(first_ms: int, last_ms: int, begin_ms: int, end_ms: int) -> bool:
-    """Whether puts with these stamps may have records of a time."""
+    """Check whether puts with these timestamps may contain records from the time interval."""
     return first_ms - STAMP_SLACK_MS <= end_ms and begin_ms <= last_ms + STAMP_SLACK_MS
 
 
-def places(hashes: bytes, wanted: bytes, *, start: int = 0) -> list[int]:
-    """The numbers of the hashes, from byte `start` on, that are the wanted one."""
-    found = []
-    at = hashes.find(wanted, start)
-    while at >= 0:
-        number, rest = divmod(at - start, 4)
-        if not rest:
-            found.append(number)
-        at = hashes.find(wanted, at + 1)
-    return found
+def places(hashes: bytes, key_hash: bytes, *, start: int = 0) -> list[int]:
+    """Return the indexes at which `key_hash` occurs in the array that begins at byte `start`."""
+    indexes = []
+    offset = hashes.find(key_hash, start)
+    while offset >= 0:
+        number, remainder = divmod(offset - start, 4)
+        if not remainder:
+            indexes.append(number)
+        offset = hashes.find(key_hash, offset + 1)
+    return indexes

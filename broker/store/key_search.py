@@ -1,13 +1,15 @@
-"""Finds messages by key: the newest in the log itself, the rest by the key index.
+"""Finds messages by key. It scans the newest part of the log, and uses the key index for the rest.
 
     log     ├─ files ─────┼─ files ─────┼─ in memory ─┼─ not indexed ─┤ applied
-            4. likely ranges, newest first           1. all of it
+             2. search candidate ranges, newest first   1. scan fully
 
-Invariants: a message is found as soon as it is applied. A result has the topic, the key and a time
-in the range that was asked for, and its queue has it at its position: messages of a deleted topic,
-or below the first offset of their queue, are not found. A search that had to stop early says so.
+Invariants: A message can be found as soon as it is applied. Every result matches the requested
+topic, key and time interval, and is confirmed by its consume queue. Messages of a deleted topic and
+messages below the first offset of their queue are therefore not returned. A search that had to stop
+early is marked as incomplete.
 
-A search runs in a thread for at most some milliseconds at a time, and one search at a time.
+Only one search runs at a time, and it occupies a worker thread for at most a few milliseconds at a
+stretch.
 """
 
 from collections import deque
@@ -32,166 +34,179 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 MESSAGES_MAX: Final = 64  # RocketMQ's maxMsgsNumBatch
-BYTES_MAX: Final = 4 * 1024 * 1024  # of an answer; a larger first message is sent alone
+# This is the limit per response. A larger first message is sent alone.
+BYTES_MAX: Final = 4 * 1024 * 1024
 
 SLICE_BYTES: Final = 256 * 1024
-"""The part of the log that a thread searches at a time: some 0.5 ms."""
+"""The amount of the log that is searched per call in a worker thread, which takes about 0.5 ms."""
 
 UNINDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
-"""The most that is searched of what is not indexed, the newest part: about a second. Clients wait 5
-or 6 seconds."""
+"""The maximum amount of unindexed log to scan, counted from the newest end. Scanning it takes about
+a second, and clients wait for 5 or 6 seconds.
+"""
 
 INDEXED_BYTES_MAX: Final = 512 * 1024 * 1024
-"""The most that is searched of indexed ranges: each may have the key in another topic."""
+"""The maximum total size of the indexed ranges to search. A limit is needed because every range may
+contain the key in another topic.
+"""
 
 WAITING_MAX: Final = 32
-"""How many searches may wait for another one to end."""
+"""The maximum number of searches that may wait for the running search to finish."""
 
 _NEWEST_MAX: Final = 4 * MESSAGES_MAX
-"""How many matches are kept of what is not indexed: more than asked for, since a put may have been
-refused or its topic deleted."""
+"""The number of matches that are kept from a scan. It is more than a client can request, because a
+put may have been declined or its topic may have been deleted.
+"""
 
 
 @frozen(kw_only=True)
 class Found:
-    """Records, the newest first."""
+    """The records that a search found, newest first."""
 
     records: tuple[bytes, ...]
     complete: bool
-    """False if the search stopped before it had seen all messages that could be in the answer."""
+    """Whether the search examined all messages that could belong in the result."""
 
 
 @define(eq=False)
 class KeySearch:
-    """Searches one member's log."""
+    """Searches the log of one member by key."""
 
     broker: BrokerContext
     index: KeyIndex
-    _one: trio.Lock = field(factory=trio.Lock, init=False)
+    _lock: trio.Lock = field(factory=trio.Lock, init=False)
 
     async def find(
-        self, wanted: KeyQuery, messages_max: int, *, accepts: Callable[[bytes], bool] | None = None
+        self, query: KeyQuery, messages_max: int, *, accepts: Callable[[bytes], bool] | None = None
     ) -> Found:
-        """Records that `accepts` rejects are left out, and do not count.
+        """Find up to `messages_max` records that match the query, newest first.
 
-        **Raises** TooManyQueries, LogUnreadable; `Reopen` if a message is corrupt.
+        Records that `accepts` rejects are omitted, and do not count towards the limit.
+
+        **Raises** `TooManyQueries` if too many searches are waiting, `LogUnreadable` if the log
+        cannot be read, and `Reopen` if a message is corrupt.
         """
-        if self._one.statistics().tasks_waiting >= WAITING_MAX:
+        if self._lock.statistics().tasks_waiting >= WAITING_MAX:
             raise TooManyQueries()
-        async with self._one:
-            return await self._find(wanted, _Gathering(min(messages_max, MESSAGES_MAX), accepts))
+        async with self._lock:
+            return await self._find(
+                query, _ResultCollector(min(messages_max, MESSAGES_MAX), accepts)
+            )
 
-    async def _find(self, wanted: KeyQuery, found: "_Gathering") -> Found:
-        # Copied together, because indexing goes on while the search waits.
+    async def _find(self, query: KeyQuery, results: "_ResultCollector") -> Found:
+        # Copy both lists together, because indexing continues while the search awaits.
         files, ranges = self.index.files[:], self.index.ranges[:]
-        newest_index, end = await self._end(wanted)
-        complete = await self._search_newest(wanted, found, newest_index, end)
+        newest_index, end = await self._search_end(query)
+        complete = await self._search_newest(query, results, newest_index, end)
         budget = INDEXED_BYTES_MAX
         sources: list[list[KeyRange] | KeyFile] = [ranges, *reversed(files)]
         for source in sources:
-            places = await self._likely(source, wanted)
-            if places is None:
+            candidates = await self._candidate_ranges(source, query)
+            if candidates is None:
                 complete = False
                 continue
-            for first_index, last_index in places:
-                if found.full:
-                    return Found(records=tuple(found.records), complete=True)
+            for first_index, last_index in candidates:
+                if results.full:
+                    return Found(records=tuple(results.records), complete=True)
                 if budget <= 0:
-                    return Found(records=tuple(found.records), complete=False)
+                    return Found(records=tuple(results.records), complete=False)
                 last_index = min(last_index, newest_index)
-                positions, looked_at = await self._search(first_index, last_index, wanted)
-                budget -= looked_at
-                await self._gather(reversed(positions), found)
-        return Found(records=tuple(found.records), complete=complete or found.full)
+                positions, searched_bytes = await self._search(first_index, last_index, query)
+                budget -= searched_bytes
+                await self._collect(reversed(positions), results)
+        return Found(records=tuple(results.records), complete=complete or results.full)
 
-    async def _end(self, wanted: KeyQuery) -> tuple[int, int]:
-        """The last entry to search, and the log position at which the search ends."""
+    async def _search_end(self, query: KeyQuery) -> tuple[int, int]:
+        """Return the last entry index and the log position at which the search ends."""
         last_index, end = self.broker.applied_place()
-        if wanted.before >= end:
+        if query.before >= end:
             return last_index, end
         first_index = self.broker.ledger.log.first_index
-        last_index = await self._of_log(_entry_at, wanted.before, first_index, last_index)
-        return last_index, wanted.before
+        last_index = await self._read_log(_entry_at, query.before, first_index, last_index)
+        return last_index, query.before
 
     async def _search_newest(
-        self, wanted: KeyQuery, found: "_Gathering", last_index: int, end: int
+        self, query: KeyQuery, results: "_ResultCollector", last_index: int, end: int
     ) -> bool:
-        """Search what is not indexed, up to an entry. Returns whether that was all of it."""
+        """Scan the unindexed entries up to `last_index`. Return False if some were skipped."""
         first_index = max(self.index.next_index, self.broker.ledger.log.first_index)
         complete = True
         if end - self.index.next_position > UNINDEXED_BYTES_MAX:
             scan_from = end - UNINDEXED_BYTES_MAX
-            skipped_to = await self._of_log(_entry_at, scan_from, first_index, last_index)
+            skipped_to = await self._read_log(_entry_at, scan_from, first_index, last_index)
             complete = skipped_to == first_index
             first_index = skipped_to
-        positions, _looked_at = await self._search(first_index, last_index, wanted)
-        await self._gather(reversed(positions), found)
+        positions, _searched_bytes = await self._search(first_index, last_index, query)
+        await self._collect(reversed(positions), results)
         return complete
 
     async def _search(
-        self, first_index: int, last_index: int, wanted: KeyQuery
+        self, first_index: int, last_index: int, query: KeyQuery
     ) -> tuple[deque[int], int]:
-        """The log positions of the newest records that match, and how many bytes were searched."""
+        """Return the log positions of the newest matching records, and the bytes searched."""
         positions: deque[int] = deque(maxlen=_NEWEST_MAX)
-        looked_at = 0
+        searched_bytes = 0
         while first_index <= last_index:
-            some, first_index, size = await self._of_log(
-                _search_slice, first_index, last_index, wanted
+            matched, first_index, size = await self._read_log(
+                _search_slice, first_index, last_index, query
             )
-            positions += (each for each in some if each < wanted.before)
-            looked_at += size
-        return positions, looked_at
+            positions += (position for position in matched if position < query.before)
+            searched_bytes += size
+        return positions, searched_bytes
 
-    async def _likely(
-        self, source: list[KeyRange] | KeyFile, wanted: KeyQuery
+    async def _candidate_ranges(
+        self, source: list[KeyRange] | KeyFile, query: KeyQuery
     ) -> list[tuple[int, int]] | None:
-        """The ranges of a file or in memory that may have the key, the newest first.
+        """Return the ranges, from a file or from memory, that may contain the key, newest first.
 
-        None if the file is corrupt.
+        Return None if the file is corrupt.
         """
-        in_time = (hash_of(wanted.key), wanted.begin_ms, wanted.end_ms)
+        criteria = (hash_of(query.key), query.begin_ms, query.end_ms)
         if isinstance(source, list):
-            return await self._in_thread(likely_ranges, source, *in_time)
-        if not within(source.first_ms, source.last_ms, wanted.begin_ms, wanted.end_ms):
+            return await self._in_thread(likely_ranges, source, *criteria)
+        if not within(source.first_ms, source.last_ms, query.begin_ms, query.end_ms):
             return []
         try:
-            return await self._in_thread(likely, source, *in_time)
+            return await self._in_thread(likely, source, *criteria)
         except (DamagedFile, OSError):
             if source not in self.index.files:
-                return []  # it was removed together with its entries
+                return []  # The file was removed because its entries were trimmed.
             self.index.drop_from(source)
             return None
 
-    async def _gather(self, positions: Iterable[int], found: "_Gathering") -> None:
+    async def _collect(self, positions: Iterable[int], results: "_ResultCollector") -> None:
         broker = self.broker
         for position in positions:
-            if found.full:
+            if results.full:
                 return
             record = await record_at(
                 broker.log_reader, broker.queues, position, broker.run_in_thread
             )
             if record is not None:
-                found.add(record)
+                results.add(record)
             await trio.lowlevel.checkpoint()
 
-    async def _of_log(self, read: Callable[..., T], *arguments: Any) -> T:
-        """Call a function of the log in a thread. **Raises** LogUnreadable."""
+    async def _read_log(self, read: Callable[..., T], *arguments: Any) -> T:
+        """Call `read(log, *arguments)` in a worker thread.
+
+        **Raises** `LogUnreadable` if the log is corrupt or cannot be read.
+        """
         try:
             return await self._in_thread(read, self.broker.ledger.log, *arguments)
         except (Corrupt, OSError) as error:
-            # No reason to stop the broker: consumers may never ask for these entries.
+            # Do not stop the broker, because consumers may never request these entries.
             log.warning("key_search.failed", reason=str(error))
             raise LogUnreadable() from error
 
     async def _in_thread(self, read: Callable[..., T], *arguments: Any) -> T:
-        # A disk that hangs must not keep the process from ending.
-        found: T = await self.broker.run_in_thread(read, *arguments, abandon_on_cancel=True)
-        return found
+        # A hung disk must not prevent the process from exiting.
+        result: T = await self.broker.run_in_thread(read, *arguments, abandon_on_cancel=True)
+        return result
 
 
 @define(eq=False)
-class _Gathering:
-    """Collects records until an answer is full."""
+class _ResultCollector:
+    """Collects records until the response is full."""
 
     messages_max: int
     accepts: Callable[[bytes], bool] | None
@@ -211,28 +226,35 @@ class _Gathering:
 
 
 def _search_slice(
-    of: IndexedLog, first_index: int, last_index: int, wanted: KeyQuery
+    source: IndexedLog, first_index: int, last_index: int, query: KeyQuery
 ) -> tuple[list[int], int, int]:
-    """Search the first entries from one on.
+    """Search one slice of the log, starting at `first_index`.
 
-    Returns the log positions of the records that match, the next entry, and the bytes searched.
+    Return the log positions of the matching records, the index of the next entry, and the number of
+    bytes searched.
     """
     try:
-        entries = [each for each in of.read(first_index, SLICE_BYTES) if each.index <= last_index]
+        entries = [
+            entry for entry in source.read(first_index, SLICE_BYTES) if entry.index <= last_index
+        ]
     except LookupError:
-        return [], max(first_index + 1, of.first_index), 0  # retention has just deleted it
+        return (
+            [],
+            max(first_index + 1, source.first_index),
+            0,
+        )  # Retention has just deleted the entry.
     assert entries, f"applied entry {first_index} is not in the log"
-    return matches(entries, wanted), entries[-1].index + 1, sum(len(each.raw) for each in entries)
+    return matches(entries, query), entries[-1].index + 1, sum(len(entry.raw) for entry in entries)
 
 
-def _entry_at(of: IndexedLog, position: int, first_index: int, last_index: int) -> int:
-    """The first entry that begins at a log position or behind it."""
+def _entry_at(source: IndexedLog, position: int, first_index: int, last_index: int) -> int:
+    """Return the index of the first entry that starts at or after a log position."""
     while first_index < last_index:
         middle = (first_index + last_index) // 2
         try:
-            before = of.read(middle, 1)[0].payload_position < position
+            before = source.read(middle, 1)[0].payload_position < position
         except LookupError:
-            before = True  # retention has just deleted it
+            before = True  # Retention has just deleted the entry.
         if before:
             first_index = middle + 1
         else:

@@ -1,7 +1,9 @@
-"""Finds a message by a log position that a client names, as in its offset message id.
+"""Looks up a message by a log position that a client supplies, such as one from an offset message
+id.
 
-A client may name any byte of the log, also one within a body that looks like a record. So the bytes
-there are only a candidate: they are a message if the queue that they name has it at this position.
+A client can supply any position in the log, including one inside a message body that looks like a
+record. The bytes at that position are therefore only a candidate. They are accepted as a message
+only if the consume queue that they refer to contains this position.
 """
 
 from collections.abc import Awaitable, Callable
@@ -17,7 +19,7 @@ from dledger_py.remoting.wire.message import (
     patch_offsets,
 )
 
-RECORD_BYTES_MAX: Final = 16 * 1024 * 1024  # the largest frame, which brought it here
+RECORD_BYTES_MAX: Final = 16 * 1024 * 1024  # A record cannot be larger than the largest frame.
 
 
 async def record_at(
@@ -26,21 +28,23 @@ async def record_at(
     position: int,
     run_in_thread: Callable[..., Awaitable[Any]],
 ) -> bytes | None:
-    """The message at a log position, or None.
+    """Return the message at a log position, or None if there is none.
 
-    Event loop; a thread waits for the disk. **Raises** `Reopen` if the message is corrupt.
+    Call this on the event loop. If the read would block, it runs in a worker thread.
+
+    **Raises** `Reopen` if the message is corrupt.
     """
     try:
-        found = candidate_at(log, position, nowait=True)
+        candidate = candidate_at(log, position, nowait=True)
     except BlockingIOError:
-        found = await run_in_thread(candidate_at, log, position, abandon_on_cancel=True)
-    return confirmed(queues, position, found) if found is not None else None
+        candidate = await run_in_thread(candidate_at, log, position, abandon_on_cancel=True)
+    return confirmed(queues, position, candidate) if candidate is not None else None
 
 
 def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> bytearray | None:
-    """The bytes of a possible record at a position, or None.
+    """Return the bytes of a possible record at a log position, or None. Any thread may call this.
 
-    **Blocks** unless `nowait`, which raises `BlockingIOError` instead; any thread.
+    **Blocks** on disk reads. With `nowait`, it raises `BlockingIOError` instead.
     """
     if position < 0:
         return None
@@ -55,7 +59,7 @@ def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> by
 
 
 def confirmed(queues: ConsumeQueues, position: int, candidate: bytearray) -> bytes | None:
-    """The record, offsets filled in, if its queue has it at this position; else None.
+    """Return the record with its offsets filled in, or None if its queue does not confirm it.
 
     **Raises** `Reopen` if the message is corrupt.
     """

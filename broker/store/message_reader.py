@@ -1,12 +1,13 @@
-"""Reads messages from the log: their records as consumers get them, and their store times.
+"""Reads message records from the log in the format that consumers receive, and reads store times.
 
-Invariants: a consumer gets whole records with intact bodies. Their queue offset and physical
-offset, which are blank in the log, are filled in. If messages were asked for, at least one is
-returned. Records near each other are read together. No state is kept between calls, so a call that
-would block the event loop can be repeated unchanged in a worker thread.
+Invariants: A consumer receives only complete records with intact bodies. The queue offset and the
+physical offset are blank in the log, and are filled in here. If any messages are requested, at
+least one is returned. Records that are close together are fetched with a single read. No state is
+kept between calls, so a call that would block the event loop can be repeated unchanged in a worker
+thread.
 
-See also: finding units (`consume_queues`), parsing records (`dledger_py.remoting.wire.message`),
-what makes properties match (`filters`).
+See also: `consume_queues` finds the units, `dledger_py.remoting.wire.message` parses records, and
+`filters` matches their properties.
 """
 
 import struct
@@ -33,40 +34,45 @@ from dledger_py.remoting.wire.message import (
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt
 
-MESSAGES_MAX: Final = 256  # per pull, if the client asks for so many; RocketMQ stops at 32
-BYTES_MAX: Final = 256 * 1024  # per pull, as in RocketMQ; a larger first message is sent alone
+# This is the most that a client can request per pull. RocketMQ returns at most 32.
+MESSAGES_MAX: Final = 256
+# This is the limit per pull, as in RocketMQ. A larger first message is sent alone.
+BYTES_MAX: Final = 256 * 1024
 
-GAP_BYTES_MAX: Final = 8 * 1024  # reading and dropping so much costs less than another system call
-READ_BYTES_MAX: Final = 2 * BYTES_MAX  # one read with its gaps
-SELECT_UNITS: Final = 64  # read at a time: one answer seldom needs more
-SELECT_BYTES_MAX: Final = 4 * BYTES_MAX  # of records read for one pull; checking them takes 1 ms
+# Reading and discarding a gap of this size is cheaper than another system call.
+GAP_BYTES_MAX: Final = 8 * 1024
+READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits a single read, including its gaps.
+SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response rarely needs more.
+# This limits the records that one pull examines. Checking that many bytes takes 1 ms.
+SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
 
 _SIZE = struct.Struct(">i")
-_place = UNIT_PLACE.unpack_from  # (log position, size)
-_TIME_HEAD_BYTES: Final = 76  # up to the end of the store timestamp behind an IPv6 born host
+_unpack_location = UNIT_PLACE.unpack_from  # (log position, size)
+# This reaches the end of the store timestamp, even if the born host is an IPv6 address.
+_TIME_HEAD_BYTES: Final = 76
 
 
 class ReadableLog(Protocol):
-    """The log, as far as this module reads it."""
+    """The part of the log's interface that this module uses."""
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
-        """A copy of raw bytes. With `nowait` it raises `BlockingIOError` rather than wait."""
+        """Return a copy of the bytes. With `nowait`, raise `BlockingIOError` instead of waiting."""
         ...
 
 
 @frozen(kw_only=True)
 class Fetched:
-    """Records, concatenated in the order of their offsets."""
+    """The result of a read: records, concatenated in offset order."""
 
     body: bytes
     messages: int
     next_offset: int
-    """The offset behind the last unit that was considered."""
+    """The offset after the last unit that was examined."""
 
 
 @define(eq=False)
 class MessageReader:
-    """Reads records of one log."""
+    """Reads message records from one log."""
 
     log: ReadableLog
 
@@ -80,10 +86,14 @@ class MessageReader:
         bytes_max: int = BYTES_MAX,
         nowait: bool = False,
     ) -> Fetched:
-        """The records of the chosen units (numbers within `units`), within the limits.
+        """Read the records of the chosen units, up to the limits.
 
-        **Blocks** unless `nowait`, which raises `BlockingIOError` instead: then call it without
-        `nowait` in a worker thread. **Raises** `Reopen` if the log or the index is corrupt.
+        `chosen` contains indexes into `units`.
+
+        **Blocks** on disk reads. With `nowait`, it raises `BlockingIOError` instead, and the caller
+        should repeat the call without `nowait` in a worker thread.
+
+        **Raises** `Reopen` if the log or the index is corrupt.
         """
         parts = []
         messages = 0
@@ -93,8 +103,10 @@ class MessageReader:
             del buffer[size:]
             parts.append(buffer)
             messages += len(numbers)
-        more_at = chosen[messages] if messages < len(chosen) else len(units) // UNIT.size
-        return Fetched(body=b"".join(parts), messages=messages, next_offset=first_offset + more_at)
+        next_unit = chosen[messages] if messages < len(chosen) else len(units) // UNIT.size
+        return Fetched(
+            body=b"".join(parts), messages=messages, next_offset=first_offset + next_unit
+        )
 
     def select(
         self,
@@ -107,44 +119,44 @@ class MessageReader:
         is_enough: Callable[[], bool] = lambda: False,
         nowait: bool = False,
     ) -> Fetched:
-        """The records of these units whose properties match, within the limits.
+        """Read the records of these units whose properties match, up to the limits.
 
-        It reads `SELECT_BYTES_MAX` of records at most, and stops when `is_enough` is true, but
-        reads at least one record. A corrupt record is an error, also if its properties do not
-        match. **Blocks**, **Raises**: as `read`.
+        This method examines at most `SELECT_BYTES_MAX` of records and stops when `is_enough`
+        returns true, but it always examines at least one record. A corrupt record is an error even
+        if its properties do not match. It blocks and raises like `read`.
         """
         parts: list[memoryview] = []
         total = 0
-        following = 0
+        next_unit = 0
         for start, length, numbers in _all_runs(units):
             buffer = self.log.read_bytes(start, length, nowait=nowait)
             view = memoryview(buffer)
             for number in numbers:
-                position, size = _place(units, number * UNIT.size)
-                at = position - start
-                if not is_intact(view, at, size):
-                    raise _damaged(position, size, buffer, at)
-                if matches(properties.decode(properties_of(view, at, size))):
+                position, size = _unpack_location(units, number * UNIT.size)
+                buffer_offset = position - start
+                if not is_intact(view, buffer_offset, size):
+                    raise _corruption_error(position, size, buffer, buffer_offset)
+                if matches(properties.decode(properties_of(view, buffer_offset, size))):
                     total += size
                     if parts and total > bytes_max:
                         return _fetched(parts, first_offset + number)
-                    patch_offsets(buffer, at, first_offset + number, position)
-                    parts.append(view[at : at + size])
-                following = number + 1
+                    patch_offsets(buffer, buffer_offset, first_offset + number, position)
+                    parts.append(view[buffer_offset : buffer_offset + size])
+                next_unit = number + 1
                 if len(parts) >= messages_max or is_enough():
-                    return _fetched(parts, first_offset + following)
-        return _fetched(parts, first_offset + following)
+                    return _fetched(parts, first_offset + next_unit)
+        return _fetched(parts, first_offset + next_unit)
 
     def stored_ms(self, position: int, *, nowait: bool = False) -> int:
-        """When the record at this position was stored. **Blocks**, **Raises**: as `read`."""
+        """Return the store time of the record at a position. See `read` for `nowait` and errors."""
         return store_timestamp_ms(self.log.read_bytes(position, _TIME_HEAD_BYTES, nowait=nowait))
 
 
 def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
-    """The numbers of the units (from 0) that have one of the codes; `codes` None chooses all.
+    """Return the indexes of the units whose tag code is in `codes`, or all if `codes` is None.
 
-    A unit holds the 32-bit hash of its tag, sign-extended, or 0 without a tag. Two tags may have
-    the same hash, so consumers compare the tag again.
+    A tag code is the sign-extended 32-bit hash of the tag, or 0 if the message has no tag.
+    Different tags can have the same hash, so consumers also compare the tag itself.
     """
     if codes is None:
         return range(len(units) // UNIT.size)
@@ -154,7 +166,7 @@ def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
 
 
 class Cold(Exception):
-    """The time at this position must be read from the disk."""
+    """The store time of the record at this position is not in the page cache."""
 
     def __init__(self, position: int) -> None:
         super().__init__(position)
@@ -163,10 +175,10 @@ class Cold(Exception):
 
 @define(eq=False)
 class StoredTimes:
-    """Store times of messages, by queue and offset.
+    """Looks up the store times of messages by queue and offset.
 
-    The event loop reads the index, because one thread owns it. The time is in the record; a worker
-    thread reads that if it is not in the page cache.
+    The index is read on the event loop, because it is not thread-safe. The time is read from the
+    record, in a worker thread if the record is not in the page cache.
     """
 
     queues: ConsumeQueues
@@ -174,17 +186,17 @@ class StoredTimes:
     host: Host
 
     async def of(self, topic: str, queue_id: int, offset: int) -> int | None:
-        """When the message at this offset was stored, in ms; None if there is none."""
+        """Return the store time, in ms, of the message at this offset, or None if there is none."""
         unit = self.queues.range(topic, queue_id, offset, 1)
         if not unit:
             return None
         return await self._stored_ms(UNIT_PLACE.unpack(unit)[0])
 
     async def search(self, topic: str, queue_id: int, time_ms: int, boundary: Boundary) -> int:
-        """The offset for a point in time.
+        """Find the offset for a point in time.
 
-        A search that meets a record on the disk starts again when its time is known; it meets some
-        twenty at most.
+        When the search needs a record that is not in the page cache, it reads that record in a
+        worker thread and then restarts. This happens at most about twenty times.
         """
         known: dict[int, int] = {}
         while True:
@@ -196,10 +208,10 @@ class StoredTimes:
     def search_nowait(
         self, topic: str, queue_id: int, time_ms: int, boundary: Boundary, known: dict[int, int]
     ) -> int:
-        """The same without waiting; it adds the times that it reads to `known`.
+        """Search like `search`, but without waiting. The times that are read are added to `known`.
 
-        **Raises** Cold for a position whose time the caller must add to `known` before it tries
-        again.
+        **Raises** `Cold` if a record is not in the page cache. The caller must add its time to
+        `known` before trying again.
         """
 
         def stored_ms(position: int) -> int:
@@ -221,7 +233,7 @@ class StoredTimes:
 
 @define(eq=False)
 class LogReader:
-    """Reads at positions that clients name; LookupError if the log does not have one."""
+    """Reads at positions that clients supply. A position outside the log raises `LookupError`."""
 
     ledger: Ledger
 
@@ -234,7 +246,10 @@ class LogReader:
             raise as_fail_stop(error, f"the log cannot be read: {error}") from error
 
     def position_of(self, index: int) -> int:
-        """Where an entry begins; the nearest end of the log if it has no such entry. **Blocks**."""
+        """Return the position of an entry, or the nearest end of the log if it does not exist.
+
+        This method blocks.
+        """
         log = self.ledger.log
         try:
             entries = log.read(max(index, log.first_index), 1)
@@ -247,10 +262,10 @@ class LogReader:
 
 @define(eq=False)
 class IndexedReader:
-    """Reads at positions that the consume queues name.
+    """Reads at positions that come from the consume queues.
 
-    **Raises** `MessagesGone` if retention has just deleted them; otherwise a missing position is
-    corruption.
+    **Raises** `MessagesGone` if retention has just deleted the position. Any other missing position
+    indicates corruption.
     """
 
     log: LogReader
@@ -262,7 +277,7 @@ class IndexedReader:
             if position < self.log.ledger.first_position:
                 raise MessagesGone from error
             raise FailStop(
-                f"a consume queue names a position that the log does not have: {error}"
+                f"a consume queue refers to a position that is not in the log: {error}"
             ) from error
 
 
@@ -271,41 +286,43 @@ def _fetched(parts: Sequence[memoryview], next_offset: int) -> Fetched:
 
 
 Run = tuple[int, int, Sequence[int]]
-"""One read: (log position, length, numbers of the units whose records it holds)."""
+"""A single read: (log position, length, indexes of the units whose records it covers)."""
 
 
 def _extract_records(
     buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int
 ) -> int:
-    """Check the records of one read, fill in their offsets, and close the gaps between them.
-    Returns how many bytes they take at the front of the buffer. **Raises** `Reopen`."""
+    """Verify the records in a buffer, fill in their offsets, and move them to its front.
+
+    Return their total size. **Raises** `Reopen` if a record is corrupt.
+    """
     compiled = native.compiled
     if compiled and (total := compiled.extract_records(buffer, units, numbers, first_offset)):
         return total
-    start, _size = _place(units, numbers[0] * UNIT.size)
+    start, _size = _unpack_location(units, numbers[0] * UNIT.size)
     total = 0
     with memoryview(buffer) as view:
         for number in numbers:
-            position, size = _place(units, number * UNIT.size)
-            at = position - start
-            if not is_intact(view, at, size):
-                raise _damaged(position, size, buffer, at)
-            patch_offsets(buffer, at, first_offset + number, position)
-            if at != total:
-                view[total : total + size] = view[at : at + size]
+            position, size = _unpack_location(units, number * UNIT.size)
+            buffer_offset = position - start
+            if not is_intact(view, buffer_offset, size):
+                raise _corruption_error(position, size, buffer, buffer_offset)
+            patch_offsets(buffer, buffer_offset, first_offset + number, position)
+            if buffer_offset != total:
+                view[total : total + size] = view[buffer_offset : buffer_offset + size]
             total += size
     return total
 
 
 def _runs(units: bytes, chosen: Sequence[int], messages_max: int, bytes_max: int) -> list[Run]:
-    """The chosen units that fit the limits, at least one, grouped into single reads."""
+    """Group the chosen units into reads, up to the limits. At least one unit is included."""
     limits = (messages_max, bytes_max, GAP_BYTES_MAX, READ_BYTES_MAX)
     if native.compiled and (planned := native.compiled.plan_reads(units, chosen, *limits)):
         return planned
     runs: list[Run] = []
     start = end = first = count = total = 0
     for number in chosen:
-        position, size = _place(units, number * UNIT.size)
+        position, size = _unpack_location(units, number * UNIT.size)
         total += size
         if not count:
             start = position
@@ -322,25 +339,30 @@ def _runs(units: bytes, chosen: Sequence[int], messages_max: int, bytes_max: int
 
 
 def _all_runs(units: bytes) -> Iterator[Run]:
-    """The same for all units, a few at a time, since the first few often fill an answer."""
+    """Group all units into reads, in small batches, because the first few often fill a response."""
     count = len(units) // UNIT.size
-    left = SELECT_BYTES_MAX
+    remaining_bytes = SELECT_BYTES_MAX
     for first in range(0, count, SELECT_UNITS):
         numbers = range(first, min(first + SELECT_UNITS, count))
-        yield from _runs(units, numbers, SELECT_UNITS, left)
-        left -= sum(_place(units, number * UNIT.size)[1] for number in numbers)
-        if left <= 0:
+        yield from _runs(units, numbers, SELECT_UNITS, remaining_bytes)
+        remaining_bytes -= sum(_unpack_location(units, number * UNIT.size)[1] for number in numbers)
+        if remaining_bytes <= 0:
             return
 
 
 def corrupt_record(position: int) -> Reopen:
-    """The log is corrupt at this message: opening the log again repairs it from another member."""
-    return Reopen(f"log position {position}: the body of this message is corrupt")
+    """Return the error for a corrupt message. Reopening the log repairs it from another member."""
+    return Reopen(f"the body of the message at log position {position} is corrupt")
 
 
-def _damaged(position: int, size: int, buffer: bytearray, at: int) -> Reopen:
-    """The log or the index is corrupt: opening them repairs the log and rebuilds the index."""
-    (found,) = _SIZE.unpack_from(buffer, at)
-    if found == size:
+def _corruption_error(position: int, size: int, buffer: bytearray, buffer_offset: int) -> Reopen:
+    """Return the error for a corrupt log or index. Reopening repairs the log and rebuilds the
+    index.
+    """
+    (actual_size,) = _SIZE.unpack_from(buffer, buffer_offset)
+    if actual_size == size:
         return corrupt_record(position)
-    return Reopen(f"log position {position}: a record of {size} bytes expected, {found} found")
+    return Reopen(
+        f"expected a record of {size} bytes at log position {position}, but its size field is "
+        f"{actual_size}"
+    )

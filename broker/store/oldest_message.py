@@ -1,4 +1,4 @@
-"""When the oldest message of the log was stored, for the table of a broker's running state."""
+"""Finds the store time of the oldest message in the log, for the broker's runtime statistics."""
 
 from attrs import define, field
 
@@ -9,16 +9,16 @@ from dledger_py.ledger.ledger import Ledger
 
 @define(eq=False)
 class OldestMessage:
-    """The time of the oldest message in the log."""
+    """Looks up the oldest message in the log, and caches its position."""
 
     ledger: Ledger
     reader: MessageReader
     _first_index: int = field(default=-1, init=False)
-    """The log's first entry when the message was searched."""
+    """The first index of the log at the time of the last lookup."""
     _position: int | None = field(default=None, init=False)
 
     def stored_ms(self) -> int:
-        """When it was stored; -1 if there is none, or reading it would block."""
+        """Return the store time, or -1 if there is no message or reading it would block."""
         log = self.ledger.log
         if self._position is None or self._first_index != log.first_index:
             self._first_index = log.first_index

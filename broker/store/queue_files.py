@@ -1,15 +1,15 @@
-"""The consume queues' files: positional writes and reads of whole units, few files open at a time.
+"""Reads and writes the units in the consume queue files, with a bounded cache of open files.
 
     <directory>/<topic>/<queue id>/<20-digit byte offset>        300,000 units of 20 bytes each
-    <directory>/.dropped/<20-digit number>/<topic>/...           deleted, but in the last checkpoint
+    <directory>/.dropped/<20-digit number>/<topic>/...           deleted since the last checkpoint
 
-Invariants: the unit of offset n lies at byte 20 n, so writing it twice is harmless. Nothing is
-synced here: `checkpoints` syncs what a start needs, and everything else is rebuilt from the log.
-The number of open files is bounded. All calls block, writes into the page cache only; all but
-`create` come from one thread. Errors are fatal: if the disk fails or is full for an index, it is so
-for the log too.
+Invariants: The unit for offset n is at byte 20 * n, so writing it twice is harmless. This module
+syncs nothing. `checkpoints` syncs the files that a restart needs, and everything else is rebuilt
+from the log. The number of open files is bounded. All calls block, but writes go only to the page
+cache. All methods except `create` must be called from the same thread. Errors are fatal, because a
+disk that is broken or full for the index is also broken or full for the log.
 
-See also: which units are still in memory (`consume_queues`).
+See also: `consume_queues` holds the units that are still in memory.
 """
 
 import os
@@ -28,62 +28,64 @@ from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, place_in_file, queue
 from dledger_py.broker.indexed_dict import IndexedDict
 
 OPEN_FILES_MAX: Final = 256
-"""Of 1024 that a process usually has; sockets and log segments need some."""
+"""A process can usually open 1024 files, and sockets and log segments need some of them."""
 
-_FILE_NAMES = str.maketrans("%|", "~,")  # legal on Linux as they are, but not everywhere
+# These characters are legal in Linux file names, but not on every system.
+_FILE_NAMES = str.maketrans("%|", "~,")
 _MAPPABLE = re.compile(r"[%|A-Za-z0-9_+-]{1,255}")
 
 Key = tuple[str, int, str]
 """(topic, queue id, file name)."""
 
-ASIDE: Final = ".dropped"  # no topic's folder begins with a dot
+ASIDE: Final = ".dropped"  # A topic's directory name never starts with a dot.
 
 
 @define(eq=False)
 class QueueFiles:
-    """The files below one directory."""
+    """The consume queue files under one directory."""
 
     directory: Path
     open_files_max: int = OPEN_FILES_MAX
     _open: OrderedDict[Key, int] = field(factory=OrderedDict, init=False)
     _unsynced: IndexedDict[Key, bool] = field(factory=IndexedDict, init=False)
-    """Files written since the last sync, and whether they are new."""
+    """The files written since the last sync. The value is true if the file is new."""
     _aside_number: int = field(default=0, init=False)
 
     @property
     def open_files(self) -> int:
-        """How many files are open."""
+        """The number of open files."""
         return len(self._open)
 
     @property
     def unsynced_files(self) -> int:
-        """How many files were written since the last checkpoint."""
+        """The number of files written since the last checkpoint."""
         return len(self._unsynced)
 
     @property
     def aside_number(self) -> int:
-        """The number of the next topic that is set aside, counted since the start."""
+        """The sequence number for the next topic that is set aside. It restarts at startup."""
         return self._aside_number
 
     def clear(self) -> None:
-        """Remove all files. **Raises** `FailStop`."""
+        """Remove all files. **Raises** `FailStop` if the removal fails."""
         self.close()
         self._unsynced.clear()
         remove(self.directory)
 
     def create(self, keys: Iterable[Key]) -> None:
-        """Create empty files ahead of their first write, since that may wait for the disk.
+        """Create empty files before their first write, because creation may wait for the disk.
 
-        Any thread. `write` creates what is missing, and reports errors. Files of a topic that was
-        deleted meanwhile stay empty; the next start removes them.
+        Any thread may call this. Errors are ignored, because `write` creates missing files and
+        reports failures. If the topic has been deleted in the meantime, its files stay empty and
+        are removed at the next startup.
         """
         for key in keys:
             with suppress(OSError):
                 os.close(self._open_or_create(*key))
 
     def write(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> None:
-        """Write units at their places. **Raises** `FailStop`."""
-        for offset, part in _by_file(first_offset, units):
+        """Write units, starting at `first_offset`. **Raises** `FailStop` if a write fails."""
+        for offset, part in _split_by_file(first_offset, units):
             name = queue_file_name(offset)
             try:
                 key = (topic, queue_id, name)
@@ -92,80 +94,90 @@ class QueueFiles:
                 _write_all(descriptor, part, place_in_file(offset))
             except OSError as error:
                 raise FailStop(
-                    f"writing consume queue {self.folder(topic, queue_id)}: {error}"
+                    f"cannot write consume queue {self.folder(topic, queue_id)}: {error}"
                 ) from error
 
     def read(self, topic: str, queue_id: int, offset: int, count: int) -> bytes:
-        """The units of `count` offsets, all of which were written. **Raises** `FailStop`."""
+        """Read `count` units that were written earlier. **Raises** `FailStop` if the read fails."""
         parts = []
         while count:
-            within = min(count, UNITS_PER_FILE - offset % UNITS_PER_FILE)
+            file_units = min(count, UNITS_PER_FILE - offset % UNITS_PER_FILE)
             try:
                 descriptor = self._descriptor((topic, queue_id, queue_file_name(offset)))
-                part = os.pread(descriptor, within * UNIT.size, place_in_file(offset))
+                part = os.pread(descriptor, file_units * UNIT.size, place_in_file(offset))
             except OSError as error:
                 raise FailStop(
-                    f"reading consume queue {self.folder(topic, queue_id)}: {error}"
+                    f"cannot read consume queue {self.folder(topic, queue_id)}: {error}"
                 ) from error
-            if len(part) != within * UNIT.size:
+            if len(part) != file_units * UNIT.size:
                 raise FailStop(
-                    f"consume queue {self.folder(topic, queue_id)}: {len(part)} bytes from offset "
-                    f"{offset} on, expected {within * UNIT.size}"
+                    f"consume queue {self.folder(topic, queue_id)} is truncated: read "
+                    f"{len(part)} bytes at offset {offset}, expected {file_units * UNIT.size}"
                 )
             parts.append(part)
-            offset += within
-            count -= within
+            offset += file_units
+            count -= file_units
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def remove_below(self, topic: str, queue_id: int, first_offset: int) -> None:
-        """Remove a queue's files that hold only offsets below this one. **Raises** `FailStop`."""
-        folder = self.folder(topic, queue_id)
+        """Remove a queue's files that contain only offsets below `first_offset`.
+
+        **Raises** `FailStop` if a file cannot be removed.
+        """
+        directory = self.folder(topic, queue_id)
         keep = queue_file_name(first_offset)
         try:
-            trimmed = [name for name in os.listdir(folder) if name < keep]
+            trimmed = [name for name in os.listdir(directory) if name < keep]
             for name in trimmed:
                 descriptor = self._open.pop((topic, queue_id, name), None)
                 if descriptor is not None:
                     os.close(descriptor)
                 self._unsynced.pop((topic, queue_id, name), None)
-                os.unlink(f"{folder}/{name}")
+                os.unlink(f"{directory}/{name}")
         except FileNotFoundError:
-            pass  # it has no files yet
+            pass  # The queue has no files yet.
         except OSError as error:
-            raise FailStop(f"removing from consume queue {folder}: {error}") from error
+            raise FailStop(
+                f"cannot remove files from consume queue {directory}: {error}"
+            ) from error
 
     def delete(self, topic: str) -> None:
-        """Remove a topic's files. **Raises** `FailStop`."""
+        """Remove a topic's files. **Raises** `FailStop` if the removal fails."""
         self.take_unsynced(topic)
         self._close_files(topic)
         remove(self.topic_folder(topic))
 
     def prepare_aside(self) -> None:
-        """Create the folder for topics that are set aside. **Raises** `FailStop`."""
+        """Create the directory for set-aside topics. **Raises** `FailStop` if that fails."""
         try:
             (self.directory / ASIDE).mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise FailStop(f"creating a folder in {self.directory}: {error}") from error
+            raise FailStop(f"cannot create a directory in {self.directory}: {error}") from error
 
     def next_aside(self, topic: str) -> Path:
-        """Where the next `set_aside` would move a topic."""
+        """Return the path to which the next call of `set_aside` would move a topic."""
         return self.directory / ASIDE / f"{self._aside_number:020d}" / folder_name(topic)
 
     def set_aside(self, topic: str) -> None:
-        """Move a topic's files to the folder for deleted topics. **Raises** `FailStop`."""
+        """Move a topic's files to the directory for deleted topics.
+
+        **Raises** `FailStop` if they cannot be moved.
+        """
         self._close_files(topic)
-        place = self.next_aside(topic)
+        aside_path = self.next_aside(topic)
         self._aside_number += 1
         try:
-            place.parent.mkdir(parents=True, exist_ok=True)
-            self.topic_folder(topic).rename(place)
+            aside_path.parent.mkdir(parents=True, exist_ok=True)
+            self.topic_folder(topic).rename(aside_path)
         except FileNotFoundError:
-            pass  # it never had files
+            pass  # The topic never had any files.
         except OSError as error:
-            raise FailStop(f"setting consume queues of {topic!r} aside: {error}") from error
+            raise FailStop(
+                f"cannot move the consume queues of deleted topic {topic!r}: {error}"
+            ) from error
 
     def take_unsynced(self, topic: str | None = None) -> dict[Key, bool]:
-        """The files to sync, of one topic or of all; afterwards they count as synced."""
+        """Return the unsynced files of one topic or of all topics, and mark them as synced."""
         if topic is None:
             taken = dict(self._unsynced)
             self._unsynced.clear()
@@ -173,16 +185,19 @@ class QueueFiles:
         return {key: self._unsynced.pop(key) for key in self._unsynced.keys_with(0, topic)}
 
     def give_back_unsynced(self, files: Mapping[Key, bool]) -> None:
-        """These files were not synced: `take_unsynced` returns them again."""
+        """Mark these files as unsynced again, so that `take_unsynced` returns them."""
         for key, new in files.items():
             self._unsynced[key] = new or self._unsynced.get(key, False)
 
     def topic_folder(self, topic: str) -> Path:
-        """The folder of a topic."""
+        """Return the directory of a topic."""
         return self.directory / folder_name(topic)
 
     def folder(self, topic: str, queue_id: int) -> str:
-        """The folder of a queue. No `Path`: building one takes longer than opening a file."""
+        """Return the directory of a queue.
+
+        The result is a string, because constructing a `Path` takes longer than opening a file.
+        """
         return f"{self.directory}/{folder_name(topic)}/{queue_id}"
 
     def close(self) -> None:
@@ -198,53 +213,57 @@ class QueueFiles:
         while len(self._open) >= self.open_files_max:
             os.close(self._open.popitem(last=False)[1])
         descriptor = self._open[key] = self._open_or_create(*key)
-        if not os.lseek(descriptor, 0, os.SEEK_END):  # made just now, or by `create`
+        # The file was created just now, or by `create`.
+        if not os.lseek(descriptor, 0, os.SEEK_END):
             self._unsynced[key] = True
         return descriptor
 
     def _open_or_create(self, topic: str, queue_id: int, name: str) -> int:
-        folder = self.folder(topic, queue_id)
+        directory = self.folder(topic, queue_id)
         try:
-            return os.open(f"{folder}/{name}", os.O_RDWR | os.O_CLOEXEC)
+            return os.open(f"{directory}/{name}", os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
-            os.makedirs(folder, exist_ok=True)
-            return os.open(f"{folder}/{name}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            os.makedirs(directory, exist_ok=True)
+            return os.open(f"{directory}/{name}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
 
     def _close_files(self, topic: str) -> None:
         for key in [key for key in self._open if key[0] == topic]:
             os.close(self._open.pop(key))
 
 
-def remove(folder: Path) -> None:
-    """Remove a folder with its contents, if it exists. **Raises** `FailStop`."""
+def remove(directory: Path) -> None:
+    """Remove a directory tree if it exists. **Raises** `FailStop` if the removal fails."""
     try:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     except FileNotFoundError:
         pass
     except OSError as error:
-        raise FailStop(f"removing consume queues in {folder}: {error}") from error
+        raise FailStop(f"cannot remove the consume queues in {directory}: {error}") from error
 
 
 def folder_name(topic: str) -> str:
-    """The name of a topic's folder; it is as long as the topic, so that any topic fits."""
-    assert _MAPPABLE.fullmatch(topic), f"topic {topic!r} cannot be a file name"
+    """Return the name of a topic's directory.
+
+    It has the same length as the topic name, so every valid topic name fits.
+    """
+    assert _MAPPABLE.fullmatch(topic), f"topic {topic!r} cannot be used as a file name"
     return topic.translate(_FILE_NAMES)
 
 
-def _by_file(offset: int, units: bytes) -> list[tuple[int, bytes]]:
-    """Split at the file boundaries: (offset of the first unit, units)."""
-    at = (UNITS_PER_FILE - offset % UNITS_PER_FILE) * UNIT.size
-    parts = [(offset, units[:at])]
-    while at < len(units):
+def _split_by_file(offset: int, units: bytes) -> list[tuple[int, bytes]]:
+    """Split units at file boundaries into pairs of (offset of the first unit, units)."""
+    start = (UNITS_PER_FILE - offset % UNITS_PER_FILE) * UNIT.size
+    parts = [(offset, units[:start])]
+    while start < len(units):
         size = UNITS_PER_FILE * UNIT.size
-        parts.append((offset + at // UNIT.size, units[at : at + size]))
-        at += size
+        parts.append((offset + start // UNIT.size, units[start : start + size]))
+        start += size
     return parts
 
 
-def _write_all(descriptor: int, data: bytes, place: int) -> None:
+def _write_all(descriptor: int, data: bytes, position: int) -> None:
     view = memoryview(data)
     while view:
-        written = os.pwrite(descriptor, view, place)
+        written = os.pwrite(descriptor, view, position)
         view = view[written:]
-        place += written
+        position += written

@@ -1,14 +1,15 @@
-"""Rebuilds the consume queues from a log whose beginning was deleted.
+"""Rebuilds the consume queues from a snapshot and a log that has been trimmed.
 
-The snapshot has the next offset of each queue, and the log the last messages of each queue. Offsets
-are dense, so the first of these messages has the next offset less their number. There are two
-passes: count, then index. Of a topic that was deleted, only messages after its last deletion count.
+The snapshot contains the next offset of each queue, and the log contains the last messages of each
+queue. Offsets are consecutive, so the offset of the first remaining message is the next offset
+minus the number of remaining messages. The first pass counts the messages, and the second pass
+indexes them. If a topic was deleted, only the messages after its last deletion are included.
 
-The log is applied to a state machine of its own, which decides what each entry stored. Two facts
-are missing there. Whether a conditional put was declined is in the snapshot
-(`state.declined_puts`). The topics' settings at the log's start are unknown, so every queue of
-every topic counts as existing; this is safe, because a leader checks that a queue exists before it
-proposes a put.
+The log is replayed on a temporary state machine, which determines the messages that each entry
+stored. That state machine is missing two pieces of information. First, it cannot know whether a
+conditional put was declined, so this is taken from the snapshot (see `state.declined_puts`).
+Second, the topic settings at the start of the log are unknown, so every queue of every topic is
+assumed to exist. This is safe because a leader checks that a queue exists before it proposes a put.
 """
 
 from collections import Counter
@@ -31,61 +32,63 @@ from dledger_py.ledger.machine import Committed
 def index_again(
     queues: ConsumeQueues, state: ReplicatedState, commands: Callable[[], Iterable[Committed]]
 ) -> None:
-    """Index the messages of `commands` in the queues, which must be empty. **Blocks.**
+    """Index the messages of `commands` in the consume queues, which must be empty.
 
-    **Raises** FailStop if there are more messages than the state has offsets for.
+    This function blocks.
+
+    **Raises** `FailStop` if the number of messages in the log contradicts the offsets in `state`.
     """
-    reached = {
+    next_offsets = {
         (topic, queue_id): state.queues.next_offset(topic, queue_id)
         for topic in state.topics.names()
         for queue_id in state.queues.written(topic)
     }
     counts, deletions = _count(state, commands())
     bases: dict[Queue, int] = {}
-    for (topic, queue_id), end in reached.items():
+    for (topic, queue_id), end in next_offsets.items():
         count = counts[topic, queue_id]
         base = end - count
         may_begin_above_0 = topic not in deletions or state.feature_level.has(LIFECYCLES)
         if base < 0 or (base and not may_begin_above_0):
             raise FailStop(
-                f"the log has {count} messages of queue {queue_id} of {topic!r}, but its snapshot"
-                f" {end} in all: have the member replaced"
+                f"the log has {count} messages for queue {queue_id} of topic {topic!r}, but the "
+                f"snapshot records a total of {end}; replace this member"
             )
         bases[topic, queue_id] = base
         queues.begin(topic, queue_id, base)
-    for effect in _replayed(state, commands()):
+    for effect in _replay(state, commands()):
         match effect:
             case IndexMessages(topic, queue_id, _first_offset, units):
-                if (topic, queue_id) in reached and not deletions[topic]:
+                if (topic, queue_id) in next_offsets and not deletions[topic]:
                     queues.index(topic, queue_id, bases[topic, queue_id], units)
                     bases[topic, queue_id] += len(units) // UNIT.size
             case DropQueues(topic):
                 deletions[topic] -= 1
-    for topic, queue_id in reached:
+    for topic, queue_id in next_offsets:
         queues.trim(topic, queue_id, state.queues.min_offset(topic, queue_id))
 
 
 def _count(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> tuple[Counter[Queue], Counter[str]]:
-    """Count the messages of each queue since its topic was last deleted, and the deletions."""
+    """Count each queue's messages since its topic was last deleted, and each topic's deletions."""
     counts: Counter[Queue] = Counter()
     deletions: Counter[str] = Counter()
-    for effect in _replayed(state, commands):
+    for effect in _replay(state, commands):
         match effect:
             case IndexMessages(topic, queue_id, _first_offset, units):
                 counts[topic, queue_id] += len(units) // UNIT.size
             case DropQueues(topic):
                 deletions[topic] += 1
-                for queue in [each for each in counts if each[0] == topic]:
+                for queue in [key for key in counts if key[0] == topic]:
                     del counts[queue]
     return counts, deletions
 
 
-def _replayed(
+def _replay(
     state: ReplicatedState, commands: Iterable[Committed]
 ) -> Iterator[IndexMessages | DropQueues]:
-    """The effects of the commands on the queues. Their offsets are wrong."""
+    """Replay the commands and yield their effects on the queues. The offsets are meaningless."""
     machine = ReplicatedState()
     all_queues = [
         evolve(config, read_queues=QUEUES_MAX, write_queues=QUEUES_MAX, attributes=())

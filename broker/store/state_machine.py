@@ -1,9 +1,9 @@
-"""Connects the broker's replicated state with the ledger, which knows nothing of messages.
+"""Connects the broker's replicated state to the ledger, which has no knowledge of messages.
 
-A snapshot holds the tables of the replicated state. The consume queues are made durable together
-with it, so that a start continues from both. If the index files do not match the snapshot, the
-member applies the whole log again instead: the queues are derived from it. If the log has been
-trimmed, it rebuilds the queues from the rest of the log and the snapshot.
+A snapshot contains the tables of the replicated state. The consume queues are made durable together
+with it, so that a restart can resume from both. If the index files do not match the snapshot, the
+member replays the entire log instead, because the queues are derived from the log. If the log has
+been trimmed, the member rebuilds the queues from the snapshot and the remaining log.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,31 +24,31 @@ from dledger_py.ledger.machine import Applied, Committed, StatePlace
 log = structlog.get_logger()
 
 SLICE_BYTES: Final = 4096
-"""Of a snapshot, encoded at a time: all small sections, or one large one."""
+"""The amount of a snapshot that is encoded per step: all small sections, or one large section."""
 
 
 @define(eq=False)
 class BrokerStateMachine:
-    """What the ledger applies entries to, and takes snapshots of."""
+    """The state machine to which the ledger applies entries, and of which it takes snapshots."""
 
     machine: ReplicatedState
     queues: ConsumeQueues
     apply: Callable[[Committed], Applied] = field(init=False)
-    """`_apply_first`, then the machine's own method, which spares each entry a call."""
-    _begun: bool = field(default=False, init=False)
+    """Initially `_apply_first`, and then `machine.apply` itself, which saves one call per entry."""
+    _started: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.apply = self._apply_first
 
     def capture(self, place: StatePlace) -> "WrittenState":
-        self._begin()  # a member may be told to stop before it has applied anything
-        at = Place(index=place.index, term=place.term, position=place.position)
+        self._ensure_started()  # A member may be stopped before it has applied any entry.
+        captured_at = Place(index=place.index, term=place.term, position=place.position)
         return WrittenState(
-            capture(self.machine, at).chunks(), self.queues.checkpoint(), self.queues
+            capture(self.machine, captured_at).chunks(), self.queues.checkpoint(), self.queues
         )
 
     def restore(self, body: bytes) -> bool:
-        restored, at = self._read(body)
+        restored, place = self._read(body)
         reached = {
             (topic, queue_id): Reached(
                 min_offset=restored.queues.min_offset(topic, queue_id),
@@ -58,36 +58,39 @@ class BrokerStateMachine:
             for queue_id in restored.queues.written(topic)
         }
         try:
-            self.queues.resume(reached, below=at.position)
+            self.queues.resume(reached, below=place.position)
         except CannotResume as error:
-            log.warning("snapshot.not_used", index=at.index, reason=str(error))
+            log.warning("snapshot.not_used", index=place.index, reason=str(error))
             return False
-        self._begun = True
+        self._started = True
         self.machine.become(restored)
         return True
 
     def rebuild(self, body: bytes, commands: Callable[[], Iterator[Committed]]) -> None:
-        restored, at = self._read(body)
+        restored, place = self._read(body)
         self.queues.clear()
         index_again(self.queues, restored, commands)
-        self._begun = True
+        self._started = True
         self.machine.become(restored)
-        log.info("broker.queues_rebuilt", index=at.index)
+        log.info("broker.queues_rebuilt", index=place.index)
 
     def _apply_first(self, committed: Committed) -> Applied:
-        self._begin()
+        self._ensure_started()
         self.apply = self.machine.apply
         return self.apply(committed)
 
-    def _begin(self) -> None:
-        """Remove the index of an earlier run, only once the ledger has locked the directory: before
-        that, another broker may be using it."""
-        if not self._begun:
-            self._begun = True
+    def _ensure_started(self) -> None:
+        """Remove the index of an earlier run, unless it was already restored or removed.
+
+        This must not happen before the ledger has locked the directory, because another broker may
+        still be using the index.
+        """
+        if not self._started:
+            self._started = True
             self.queues.clear()
 
     def _read(self, body: bytes) -> tuple[ReplicatedState, Place]:
-        assert not self._begun, "something was applied already"
+        assert not self._started, "an entry has already been applied"
         try:
             return restore_snapshot(body)
         except SnapshotRefused as error:
@@ -96,7 +99,7 @@ class BrokerStateMachine:
 
 @define(eq=False)
 class WrittenState:
-    """The tables of one moment, and the consume queues as far as they reached then."""
+    """A snapshot in progress: a copy of the tables, and the matching consume queue checkpoint."""
 
     unencoded: Iterator[bytes]
     checkpoint: QueueCheckpoint
@@ -107,8 +110,11 @@ class WrittenState:
         return self._encode_some() or self.checkpoint.creation() or self.checkpoint.write_some()
 
     def _encode_some(self) -> bool:
-        """Not in a thread: it would take the interpreter at each system call of the event loop, and
-        so stall one iteration for most of the encoding."""
+        """Encode the next slice of the snapshot. Return False when the encoding is complete.
+
+        This runs on the event loop. A worker thread would acquire the GIL at every system call of
+        the event loop, and so would stall one iteration for most of the encoding time.
+        """
         size = 0
         for chunk in self.unencoded:
             self._chunks.append(chunk)

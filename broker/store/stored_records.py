@@ -1,7 +1,8 @@
-"""Searches the records in the log's entries for a key.
+"""Searches the records in log entries for a key.
 
-Invariants: records are found by the table of their command, so bytes within a body never count as a
-record. Whether a record got an offset is known to the consume queues (`message_lookup.confirmed`).
+Invariants: Records are located through the message table of their command, so bytes inside a
+message body are never mistaken for a record. Only the consume queues know whether a record was
+assigned an offset (see `message_lookup.confirmed`).
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,7 +25,7 @@ LOG_POSITION_MAX: Final = 2**63 - 1
 
 
 class SearchedEntry(Protocol):
-    """An entry of the log."""
+    """The part of a log entry's interface that a search uses."""
 
     @property
     def index(self) -> int: ...
@@ -36,21 +37,21 @@ class SearchedEntry(Protocol):
     def payload_position(self) -> int: ...
     @property
     def raw(self) -> memoryview:
-        """The payload with the entry's header before it."""
+        """The entry's header, followed by its payload."""
 
 
 @frozen(kw_only=True)
 class KeyQuery:
-    """A search: messages of a topic with a key, stored between two times (inclusive)."""
+    """A query for the messages of a topic with a key, stored between two times (inclusive)."""
 
     topic: str
     key: str
     begin_ms: int
     end_ms: int
     unique: bool
-    """Compare only the unique key, not the words of KEYS."""
+    """Whether to match only the unique key, and not the words in the KEYS property."""
     before: int = LOG_POSITION_MAX
-    """Search only below this log position."""
+    """The search covers only log positions below this one."""
 
     def fits(self, record: Record) -> bool:
         if record.topic != self.topic:
@@ -65,32 +66,37 @@ class KeyQuery:
         return not self.unique and self.key in words
 
 
-def matches(entries: Sequence[SearchedEntry], wanted: KeyQuery) -> list[int]:
-    """The log positions of the records that match, ascending.
+def matches(entries: Sequence[SearchedEntry], query: KeyQuery) -> list[int]:
+    """Return the log positions of the matching records in ascending order.
 
-    Entries that do not contain the key are skipped at the speed of `bytes.find`.
+    Entries that do not contain the key are skipped with a fast substring search.
     """
-    key = wanted.key.encode()
-    found = []
+    key = query.key.encode()
+    positions = []
     for entry in entries:
         if entry.kind != KIND_COMMAND:
             continue
         payload = bytes(entry.payload)
         if key in payload and (carried := messages_in(payload)) is not None:
-            found += [entry.payload_position + at for at in _fitting(payload, *carried, wanted)]
-    return found
+            positions += [
+                entry.payload_position + offset
+                for offset in _matching_offsets(payload, *carried, query)
+            ]
+    return positions
 
 
-def _fitting(payload: bytes, start: int, put: PutMessages, wanted: KeyQuery) -> Iterator[int]:
-    """Where in the payload the matching records begin."""
-    numbers = {number for number, (topic, _) in enumerate(put.queues) if topic == wanted.topic}
-    key = wanted.key.encode()
-    at = start + put.records_at
+def _matching_offsets(
+    payload: bytes, start: int, put: PutMessages, query: KeyQuery
+) -> Iterator[int]:
+    """Yield the offset within the payload of each matching record."""
+    numbers = {number for number, (topic, _) in enumerate(put.queues) if topic == query.topic}
+    key = query.key.encode()
+    offset = start + put.records_at
     for number, size, _tags_code in MESSAGE.iter_unpack(put.table):
         if (
             number in numbers
-            and payload.find(key, at, at + size) >= 0
-            and wanted.fits(decode_record(payload, at))
+            and payload.find(key, offset, offset + size) >= 0
+            and query.fits(decode_record(payload, offset))
         ):
-            yield at
-        at += size
+            yield offset
+        offset += size
