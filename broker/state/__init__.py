@@ -1,12 +1,12 @@
-"""The replicated state machine: every member applies the log's commands to equal tables.
+"""The replicated state machine. Every member applies the same commands and gets the same tables.
 
-    machine      applies one committed entry; nothing else changes the state
-    commands     what each command says, and what applying it changes
-    codec        commands as payloads of log entries
-    tables       the state itself: one module a table (`topics`, `offsets`, `pops`, …)
-    snapshot     the whole state as bytes
-    replies      what the proposer of a command gets
-    effects      what a member does after applying: index messages, wake long polls
+    machine      applies one committed entry; this is the only way to change the state
+    commands     defines each command and how it is applied
+    codec        encodes commands as the payloads of log entries
+    tables       holds the state, with one module per table (`topics`, `offsets`, `pops`, …)
+    snapshot     encodes the complete state as bytes
+    replies      defines the results that are returned to the proposer of a command
+    effects      defines the work that follows a command, such as indexing messages
 
-Pure: no clock, no randomness, no I/O, no log lines.
+This package is deterministic. It does not read a clock, use randomness, do I/O or log events.
 """

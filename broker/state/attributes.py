@@ -1,8 +1,8 @@
-"""Topic attributes: the known keys, their values, and changes to them.
+"""The supported topic attributes, their legal values, and the rules for changing them.
 
-A change is `+key=value` to add or alter, `-key` to remove, several joined with commas. Handlers
-parse changes (`parse_changes`); applying the command checks them against the attributes that the
-topic has at that point (`altered`).
+A change is written as `+key=value` to add or modify an attribute, or as `-key` to remove it.
+Several changes are separated by commas. Handlers parse the changes with `parse_changes`. When the
+command is applied, `altered` checks them against the attributes that the topic has at that point.
 
 **Source**: RocketMQ's `TopicAttributes.java` and `AttributeUtil.java`.
 """
@@ -13,12 +13,12 @@ from typing import Final
 from attrs import frozen
 
 Attributes = tuple[tuple[str, str], ...]
-"""Sorted by key, so that equal attributes are equal values."""
+"""(key, value) pairs, sorted by key so that equal sets of attributes compare equal."""
 
 Change = tuple[str, str | None]
-"""(key, new value), or (key, None) to remove it."""
+"""(key, new value) to set an attribute, or (key, None) to remove it."""
 
-CHANGES_MAX: Final = 16  # four keys are known; a longer list can only be a mistake
+CHANGES_MAX: Final = 16  # There are only four keys, so a longer list must be a mistake.
 
 
 class InvalidAttributes(ValueError):
@@ -27,11 +27,11 @@ class InvalidAttributes(ValueError):
 
 @frozen(kw_only=True)
 class Attribute:
-    """What one attribute may hold."""
+    """The definition of one attribute."""
 
     default: str
     values: frozenset[str] = frozenset()
-    """The legal values; empty for a whole number."""
+    """The legal values. The set is empty if the attribute is an integer."""
     changeable: bool
 
 
@@ -55,9 +55,9 @@ _RESERVE_TIME_MAX = 2**63 - 1
 
 
 def parse_changes(text: str) -> tuple[Change, ...]:
-    """The changes in a string such as `+key=value,-key`; blanks around them are ignored.
+    """Parse a string of changes such as `+key=value,-key`, ignoring whitespace around them.
 
-    **Raises** `InvalidAttributes` for anything else, or a key named twice.
+    **Raises** `InvalidAttributes` if the string is malformed or contains a key twice.
     """
     changes: dict[str, str | None] = {}
     for piece in filter(None, (piece.strip() for piece in text.split(","))):
@@ -65,52 +65,63 @@ def parse_changes(text: str) -> tuple[Change, ...]:
         key, equals, value = rest.partition("=")
         key, value = key.strip(), value.strip()
         if sign not in "+-" or not key or bool(equals) != (sign == "+") or (equals and not value):
-            raise InvalidAttributes(f"attribute change {piece!r}: expected +key=value or -key")
+            raise InvalidAttributes(
+                f"invalid attribute change {piece!r}: expected +key=value or -key"
+            )
         if key in changes:
-            raise InvalidAttributes(f"attribute {key!r} is named twice")
+            raise InvalidAttributes(f"attribute {key!r} is specified more than once")
         changes[key] = value if sign == "+" else None
     return tuple(changes.items())
 
 
 def altered(current: Attributes | None, changes: Sequence[Change]) -> Attributes:
-    """The attributes after the changes; `current` is None for a topic that is being created.
+    """Return the attributes with the changes applied. `current` is None for a new topic.
 
-    **Raises** `InvalidAttributes` if a key is unknown, a value illegal, an unchangeable attribute
-    would change, or one that is not set would be removed.
+    **Raises** `InvalidAttributes` if a key is unknown, if a value is illegal, or if a change would
+    modify an immutable attribute or remove an attribute that is not set.
     """
     after = dict(current or ())
     if len(changes) > CHANGES_MAX:
-        raise InvalidAttributes(f"{len(changes)} attribute changes, {CHANGES_MAX} allowed")
+        raise InvalidAttributes(
+            f"the request has {len(changes)} attribute changes, but at most {CHANGES_MAX} are "
+            "allowed"
+        )
     for key, value in changes:
-        known = KNOWN.get(key)
-        if known is None:
+        attribute = KNOWN.get(key)
+        if attribute is None:
             raise InvalidAttributes(f"attribute {key!r} is unknown")
         if value is None:
             if key not in after:
                 raise InvalidAttributes(f"attribute {key!r} is not set, so it cannot be removed")
-            _check_change(known, key, after.pop(key), known.default)
+            _check_change(attribute, key, after.pop(key), attribute.default)
             continue
-        _check_value(known, key, value)
+        _check_value(attribute, key, value)
         if current is not None:
-            _check_change(known, key, after.get(key, known.default), value)
+            _check_change(attribute, key, after.get(key, attribute.default), value)
         after[key] = value
     return tuple(sorted(after.items()))
 
 
-def _check_value(known: Attribute, key: str, value: str) -> None:
-    if known.values:
-        if value not in known.values:
-            expected = ", ".join(sorted(known.values))
-            raise InvalidAttributes(f"attribute {key!r} is {value!r}: expected one of {expected}")
+def _check_value(attribute: Attribute, key: str, value: str) -> None:
+    if attribute.values:
+        if value not in attribute.values:
+            expected = ", ".join(sorted(attribute.values))
+            raise InvalidAttributes(
+                f"invalid value {value!r} for attribute {key!r}: expected one of {expected}"
+            )
         return
     try:
         number = int(value)
     except ValueError:
-        raise InvalidAttributes(f"attribute {key!r} is {value!r}: expected a number") from None
+        raise InvalidAttributes(
+            f"invalid value {value!r} for attribute {key!r}: expected a number"
+        ) from None
     if not _RESERVE_TIME_MIN <= number <= _RESERVE_TIME_MAX:
-        raise InvalidAttributes(f"attribute {key!r} is {value!r}: expected -1 or more")
+        raise InvalidAttributes(
+            f"invalid value {value!r} for attribute {key!r}: expected -1 or more"
+        )
 
 
-def _check_change(known: Attribute, key: str, before: str, after: str) -> None:
-    if before != after and not known.changeable:
+def _check_change(attribute: Attribute, key: str, before: str, after: str) -> None:
+    if before != after and not attribute.changeable:
         raise InvalidAttributes(f"attribute {key!r} cannot change from {before!r} to {after!r}")

@@ -1,11 +1,11 @@
-"""Typed values ↔ canonical CBOR: the encoding of most commands, and of snapshots.
+"""Converts between typed values and canonical CBOR, the encoding of snapshots and most commands.
 
-A class is the array of its fields, in their order; a tuple is an array. Nothing else occurs but
-integers of 64 bits, strings, booleans and null.
+A class is encoded as an array of its fields, in the order of their definition. A tuple is also
+encoded as an array. The only other values are 64-bit integers, strings, booleans and null.
 
-Invariants: a value has one encoding. Decoding encodes again and compares, so it refuses longer
-integers, indefinite lengths, trailing bytes, tags and maps. A class that is stored never changes
-its fields: a further field is a new version of the command.
+Invariants: Every value has exactly one encoding. The decoder re-encodes its result and compares the
+bytes, so it rejects overlong integers, indefinite lengths, trailing bytes, tags and maps. The
+fields of a stored class never change. Adding a field requires a new version of the command.
 """
 
 from collections.abc import Callable
@@ -21,20 +21,21 @@ from dledger_py.broker.state.errors import MalformedCommand
 Primitives = Any
 """Integers, strings, booleans, None, and lists or tuples of these."""
 
-DEPTH_MAX: Final = 8  # the deepest value: command > configs > config > attributes > pair = 5
+# The deepest value has five levels: command, configs, config, attributes, pair.
+DEPTH_MAX: Final = 8
 
 T = TypeVar("T")
 
 
 def encode(value: Primitives) -> bytes:
-    """The canonical CBOR of a value."""
+    """Encode a value as canonical CBOR."""
     return cbor2.dumps(value, canonical=True)
 
 
 def decode(data: bytes) -> Primitives:
-    """The value of exactly these bytes; arrays are tuples.
+    """Decode bytes that contain exactly one value. Arrays are returned as tuples.
 
-    **Raises** `MalformedCommand` for anything that `encode` does not write.
+    **Raises** `MalformedCommand` if `encode` could not have produced these bytes.
     """
     try:
         value = cbor2.loads(
@@ -44,26 +45,30 @@ def decode(data: bytes) -> Primitives:
             allow_duplicate_keys=False,
             immutable=True,
         )
-        again = cbor2.dumps(value, canonical=True)
+        reencoded = cbor2.dumps(value, canonical=True)
     except (cbor2.CBORError, ValueError, TypeError, OverflowError) as error:
         raise MalformedCommand(f"invalid CBOR: {error}") from error
-    if again != data:
-        raise MalformedCommand("CBOR is not canonical, or bytes follow it")
+    if reencoded != data:
+        raise MalformedCommand("the CBOR is not canonical or has trailing bytes")
     return value
 
 
 @frozen
 class Converter(Generic[T]):
-    """Values of one type ↔ primitives. `from_primitives` raises `MalformedCommand`."""
+    """Converts values of one type to and from primitives.
+
+    `from_primitives` raises `MalformedCommand` if the primitives do not match the type.
+    """
 
     to_primitives: Callable[[T], Primitives]
     from_primitives: Callable[[Primitives], T]
 
 
 def converter(kind: type[T]) -> Converter[T]:
-    """The converter of a type, derived from its annotations.
+    """Derive the converter for a type from its annotations.
 
-    Types are `int`, `str`, `bool`, `X | None`, tuples, and classes of attrs with such fields.
+    The supported types are `int`, `str`, `bool`, `X | None`, tuples, and attrs classes whose fields
+    have supported types.
     """
     return _converter(kind)
 
@@ -74,20 +79,20 @@ def _converter(kind: Any) -> Converter[Any]:
     if attrs.has(kind):
         hints = get_type_hints(kind)
         return _record(
-            kind, {each.name: _converter(hints[each.name]) for each in attrs.fields(kind)}
+            kind, {field.name: _converter(hints[field.name]) for field in attrs.fields(kind)}
         )
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is tuple and arguments[1:] == (...,):
         return _many(_converter(arguments[0]))
     if origin is tuple:
-        return _row([_converter(each) for each in arguments])
+        return _row([_converter(argument) for argument in arguments])
     if origin in (UnionType, Union) and len(arguments) == 2 and arguments[1] is type(None):
         return _optional(_converter(arguments[0]))
-    raise TypeError(f"{kind} has no encoding")
+    raise TypeError(f"the type {kind} cannot be encoded as CBOR")
 
 
 def _exactly(kind: type[T]) -> Converter[T]:
-    """A value of exactly this type: `bool` is no `int` here."""
+    """Return a converter that accepts exactly this type, and none of its subclasses."""
 
     def check(value: Primitives) -> T:
         if type(value) is not kind:
@@ -98,14 +103,15 @@ def _exactly(kind: type[T]) -> Converter[T]:
 
 
 def _i64(value: int) -> int:
-    # A larger number in the log would stop every member, at each start; here it stops its proposer.
+    # A larger number in the log would stop every member at every startup. This assertion stops only
+    # the proposer.
     assert -(2**63) <= value < 2**63, f"{value} does not fit into 64 bits"
     return value
 
 
 def _check_i64(value: Primitives) -> int:
     if type(value) is not int or not -(2**63) <= value < 2**63:
-        raise MalformedCommand("expected an integer of 64 bits")
+        raise MalformedCommand("expected a 64-bit integer")
     return value
 
 
@@ -132,22 +138,24 @@ def _many(item: Converter[T]) -> Converter[tuple[T, ...]]:
 
 def _row(items: list[Converter[Any]]) -> Converter[tuple[Any, ...]]:
     def from_primitives(values: Primitives) -> tuple[Any, ...]:
-        found = _array(values, len(items))
-        return tuple(item.from_primitives(value) for item, value in zip(items, found, strict=True))
+        array = _array(values, len(items))
+        return tuple(item.from_primitives(value) for item, value in zip(items, array, strict=True))
 
     return Converter(
-        lambda values: [i.to_primitives(value) for i, value in zip(items, values, strict=True)],
+        lambda values: [
+            item.to_primitives(value) for item, value in zip(items, values, strict=True)
+        ],
         from_primitives,
     )
 
 
-def _record(make: Callable[..., T], fields: dict[str, Converter[Any]]) -> Converter[T]:
+def _record(factory: Callable[..., T], fields: dict[str, Converter[Any]]) -> Converter[T]:
     def from_primitives(values: Primitives) -> T:
-        found = _array(values, len(fields))
-        return make(
+        array = _array(values, len(fields))
+        return factory(
             **{
                 name: item.from_primitives(value)
-                for (name, item), value in zip(fields.items(), found, strict=True)
+                for (name, item), value in zip(fields.items(), array, strict=True)
             }
         )
 

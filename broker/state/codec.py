@@ -1,12 +1,13 @@
-"""Commands ↔ the payloads of log entries.
+"""Encodes commands as the payloads of log entries, and decodes them.
 
-A payload begins with a tag and a version, one byte each. `PutMessages`, `MoveMessages`,
-`EndTransaction` and `RedeliverMessages` continue with layouts of their own, which end with the
-records of messages. Every other command is one canonical CBOR array of its fields (`cbor`).
+A payload starts with a one-byte tag and a one-byte version. `PutMessages`, `MoveMessages`,
+`EndTransaction` and `RedeliverMessages` have custom layouts that end with message records. Every
+other command is encoded as one canonical CBOR array of its fields (see `cbor`).
 
-Invariants: a tag is never reused, and a released command never changes its fields: a new meaning is
-a new tag, more fields are a new version beside the old one. A payload that this build cannot
-understand stops the member: if it skipped the entry, its state would differ from the others'.
+Invariants: A tag is never reused, and the fields of a released command never change. A new meaning
+requires a new tag, and additional fields require a new version alongside the old one. A member
+stops at a payload that its build cannot understand, because skipping the entry would make its state
+diverge from that of the other members.
 """
 
 from collections.abc import Callable, Mapping
@@ -88,7 +89,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     29: DeletePolicies,
     30: SuspendMessages,
 }
-"""By tag: the commands that are CBOR. All of them have version 1."""
+"""The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 
 VERSION: Final = 1
 
@@ -99,17 +100,17 @@ CARRIERS: Final[Mapping[int, Callable[[bytes | memoryview], Carrier]]] = {
     END_TAG: decode_end_transaction,
     REDELIVER_TAG: decode_redelivery,
 }
-"""By tag: the decoders of commands that store messages only if a condition holds."""
+"""The decoders of the commands that store messages conditionally, keyed by tag."""
 
 _CONVERTERS: Final = {tag: converter(command) for tag, command in COMMANDS.items()}
 _TAGS: Final = {command: tag for tag, command in COMMANDS.items()}
 
 
 def encode_command(command: Command) -> bytes:
-    """The payload of a command.
+    """Encode a command as a payload.
 
-    Commands that carry new records have encoders of their own: `encode_put_messages`,
-    `encode_move` and `encode_redelivery`.
+    Commands that carry new records have separate encoders: `encode_put_messages`, `encode_move` and
+    `encode_redelivery`.
     """
     if isinstance(command, EndTransaction):
         return encode_end_transaction(command)
@@ -118,13 +119,15 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
-    """The command of a payload.
+    """Decode the command in a payload.
 
-    **Raises** `UnknownCommand` for a tag or version of another build, `MalformedCommand` for bytes
-    that the encoders never write.
+    **Raises** `UnknownCommand` if this build does not know the tag or the version, and
+    `MalformedCommand` if no encoder could have produced the bytes.
     """
     if len(payload) < 2:
-        raise MalformedCommand(f"a payload of {len(payload)} bytes has no tag and version")
+        raise MalformedCommand(
+            f"a payload of {len(payload)} bytes is too short to contain a tag and a version"
+        )
     tag, version = payload[0], payload[1]
     if tag == put_messages.TAG:
         return decode_put_messages(payload)
@@ -136,9 +139,9 @@ def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
 
 
 def messages_in(payload: bytes | memoryview) -> tuple[int, PutMessages] | None:
-    """The messages that an entry carries, and where in its payload their `PutMessages` begins.
+    """Return the offset of the `PutMessages` within a payload, and the decoded `PutMessages`.
 
-    None if it carries none. **Raises** as `decode_command`.
+    Return None if the entry carries no messages. **Raises** the same errors as `decode_command`.
     """
     tag = payload[0]
     if tag == put_messages.TAG:
@@ -151,9 +154,9 @@ def messages_in(payload: bytes | memoryview) -> tuple[int, PutMessages] | None:
 
 
 def first_record_at(payload: bytes | memoryview) -> int | None:
-    """Where in the payload of an entry its first record begins; None if it carries none.
+    """Return the offset of the first record within a payload, or None if it carries no records.
 
-    **Raises** as `decode_command`.
+    **Raises** the same errors as `decode_command`.
     """
     carried = messages_in(payload)
     if carried is None or not carried[1].table:

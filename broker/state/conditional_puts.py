@@ -1,15 +1,15 @@
-"""The layout of commands that store messages only if a condition holds.
+"""The layout shared by commands that store messages conditionally.
 
     offset  size  field                                    integers are big-endian
     0       1     tag
     1       1     version
     2       4     size of the head
     6       ...   the head, as CBOR
-    ...     ...   a whole `PutMessages`, to the end of the payload
+    ...     ...   a complete `PutMessages`, up to the end of the payload
 
-The records lie at the very end, as in `PutMessages`, and are read where they stand.
+As in `PutMessages`, the records are at the end of the payload, so that they can be read in place.
 
-See also: the heads (`moves.Move`, `commands.pops.DueMessages`).
+See also: `moves.Move` and `commands.pops.DueMessages` define the heads.
 """
 
 from collections.abc import Sequence
@@ -27,23 +27,30 @@ _HEAD_AT: Final = 2 + _SIZE_BYTES
 def encode_conditional_put(
     tag: int, version: int, head: Primitives, stamped_ms: int, messages: Sequence[Message]
 ) -> bytes:
-    """The payload of a command."""
+    """Encode the payload of a command from its head and its messages."""
     encoded = encode(head)
     size = len(encoded).to_bytes(_SIZE_BYTES, "big")
     return bytes((tag, version)) + size + encoded + encode_put_messages(stamped_ms, messages)
 
 
 def split_conditional_put(view: memoryview, version: int, name: str) -> tuple[Primitives, int]:
-    """The head of a payload, and where in the payload its `PutMessages` begins.
+    """Return the decoded head of a payload, and the offset at which its `PutMessages` starts.
 
-    `name` is the command's, for error messages. **Raises** `UnknownCommand`, `MalformedCommand`.
+    `name` is the name of the command, which is used in error messages.
+
+    **Raises** `UnknownCommand` if the payload has another version, and `MalformedCommand` if it is
+    invalid.
     """
     if view[1] != version:
         raise UnknownCommand(view[0], view[1])
     head_bytes = int.from_bytes(view[2:_HEAD_AT], "big")
     messages_at = _HEAD_AT + head_bytes
     if messages_at + 2 > len(view):
-        raise MalformedCommand(f"{name}: a head of {head_bytes} bytes in {len(view)}")
+        raise MalformedCommand(
+            f"{name}: a head of {head_bytes} bytes does not fit in a payload of {len(view)} bytes"
+        )
     if view[messages_at] != put_messages.TAG:
-        raise MalformedCommand(f"{name}: tag {view[messages_at]} where its messages begin")
+        raise MalformedCommand(
+            f"{name}: expected a PutMessages after the head, found tag {view[messages_at]}"
+        )
     return decode(bytes(view[_HEAD_AT:messages_at])), messages_at

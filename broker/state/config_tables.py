@@ -1,9 +1,9 @@
-"""A table of named settings, and its data version.
+"""A table of named configurations, with a data version.
 
-Invariants: a name is a key. A setting that is put again unchanged changes nothing, not even the
-data version, because registrations compare that.
+Invariants: Names are unique. Storing an unchanged configuration has no effect. In particular, it
+does not advance the data version, which broker registrations compare.
 
-See also: what the tables hold (`topics`, `groups`).
+See also: `topics` and `groups` define the contents of the tables.
 """
 
 from collections.abc import Iterable, Iterator
@@ -14,21 +14,21 @@ from attrs import define, field, frozen
 
 @frozen(kw_only=True)
 class DataVersion:
-    """Counts the changes of a table, so that a reader of a copy sees whether it is current.
+    """Counts the changes to a table, so that the holder of a copy can detect that it is stale.
 
-    The registrar adds RocketMQ's `stateVersion`.
+    The registrar adds RocketMQ's `stateVersion` field.
     """
 
     counter: int = 0
     timestamp_ms: int = 0
 
     def next(self, stamped_ms: int) -> "DataVersion":
-        """The version after one more change."""
+        """Return the version that follows this one."""
         return DataVersion(counter=self.counter + 1, timestamp_ms=stamped_ms)
 
 
 class Named(Protocol):
-    """An item of a table; compared by all of its settings."""
+    """An item in a table. Two items are equal if all their settings are equal."""
 
     @property
     def name(self) -> str: ...
@@ -39,13 +39,13 @@ ConfigT = TypeVar("ConfigT", bound=Named)
 
 @define
 class ConfigTable(Generic[ConfigT]):
-    """Settings by name."""
+    """A table of configurations, keyed by name."""
 
     data_version: DataVersion = DataVersion()
     by_name: dict[str, ConfigT] = field(factory=dict)
 
     def get(self, name: str) -> ConfigT | None:
-        """The settings of this name, or None if there is no such name."""
+        """Return the configuration with this name, or None if it does not exist."""
         return self.by_name.get(name)
 
     def __contains__(self, name: str) -> bool:
@@ -58,30 +58,30 @@ class ConfigTable(Generic[ConfigT]):
         return iter(self.by_name.values())
 
     def names(self) -> tuple[str, ...]:
-        """All names, the predefined ones too."""
+        """Return all names, including the predefined ones."""
         return tuple(self.by_name)
 
     def sorted(self) -> list[ConfigT]:
-        """All settings, by name."""
+        """Return all configurations, sorted by name."""
         return [self.by_name[name] for name in sorted(self.by_name)]
 
     def put(self, configs: Iterable[ConfigT], stamped_ms: int) -> tuple[str, ...]:
-        """Create or replace settings; returns the names that changed.
+        """Create or replace configurations, and return the names of those that changed.
 
-        All of them together are one change of the data version.
+        The data version advances at most once per call.
         """
-        changed = tuple(c for c in configs if self.by_name.get(c.name) != c)
+        changed = tuple(config for config in configs if self.by_name.get(config.name) != config)
         if changed:
             self.by_name.update((config.name, config) for config in changed)
             self.data_version = self.data_version.next(stamped_ms)
         return tuple(config.name for config in changed)
 
     def restore(self, config: ConfigT) -> None:
-        """Restore settings from a snapshot, which has the data version, too."""
+        """Restore a configuration from a snapshot. The data version is restored separately."""
         self.by_name[config.name] = config
 
     def drop(self, name: str, stamped_ms: int) -> bool:
-        """Remove a name; False if it did not exist."""
+        """Remove the configuration with this name. Return False if it did not exist."""
         if self.by_name.pop(name, None) is None:
             return False
         self.data_version = self.data_version.next(stamped_ms)

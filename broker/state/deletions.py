@@ -1,15 +1,16 @@
-"""Where the queues of deleted topics ended, so that new topics of the same names begin there.
+"""Records where the queues of deleted topics ended, so that re-created topics continue from there.
 
-Consumers that run while their topic is deleted and created again continue with the offsets that
-they hold in memory or in files of their own. Because the queues of the new topic begin where those
-of the old one ended, such an offset is never behind a new message, and none is skipped. Messages
-that still wait elsewhere for the old topic (delayed, half, to be tried again) are recognised by
-their log position: it is lower than that of the deletion.
+A consumer that keeps running while its topic is deleted and re-created continues with the offsets
+that it has in memory or in local files. Because the new queues start where the old ones ended, such
+an offset is never past a new message, so no message is skipped. Delayed messages, half messages and
+retries for the old topic may still be waiting in other topics. They are recognised by their log
+position, which is lower than the position of the deletion.
 
-Invariants: a queue begins behind the last message of every earlier topic of its name. The table is
-bounded: the oldest deletion is removed first, and a topic of its name begins at 0.
+Invariants: A queue starts after the last message of every earlier topic with the same name. The
+table is bounded. When it is full, the oldest deletion is evicted, and a new topic with that name
+starts at offset 0.
 
-See also: why (`docs/decisions/topics-go-on-where-they-ended.md`).
+See also: `docs/decisions/topics-go-on-where-they-ended.md` explains the reasons.
 """
 
 from collections.abc import Mapping
@@ -21,46 +22,47 @@ from attrs import define, field, frozen
 from dledger_py.broker.state.cbor import Primitives
 
 ROWS_MAX: Final = 200_000
-"""Deletions and their queues together: some 30 MB. It decides offsets, so raising it is a new
-feature level."""
+"""The maximum total number of deletions and their queues, which use about 30 MB. The limit affects
+offsets, so raising it requires a new feature level.
+"""
 
 _NONE: Mapping[int, int] = MappingProxyType({})
 
 
 @frozen
 class Deletion:
-    """The last deletion of a topic."""
+    """The most recent deletion of a topic."""
 
     position: int
-    """The log position of its entry."""
+    """The log position of the entry that deleted the topic."""
     ends: Mapping[int, int]
-    """Queue id → the offset of its next message, for queues that ever had a message."""
+    """The next offset of each queue that ever received a message, keyed by queue id."""
 
 
 @define
 class Deletions:
-    """The last deletion of each topic."""
+    """The most recent deletion of each topic."""
 
     _topics: dict[str, Deletion] = field(factory=dict)
-    """The oldest deletion first."""
+    """The deletions by topic name, oldest first."""
     _rows: int = 0
 
     def is_void(self, topic: str, position: int) -> bool:
-        """Whether a message at this log position was for a topic that was deleted later."""
-        found = self._topics.get(topic)
-        return found is not None and position < found.position
+        """Check whether the topic was deleted after the message at this log position was stored."""
+        deletion = self._topics.get(topic)
+        return deletion is not None and position < deletion.position
 
     def first_offset(self, topic: str, queue_id: int) -> int:
-        """The first offset of a queue: 0, or where an earlier topic of the name ended."""
+        """Return the initial offset of a queue: where it ended before its deletion, or else 0."""
         return self.ends(topic).get(queue_id, 0)
 
     def ends(self, topic: str) -> Mapping[int, int]:
-        """The first offsets of those queues of the topic that do not begin at 0."""
-        found = self._topics.get(topic)
-        return _NONE if found is None else found.ends
+        """Return the initial offsets of the topic's queues that do not start at 0."""
+        deletion = self._topics.get(topic)
+        return _NONE if deletion is None else deletion.ends
 
     def put(self, topic: str, deletion: Deletion) -> None:
-        """Add a deletion; it replaces an earlier one of the name."""
+        """Add a deletion, replacing any earlier deletion of a topic with the same name."""
         before = self._topics.pop(topic, None)
         if before is not None:
             self._rows -= 1 + len(before.ends)
@@ -71,7 +73,7 @@ class Deletions:
             self._rows -= 1 + len(self._topics.pop(oldest).ends)
 
     def state(self) -> Primitives:
-        """(log position, topic, (queue id, offset)…), the oldest first."""
+        """Return rows of (log position, topic, (queue id, offset) pairs), oldest first."""
         return [
             [deletion.position, topic, [[*end] for end in sorted(deletion.ends.items())]]
             for topic, deletion in self._topics.items()

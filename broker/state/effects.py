@@ -1,8 +1,8 @@
-"""What a member does after applying an entry, outside the replicated state.
+"""The actions that a member performs outside the replicated state after it applies an entry.
 
-A member performs an effect again when it applies the log again after a restart, so each is
-harmless twice: index writes are positional, the others are hints to look at the tables.
-`IndexMessages` also wakes long polls, which filter by the tags codes in its units.
+A member repeats effects when it replays the log after a restart, so every effect is idempotent.
+Index writes go to fixed positions, and the other effects only prompt a component to read the
+tables. `IndexMessages` also wakes long polls, which filter by the tag codes in its units.
 """
 
 from enum import Enum
@@ -13,16 +13,17 @@ from msgspec import Struct
 
 
 class Audience(Enum):
-    """Which members perform an effect."""
+    """The members that perform an effect."""
 
     EVERYWHERE = "everywhere"
     LEADER = "leader"
 
 
 class IndexMessages(Struct, frozen=True, gc=False):
-    """Messages were stored in a queue: index them, then wake the pulls that wait for the queue.
+    """Messages were stored in a queue. Index them, then wake the pulls that wait on the queue.
 
-    A msgspec struct, because there is one for each queue, and attrs takes a microsecond for it.
+    This is a msgspec struct because one is created per queue in every entry, and creating an attrs
+    instance takes a microsecond.
     """
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
@@ -30,12 +31,12 @@ class IndexMessages(Struct, frozen=True, gc=False):
     queue_id: int
     first_offset: int
     units: bytes
-    """Consume-queue units (`formats.UNIT`), one per message, of dense offsets."""
+    """One consume queue unit (`formats.UNIT`) per message, for consecutive offsets."""
 
 
 @frozen
 class DropQueues:
-    """A topic was deleted: delete its index, and wake the pulls that wait for it."""
+    """A topic was deleted. Delete its index, and wake the pulls that wait on it."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     topic: str
@@ -43,7 +44,7 @@ class DropQueues:
 
 @frozen
 class BeginQueues:
-    """A topic was created again: its queues begin at these offsets, (queue id, first offset)."""
+    """A topic was re-created. Its queues start at these (queue id, first offset) pairs."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     topic: str
@@ -52,7 +53,7 @@ class BeginQueues:
 
 @frozen
 class TrimQueues:
-    """The first offset of these queues was raised: (topic, queue id, first offset)."""
+    """Queues were trimmed. Each item is (topic, queue id, new first offset)."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     queues: tuple[tuple[str, int, int], ...]
@@ -60,7 +61,7 @@ class TrimQueues:
 
 @frozen
 class DropEntries:
-    """The entries of the log up to this index can be deleted."""
+    """The log entries up to this index can be deleted."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     index: int
@@ -68,7 +69,7 @@ class DropEntries:
 
 @frozen
 class TopicsChanged:
-    """These topics were created, altered or deleted. The leader registers them at once."""
+    """These topics were created, updated or deleted. The leader registers them immediately."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     topics: tuple[str, ...]
@@ -76,7 +77,7 @@ class TopicsChanged:
 
 @frozen
 class GroupsChanged:
-    """These consumer groups were created, altered or deleted."""
+    """These consumer groups were created, updated or deleted."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     groups: tuple[str, ...]
@@ -84,14 +85,14 @@ class GroupsChanged:
 
 @frozen
 class UsersChanged:
-    """A user or a policy changed: tell the name servers."""
+    """A user or a policy changed. Notify the name servers."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
 
 
 @frozen
 class OffsetsReset:
-    """The offsets of a group were reset: wake the pulls that wait for the topic."""
+    """The offsets of a consumer group were reset. Wake the pulls that wait on the topic."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
@@ -100,7 +101,7 @@ class OffsetsReset:
 
 @frozen
 class PopsBegan:
-    """The first message that a group has in flight of this queue is due earlier than before."""
+    """The earliest due time of the group's in-flight messages in this queue has moved earlier."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str
@@ -110,7 +111,7 @@ class PopsBegan:
 
 @frozen
 class QueueFreed:
-    """An ordered pop of this queue changed: the next pop may succeed earlier."""
+    """An ordered pop of this queue changed, so the next pop may succeed earlier."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str

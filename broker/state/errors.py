@@ -1,16 +1,16 @@
-"""Why a committed entry cannot be applied, or a snapshot not be restored.
+"""The errors raised when a committed entry cannot be applied or a snapshot cannot be restored.
 
-A member that cannot apply an entry must stop, since its state would differ from the others'. The
-errors are raised before anything is changed.
+A member that cannot apply an entry must stop, because its state would diverge from that of the
+other members. These errors are raised before any state is changed.
 """
 
 
 class Unappliable(Exception):
-    """Fatal: this entry is committed, and this build cannot apply it."""
+    """Fatal: the entry is committed, but this build cannot apply it."""
 
 
 class UnknownCommand(Unappliable):
-    """Fatal: the command is of a newer build; upgrade this member."""
+    """Fatal: the command was written by a newer build. Upgrade this member."""
 
     def __init__(self, tag: int, version: int) -> None:
         super().__init__(f"command tag {tag} version {version} is unknown to this build")
@@ -19,7 +19,7 @@ class UnknownCommand(Unappliable):
 
 
 class UnknownLevel(Unappliable):
-    """Fatal: the feature level is of a newer build; upgrade this member."""
+    """Fatal: the feature level requires a newer build. Upgrade this member."""
 
     def __init__(self, level: int) -> None:
         super().__init__(f"feature level {level} is unknown to this build")
@@ -27,12 +27,12 @@ class UnknownLevel(Unappliable):
 
 
 class MalformedCommand(Unappliable):
-    """Fatal: no encoder writes these bytes, so the log or the proposer is broken."""
+    """Fatal: no encoder produces these bytes, so the log is corrupt or the proposer has a bug."""
 
 
 class SnapshotRefused(Exception):
-    """Refused: this build cannot restore these bytes.
+    """Refused: this build cannot restore the snapshot.
 
-    The caller restores an older snapshot, fetches one from another member, or applies the log from
+    The caller can restore an older snapshot, fetch one from another member, or replay the log from
     its beginning.
     """

@@ -1,18 +1,18 @@
-"""The feature level of a broker group: the rules by which its members apply the log.
+"""The feature level of a broker group, which selects the rules for applying the log.
 
-While members are upgraded one after another, an entry must mean the same to all of them, and a
-member stops at a command that it does not know. So new rules and new commands belong to a level.
-Once all members know a higher level, the leader raises the group to it by an entry of the log
-(`leadership.feature_levels`). Every member applies the entries before that one by the old rules.
+During a rolling upgrade, an entry must have the same meaning on all members, and a member stops at
+a command that it does not know. New rules and new commands are therefore tied to a feature level.
+Once all members support a higher level, the leader raises the group's level with a log entry (see
+`leadership.feature_levels`). Every member applies the preceding entries by the old rules.
 
-| level | since | what it brings |
+| level | since | features |
 |---|---|---|
 | 1 | 0.1.0 | |
-| 2 | 0.2.0 | topics that are created again continue where they ended; recalls of 8 bytes; users |
+| 2 | 0.2.0 | re-created topics continue at their old offsets; 8-byte recalls; users |
 | 3 | 0.3.0 | pop retry topics `%RETRY%group+topic`; deliveries that do not count as attempts |
 
-Invariants: a level never falls, and what it means never changes. A member that does not know the
-level of its group stops.
+Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
+it does not support the level of its group.
 """
 
 from typing import Final
@@ -22,31 +22,32 @@ from attrs import define
 FIRST: Final = 1
 
 LIFECYCLES: Final = 2
-"""Messages and offsets of a deleted topic or group do not return with the next one of its name."""
+"""A re-created topic or group does not inherit the messages and offsets of the deleted one."""
 
 USERS: Final = 2
-"""The commands about users and their policies exist."""
+"""The commands that change users and their policies are available."""
 
 SEPARATE_RETRIES: Final = 3
-"""Each pair of a group and a topic has a pop retry topic of its own (`names`)."""
+"""Each combination of consumer group and topic has a separate pop retry topic (see `names`)."""
 
 EXACT_ATTEMPTS: Final = 3
-"""A popped message can be returned without counting as an attempt (`SuspendMessages`), and a pop in
-order counts an attempt only for the first message that was not acknowledged."""
+"""A popped message can be returned without counting as an attempt (`SuspendMessages`), and an
+ordered pop counts an attempt only for the first unacknowledged message.
+"""
 
 PACKED_PROPERTIES: Final = 3
-"""A waiting record may carry its message's properties in its body (`delay.waiting_records`)."""
+"""A waiting record may carry its message's properties in its body (see `delay.waiting_records`)."""
 
 HIGHEST: Final = 3
-"""The highest level that this build knows."""
+"""The highest level that this build supports."""
 
 
 @define
 class FeatureLevel:
-    """The level of the group."""
+    """The current feature level of the broker group."""
 
     number: int = FIRST
 
     def has(self, level: int) -> bool:
-        """Whether the rules of this level apply."""
+        """Check whether the rules of this level apply."""
         return self.number >= level

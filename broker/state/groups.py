@@ -1,7 +1,7 @@
 """The consumer groups of this broker group and their settings.
 
-See also: the commands (`commands.topics_and_groups`), connected consumers (`clients.client_table`),
-what a group has consumed (`offsets`).
+See also: `commands.topics_and_groups` changes this table, `clients.client_table` tracks the
+connected consumers, and `offsets` stores the consumer offsets.
 """
 
 from typing import Final
@@ -11,14 +11,17 @@ from attrs import frozen
 from dledger_py.broker.state import names
 from dledger_py.broker.state.config_tables import ConfigTable
 
-GROUPS_MAX: Final = 50_000  # half of TOPICS_MAX: each may have a retry topic. Decides replies
-RETRY_POLICY_LENGTH_MAX: Final = 1024  # room for RocketMQ's list of some twenty pauses, many times
+# This is half of TOPICS_MAX, because each group may have a retry topic. The limit affects the
+# results of commands.
+GROUPS_MAX: Final = 50_000
+# This is many times the length of RocketMQ's list of about twenty delays.
+RETRY_POLICY_LENGTH_MAX: Final = 1024
 RETRY_QUEUES_MAX: Final = 1024
 
 
 @frozen(kw_only=True)
 class GroupConfig:
-    """Settings of one group; defaults of RocketMQ's `SubscriptionGroupConfig.java`."""
+    """The settings of a consumer group, with the defaults of `SubscriptionGroupConfig.java`."""
 
     name: str
     consume_enable: bool = True
@@ -28,7 +31,7 @@ class GroupConfig:
     retry_queues: int = 1
     retry_max_times: int = 16
     retry_policy: str = '{"type":"CUSTOMIZED"}'
-    """Compact JSON, stored as it was sent; `consume.retry_policies` reads it."""
+    """The retry policy as compact JSON, exactly as sent. `consume.retry_policies` parses it."""
     broker_id: int = 0
     which_broker_when_consume_slowly: int = 1
     notify_consumer_ids_changed_enable: bool = True
@@ -38,24 +41,24 @@ class GroupConfig:
 
 
 class Groups(ConfigTable[GroupConfig]):
-    """Every group, also predefined ones."""
+    """The table of all consumer groups, including the predefined ones."""
 
 
 def settings_error(config: GroupConfig) -> str | None:
-    """What is wrong with a group's settings, apart from its name; None if nothing is."""
+    """Return an error message if the group's settings are invalid. The name is not checked."""
     if not 0 <= config.retry_queues <= RETRY_QUEUES_MAX:
         return (
-            f"group {config.name!r}: {config.retry_queues} retry queues, "
-            f"only 0-{RETRY_QUEUES_MAX} are possible"
+            f"the number of retry queues of consumer group {config.name!r} must be between 0 and "
+            f"{RETRY_QUEUES_MAX}, not {config.retry_queues}"
         )
     if len(config.retry_policy) > RETRY_POLICY_LENGTH_MAX:
         return (
-            f"group {config.name!r}: a retry policy of {len(config.retry_policy)} characters, "
-            f"{RETRY_POLICY_LENGTH_MAX} allowed"
+            f"the retry policy of consumer group {config.name!r} has {len(config.retry_policy)} "
+            f"characters, but at most {RETRY_POLICY_LENGTH_MAX} are allowed"
         )
     return None
 
 
 def standard_groups() -> tuple[GroupConfig, ...]:
-    """The groups that every broker has from its start; tools use them without creating them."""
+    """Return the predefined consumer groups, which tools use without creating them first."""
     return tuple(GroupConfig(name=name) for name in names.PREDEFINED_GROUPS)

@@ -1,12 +1,12 @@
-"""Which consumer owns which queue, for groups that consume in order.
+"""Tracks which consumer owns each queue, for consumer groups that consume in order.
 
-Invariants: a queue has at most one owner in each group. The first consumer that asks for a free
-queue owns it until it unlocks the queue, or has not asked again for `LEASE_MS`. Clients consider
-their own lock lost after half of that, so two consumers never work on one queue. Time is the stamp
-of commands: a lease survives a change of leader, and where the new leader's clock is behind, it
-lasts longer by no more than one lease.
+Invariants: A queue has at most one owner per group. The first consumer that requests a free queue
+owns it until it unlocks the queue or fails to renew the lock within `LEASE_MS`. Clients consider
+their lock lost after half of that time, so two consumers never process the same queue. Time is
+measured with command timestamps, so a lease survives a leader change. If the new leader's clock is
+behind, a lock is extended by at most one lease period.
 
-**Source**: RocketMQ's `RebalanceLockManager.java`, which forgets all locks with its process.
+**Source**: RocketMQ's `RebalanceLockManager.java`, which loses all locks when its process exits.
 """
 
 from collections.abc import Iterable
@@ -23,13 +23,15 @@ Queue = tuple[str, int]
 LEASE_MS: Final = 60_000
 
 LOCKS_MAX: Final = 100_000
-"""Of all groups together: bounds the memory that clients can fill by inventing names. A consumer
-that asks for more does not get them. The limit decides replies, so raising it is an upgrade."""
+"""The maximum number of locks across all groups. It bounds the memory that clients can consume by
+inventing names. Requests for further locks are not granted. The limit affects the results of
+commands, so raising it requires a coordinated upgrade.
+"""
 
 
 @define
 class QueueLock:
-    """The owner of a queue, and when it last asked for the queue."""
+    """The owner of a queue, and the time at which it last acquired or renewed the lock."""
 
     owner: str
     renewed_ms: int
@@ -37,20 +39,20 @@ class QueueLock:
 
 @define
 class Locks:
-    """The owned queues of each group."""
+    """The queue locks of each consumer group."""
 
     _groups: dict[str, dict[Queue, QueueLock]] = field(factory=dict)
     _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
-    """(group, topic, queue id) of each lock."""
+    """The (group, topic, queue id) of each lock."""
 
     def consumes_in_order(self, group: str, now_ms: int) -> bool:
-        """Whether any consumer of the group owns a queue at this moment."""
-        return any(_holds(lock, now_ms) for lock in self._groups.get(group, {}).values())
+        """Check whether any consumer in the group currently owns a queue."""
+        return any(_is_valid(lock, now_ms) for lock in self._groups.get(group, {}).values())
 
     def take(
         self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int
     ) -> tuple[Queue, ...]:
-        """Lock those of the queues that have no other owner, and return them."""
+        """Lock the queues that have no other owner, and return the queues that were locked."""
         self._sweep(group, stamped_ms)
         locks = self._groups.setdefault(group, {})
         owned: list[Queue] = []
@@ -70,7 +72,7 @@ class Locks:
         return tuple(owned)
 
     def release(self, group: str, owner: str, queues: Iterable[Queue]) -> bool:
-        """Unlock those of the queues that this consumer owns; False if it owns none."""
+        """Unlock the queues that this consumer owns. Return False if it owns none of them."""
         locks = self._groups.get(group, {})
         freed = [
             queue
@@ -81,16 +83,16 @@ class Locks:
         return bool(freed)
 
     def drop_topic(self, topic: str) -> None:
-        """Remove a deleted topic from every group."""
+        """Remove the locks on a deleted topic from every group."""
         for group, _topic, queue_id in self._keys.keys_with(1, topic):
             self._drop(group, [(topic, queue_id)])
 
     def drop_group(self, group: str) -> None:
-        """Remove a deleted group."""
+        """Remove the locks of a deleted group."""
         self._drop(group, list(self._groups.get(group, ())))
 
     def state(self) -> Primitives:
-        """All rows as primitives, sorted."""
+        """Return all rows as sorted primitives."""
         return [
             [group, topic, queue_id, lock.owner, lock.renewed_ms]
             for group, locks in sorted(self._groups.items())
@@ -103,15 +105,15 @@ class Locks:
         self._keys[group, *queue] = None
 
     def _sweep(self, group: str, stamped_ms: int) -> None:
-        """Unlock queues whose lease is over, in all groups if the table is full."""
+        """Release the expired locks of this group, or of all groups if the table is full."""
         groups = list(self._groups) if len(self._keys) >= LOCKS_MAX else [group]
         for name in groups:
             locks = self._groups.get(name, {})
             for lock in locks.values():
-                # The lease begins again if the clock of a new leader is behind.
+                # Restart the lease if the clock of a new leader is behind.
                 lock.renewed_ms = min(lock.renewed_ms, stamped_ms)
-            over = [queue for queue, lock in locks.items() if not _holds(lock, stamped_ms)]
-            self._drop(name, over)
+            expired = [queue for queue, lock in locks.items() if not _is_valid(lock, stamped_ms)]
+            self._drop(name, expired)
 
     def _drop(self, group: str, queues: Iterable[Queue]) -> None:
         locks = self._groups.get(group)
@@ -126,7 +128,7 @@ class Locks:
             del self._groups[group]
 
 
-def _holds(lock: QueueLock, now_ms: int) -> bool:
+def _is_valid(lock: QueueLock, now_ms: int) -> bool:
     return now_ms - lock.renewed_ms <= LEASE_MS
 
 

@@ -1,12 +1,11 @@
 """The replicated state machine of one broker group.
 
-Invariants: members that apply the same log have the same state, also after a restart. A command is
-validated first and then carried out whole. A refusal that every member reaches alike is a reply; an
-entry that this member cannot understand raises `errors.Unappliable` before anything changed, and
-the member stops.
+Invariants: Members that apply the same log have the same state, even after a restart. A command is
+validated first and then applied atomically. If every member rejects a command in the same way, the
+rejection is returned as a reply. If this member cannot understand an entry, it raises
+`errors.Unappliable` before changing any state, and stops.
 
-See also: what each command does (`commands`), how it lies in the log (`codec`), the state it
-changes (`tables`).
+See also: `commands` defines the commands, `codec` encodes them, and `tables` holds the state.
 """
 
 from typing import Protocol
@@ -27,21 +26,22 @@ class CommittedEntry(Protocol):
 
     @property
     def position(self) -> int:
-        """Log position of the payload's byte 0."""
+        """The log position of the first byte of the payload."""
 
     @property
     def payload(self) -> bytes | memoryview:
-        """The command."""
+        """The encoded command."""
 
 
 @define(eq=False)
 class ReplicatedState(Tables):
-    """The tables, and the only way to change them."""
+    """The replicated tables, together with the only method that may change them."""
 
     def apply(self, committed: CommittedEntry) -> Applied:
-        """Carry out one committed entry.
+        """Apply one committed entry.
 
-        **Raises** `Unappliable`: the member must stop; nothing changed.
+        **Raises** `Unappliable` if this build cannot apply the entry. The state is then unchanged,
+        and the member must stop.
         """
         payload, position, queues = committed.payload, committed.position, self.queues
         if native.compiled and (

@@ -1,6 +1,7 @@
-"""Names of topics and consumer groups: which are legal, and which are reserved for the broker.
+"""Validates the names of topics and consumer groups, and defines the names that the broker
+reserves.
 
-See also: the settings of the reserved topics (`topics.standard_topics`).
+See also: `topics.standard_topics` defines the settings of the reserved topics.
 
 **Source**: RocketMQ's `TopicValidator.java`, `Validators.java` and `MixAll.java`.
 """
@@ -8,12 +9,12 @@ See also: the settings of the reserved topics (`topics.standard_topics`).
 import re
 from typing import Final
 
-TOPIC_LENGTH_MAX: Final = 127  # several clients read the record's topic length as one signed byte
-GROUP_LENGTH_MAX: Final = 120  # so that %RETRY%<group> keeps within a topic's 127
-DERIVED_TOPIC_LENGTH_MAX: Final = 255  # retry and dead-letter topics; RocketMQ's limit
+TOPIC_LENGTH_MAX: Final = 127  # Several clients read a record's topic length as one signed byte.
+GROUP_LENGTH_MAX: Final = 120  # The name %RETRY%<group> must fit in 127 characters.
+DERIVED_TOPIC_LENGTH_MAX: Final = 255  # This is RocketMQ's limit for retry and dead-letter topics.
 
 RETRY_PREFIX: Final = "%RETRY%"
-POP_RETRY_SEPARATOR: Final = "+"  # not legal in the name of a group or a topic
+POP_RETRY_SEPARATOR: Final = "+"  # This character is not legal in group or topic names.
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
 SYSTEM_TOPIC_PREFIX: Final = "rmq_sys_"
 SYSTEM_GROUP_PREFIX: Final = "CID_RMQ_SYS_"
@@ -78,14 +79,16 @@ _LEGAL = re.compile(r"[%|A-Za-z0-9_-]+")
 
 
 def topic_name_error(name: str) -> str | None:
-    """What is wrong with a topic's name, or None if it may be used."""
+    """Return an error message if a topic name is invalid, or None if it is valid."""
     derived = name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
     return _name_error("topic", name, DERIVED_TOPIC_LENGTH_MAX if derived else TOPIC_LENGTH_MAX)
 
 
 def is_legal_pop_retry_topic(name: str) -> bool:
-    """Whether this is the pop retry topic of a legal group and topic. Only the broker creates such
-    topics, so `topic_name_error` refuses their names."""
+    """Check whether this is the name of the pop retry topic for a valid group and topic.
+
+    Only the broker creates such topics, so `topic_name_error` rejects their names.
+    """
     parts = split_pop_retry_topic(name)
     if parts is None or len(name) > DERIVED_TOPIC_LENGTH_MAX:
         return False
@@ -94,12 +97,12 @@ def is_legal_pop_retry_topic(name: str) -> bool:
 
 
 def group_name_error(name: str) -> str | None:
-    """What is wrong with a group's name, or None if it may be used."""
+    """Return an error message if a consumer group name is invalid, or None if it is valid."""
     return _name_error("group", name, GROUP_LENGTH_MAX)
 
 
 def is_system_topic(name: str, *, cluster: str, broker: str) -> bool:
-    """Whether operators may neither create, alter nor delete this topic."""
+    """Check whether this is a system topic, which operators may not create, update or delete."""
     return (
         name in SYSTEM_TOPICS
         or name.startswith(SYSTEM_TOPIC_PREFIX)
@@ -108,62 +111,65 @@ def is_system_topic(name: str, *, cluster: str, broker: str) -> bool:
 
 
 def producers_may_send(topic: str) -> bool:
-    """False for topics that only the broker writes."""
+    """Check whether producers may send to the topic. Some topics are written only by the broker."""
     return topic not in CLOSED_TO_PRODUCERS
 
 
 def is_system_group(name: str) -> bool:
-    """Whether a group is predefined or internal; such groups cannot be deleted."""
+    """Check whether a consumer group is predefined or internal. Such groups cannot be deleted."""
     return name in PREDEFINED_GROUPS or name.startswith(SYSTEM_GROUP_PREFIX)
 
 
 def is_retry_topic(topic: str) -> bool:
-    """Whether the topic is the retry topic of a group."""
+    """Check whether the topic is the retry topic of a consumer group."""
     return topic.startswith(RETRY_PREFIX)
 
 
 def is_dead_letter_topic(topic: str) -> bool:
-    """Whether the topic is the dead-letter topic of a group."""
+    """Check whether the topic is the dead-letter topic of a consumer group."""
     return topic.startswith(DEAD_LETTER_PREFIX)
 
 
 def retry_topic_name(group: str) -> str:
-    """The retry topic of a group."""
+    """Return the name of a consumer group's retry topic."""
     return RETRY_PREFIX + group
 
 
 def dead_letter_topic_name(group: str) -> str:
-    """The dead-letter topic of a group."""
+    """Return the name of a consumer group's dead-letter topic."""
     return DEAD_LETTER_PREFIX + group
 
 
 def pop_retry_topic_name(group: str, topic: str) -> str:
-    """The retry topic of messages that a group popped and did not acknowledge in time."""
+    """Return the name of the retry topic for popped messages that were not acknowledged in time."""
     return f"{RETRY_PREFIX}{group}{POP_RETRY_SEPARATOR}{topic}"
 
 
 def legacy_pop_retry_topic_name(group: str, topic: str) -> str:
-    """The pop retry topic below feature level 3, which is still read at higher levels.
+    """Return the name of the pop retry topic that is used below feature level 3.
 
-    The name is ambiguous: other groups and topics may have the same one (`consume.retry_filters`).
+    The topic is still read at higher levels. Its name is ambiguous, because different pairs of
+    group and topic can produce the same name (see `consume.retry_filters`).
     """
     return f"{RETRY_PREFIX}{group}_{topic}"
 
 
 def pop_retry_topic_names(group: str, topic: str) -> tuple[str, str]:
-    """Both topics that may hold the retries of what a group popped of a topic."""
+    """Return the current and the legacy name of the pop retry topic for a group and a topic."""
     return pop_retry_topic_name(group, topic), legacy_pop_retry_topic_name(group, topic)
 
 
 def split_pop_retry_topic(name: str) -> tuple[str, str] | None:
-    """The inverse of `pop_retry_topic_name`: the group and the topic. None for any other name."""
+    """Split a name from `pop_retry_topic_name` into (group, topic). Return None for other names."""
     group, separator, topic = name.removeprefix(RETRY_PREFIX).partition(POP_RETRY_SEPARATOR)
     return (group, topic) if separator and is_retry_topic(name) else None
 
 
 def popped_topic(group: str, stored_in: str) -> str:
-    """The topic whose retries the group finds in `stored_in`, or `stored_in` itself if that is not
-    one of the group's pop retry topics."""
+    """Return the original topic if `stored_in` is one of the group's pop retry topics.
+
+    Otherwise, return `stored_in` unchanged.
+    """
     for prefix in pop_retry_topic_names(group, ""):
         if stored_in.startswith(prefix):
             return stored_in.removeprefix(prefix)
@@ -171,27 +177,28 @@ def popped_topic(group: str, stored_in: str) -> str:
 
 
 def reply_topic_name(cluster: str) -> str:
-    """The topic of request-reply answers."""
+    """Return the name of the topic for the replies in request-reply messaging."""
     return f"{cluster}_REPLY_TOPIC"
 
 
 def revive_topic_name(cluster: str) -> str:
-    """The topic that RocketMQ uses to redeliver popped messages."""
+    """Return the name of the topic that RocketMQ uses to redeliver popped messages."""
     return f"{SYSTEM_TOPIC_PREFIX}REVIVE_LOG_{cluster}"
 
 
 def broker_member_topic_name(broker: str) -> str:
-    """The topic that announces changes of a broker group's members."""
+    """Return the name of the topic that announces membership changes of a broker group."""
     return f"{SYSTEM_TOPIC_PREFIX}SYNC_BROKER_MEMBER_{broker}"
 
 
 def _name_error(kind: str, name: str, length_max: int) -> str | None:
     if not name:
-        return f"the {kind} has no name"
+        return f"the {kind} name is empty"
     if len(name) > length_max:
         return (
-            f"the name of {kind} {name[:32]!r}... has {len(name)} characters, {length_max} allowed"
+            f"the {kind} name {name[:32]!r}... has {len(name)} characters, but at most "
+            f"{length_max} are allowed"
         )
     if not _LEGAL.fullmatch(name):
-        return f"{kind} {name!r}: only letters, digits and % | _ - are allowed"
+        return f"the name of {kind} {name!r} may contain only letters, digits and % | _ -"
     return None

@@ -1,8 +1,8 @@
-"""How far each group has consumed each queue.
+"""The committed offset of each consumer group in each queue.
 
-Invariants: the last value wins, also if it is lower: the consumer knows what it has consumed. A
-negative offset means *not set*, and removes the offset. A queue that was never consumed has no
-offset. Offsets are deleted with their topic.
+Invariants: The last commit wins even if its offset is lower, because the consumer is the authority
+on its own progress. A negative offset means *not set* and removes the stored offset. A queue that
+was never consumed has no offset. Offsets are deleted together with their topic.
 
 **Source**: RocketMQ's `ConsumerOffsetManager.java`.
 """
@@ -20,34 +20,37 @@ _NONE: Mapping[int, int] = MappingProxyType({})
 
 @define
 class Offsets:
-    """Offsets by group, topic and queue."""
+    """The consumer offsets, keyed by group, topic and queue id."""
 
     _groups: dict[str, dict[str, dict[int, int]]] = field(factory=dict)
     _pairs: IndexedDict[tuple[str, str], None] = field(factory=IndexedDict)
-    """Each (group, topic) that has offsets."""
+    """Every (group, topic) pair that has offsets."""
 
     def get(self, group: str, topic: str, queue_id: int) -> int | None:
-        """The next offset the group wants of this queue, or None if it is not set."""
+        """Return the next offset that the group will consume, or None if it is not set."""
         return self.of_topic(group, topic).get(queue_id)
 
     def of_topic(self, group: str, topic: str) -> Mapping[int, int]:
-        """Queue id → offset, of the queues that have one. A view: copy it to keep it."""
+        """Return the group's offsets in a topic, keyed by queue id.
+
+        The result is a live view. Copy it if you need to keep it.
+        """
         return self._groups.get(group, {}).get(topic, _NONE)
 
     def topics_of(self, group: str) -> tuple[str, ...]:
-        """The topics of which a group has consumed anything."""
+        """Return the topics in which the group has offsets."""
         return tuple(self._groups.get(group, ()))
 
     def groups_of(self, topic: str) -> tuple[str, ...]:
-        """The groups that have consumed anything of a topic."""
+        """Return the groups that have offsets in the topic."""
         return tuple(group for group, _topic in self._pairs.keys_with(1, topic))
 
     def groups(self) -> tuple[str, ...]:
-        """Every group with an offset, even one whose settings were deleted."""
+        """Return every group that has an offset, including groups whose settings were deleted."""
         return tuple(self._groups)
 
     def state(self) -> Primitives:
-        """All rows as primitives, sorted."""
+        """Return all rows as sorted primitives."""
         return [
             [group, topic, queue_id, offset]
             for group, topics in sorted(self._groups.items())
@@ -56,7 +59,7 @@ class Offsets:
         ]
 
     def put(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """Store an offset; a negative one removes it."""
+        """Store an offset, or remove the stored offset if the value is negative."""
         if offset >= 0:
             topics = self._groups.setdefault(group, {})
             if topic not in topics:
@@ -69,12 +72,12 @@ class Offsets:
             self._forget(group, topic)
 
     def drop_topic(self, topic: str) -> None:
-        """Remove a deleted topic from every group."""
+        """Remove the offsets of every group in a deleted topic."""
         for group in self.groups_of(topic):
             self._forget(group, topic)
 
     def drop_group(self, group: str) -> bool:
-        """Remove all offsets of a group; False if it had none."""
+        """Remove all offsets of a group. Return False if it had none."""
         topics = self.topics_of(group)
         for topic in topics:
             self._forget(group, topic)

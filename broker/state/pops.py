@@ -1,37 +1,40 @@
-"""Messages that consumers have popped: which are in flight, until when, and by which handle.
+"""Tracks popped messages while they are in flight, with their handles and their due times.
 
-    pop         a consumer takes messages of a queue: they are in flight, and the other consumers of
-                its group do not get them
-    ack         the consumer has finished one of them
-    change      it wants one of them for longer, or returns it sooner: a new handle, a new time
-    suspend     the same, for a message that it has not attempted: this delivery does not count
-    expire      the consumer has left: its messages are due at once
-    redeliver   the invisible time of a message is over: it moves to a topic for retries
+    pop         A consumer receives messages from a queue. They are then *in flight*, and are
+                hidden from the other consumers in its group.
+    ack         The consumer has finished processing a message.
+    change      The consumer changes a message's invisible time, and gets a new handle.
+    suspend     This is like a change, but the delivery does not count as an attempt.
+    expire      The consumer has left, so its messages become due immediately.
+    redeliver   The invisible time of a message has expired, so it moves to a retry topic.
 
-A group takes the messages of a queue in order, and `next_offset` is where its next pop begins: each
-message before it is in flight or finished. The group's *progress* is the first message in flight,
-or `next_offset`; it is stored among the offsets of groups. A queue is in this table only while
-messages of it are in flight.
+A group pops the messages of a queue in offset order. Its next pop starts at `next_offset`, and
+every earlier message is either in flight or finished. The group's *progress* is the offset of the
+first message in flight, or `next_offset` if there is none. The progress is stored in the offset
+table. A queue appears in this table only while it has messages in flight.
 
-The messages that one pop takes of a queue are a *checkpoint*: their offsets, a bit for each that is
-still in flight, and the time at which they are due. A handle names a checkpoint by its first offset
-and the stamp of the pop. A message whose time was changed gets a checkpoint of its own.
+The messages that one pop receives from one queue form a *checkpoint*. It contains their offsets, a
+bit mask of the messages that are still in flight, and their due time. A handle identifies a
+checkpoint by its first offset and the timestamp of the pop. A message whose invisible time is
+changed moves to a separate checkpoint.
 
-Groups that consume in order (`Order`) have one consumer a queue at a time: while a message of the
-queue is in flight and not due, other pops get nothing. A message that was not acknowledged stays at
-its offset; the next pop gets it again, with the number of failed attempts. Only the first such
-message has failed: a consumer that keeps the order has not attempted the messages after it.
+In a group that consumes in order (see `Order`), a queue has one consumer at a time. While the queue
+has an in-flight message that is not due, other pops receive nothing. An unacknowledged message
+stays at its offset, and the next pop receives it again together with its number of failed attempts.
+Only the first unacknowledged message counts as failed, because a consumer that preserves the order
+has not attempted the later ones.
 
-Invariants: a message is in flight by one handle at a time; a handle that was replaced, or whose
-message is finished, has no effect. A pop names the offset it starts from, and is declined if the
-group stands elsewhere, so a message is given out once, however often a pop is proposed. A message
-that is due stays in flight until it is redelivered, and may be acknowledged until then. The number
-of messages in flight is bounded.
+Invariants: A message is in flight under one handle at a time. A handle has no effect once it has
+been replaced or its message is finished. A pop specifies its first offset and is declined if the
+group is at another offset, so a message is delivered once even if the pop is proposed repeatedly. A
+message that is due stays in flight, and can still be acknowledged, until it is redelivered. The
+number of in-flight messages is bounded.
 
-See also: the rules of each command (`commands.pops`); which messages a pop wants (`pop.selection`);
-what becomes of them when they are due (`pop.redelivery`).
+See also: `commands.pops` contains the rules of each command, `pop.selection` selects the messages
+for a pop, and `pop.redelivery` handles the messages that are due.
+
 **Source**: RocketMQ's `PopMessageProcessor.java`, `PopCheckPoint.java` and
-`ConsumerOrderInfoManager.java`, which keep the same in messages of an internal topic.
+`ConsumerOrderInfoManager.java`. RocketMQ stores this state as messages in an internal topic.
 """
 
 import heapq
@@ -46,21 +49,28 @@ from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.replies import Reason
 
 IN_FLIGHT_MAX: Final = 10_000
-"""Messages of one queue, for one group; RocketMQ's `popInflightMessageThreshold`."""
+"""The maximum number of in-flight messages per queue and group. This corresponds to RocketMQ's
+`popInflightMessageThreshold`.
+"""
 
 CHECKPOINTS_MAX: Final = 100_000
-"""Of all groups together. Both decide replies, so raising one is an upgrade."""
+"""The maximum number of checkpoints across all groups. This limit and `IN_FLIGHT_MAX` affect the
+results of commands, so raising either requires a coordinated upgrade.
+"""
 
 MESSAGES_MAX: Final = 63
-"""Of one checkpoint: its bits fit a signed number of 64. RocketMQ's pops take 32 at most."""
+"""The maximum number of messages in a checkpoint, so that its bit mask fits in a signed 64-bit
+integer. A pop in RocketMQ returns at most 32 messages.
+"""
 
-STALE_MAX: Final = 64  # a heap is rebuilt with more stale entries than this and the live ones
+# A heap is rebuilt when its stale entries outnumber its live entries by more than this.
+STALE_MAX: Final = 64
 
 PopKey = tuple[str, str, int]
 """(group, topic, queue id)."""
 
 Handle = tuple[int, int]
-"""(first offset of the checkpoint, stamp of the pop in ms)."""
+"""(first offset of the checkpoint, pop timestamp in ms)."""
 
 Suspension = tuple[str, str, int, int, int]
 """(group, topic, queue id, offset, stamp of the handle) of a suspended message."""
@@ -70,7 +80,7 @@ Run = tuple[int, int]
 
 
 def runs_of(offsets: Iterable[int]) -> tuple[Run, ...]:
-    """Ascending offsets as runs: 3, 4, 5, 9 as (3, 3), (9, 1)."""
+    """Run-length encode ascending offsets. For example, 3, 4, 5, 9 becomes (3, 3), (9, 1)."""
     runs: list[Run] = []
     for offset in offsets:
         if runs and sum(runs[-1]) == offset:
@@ -81,7 +91,7 @@ def runs_of(offsets: Iterable[int]) -> tuple[Run, ...]:
 
 
 def offsets_of(runs: Sequence[Run]) -> Sequence[int]:
-    """The inverse."""
+    """Expand runs into their offsets. This is the inverse of `runs_of`."""
     if len(runs) == 1:
         first, count = runs[0]
         return range(first, first + count)
@@ -89,48 +99,52 @@ def offsets_of(runs: Sequence[Run]) -> Sequence[int]:
 
 
 def count_of(runs: Sequence[Run]) -> int:
-    """How many offsets they are."""
+    """Return the total number of offsets in the runs."""
     return sum(count for _first, count in runs)
 
 
 @frozen(kw_only=True)
 class Claim:
-    """What a pop takes of one queue."""
+    """The messages that a pop claims from one queue."""
 
     topic: str
     queue_id: int
     first_offset: int
-    """Where the group stands."""
+    """The group's position in the queue before the pop."""
     next_offset: int
-    """Where it stands afterwards: messages between the two that are not taken are skipped."""
+    """The group's position after the pop. Unclaimed messages before it are skipped."""
     runs: tuple[Run, ...]
-    """The offsets that are taken, ascending; if empty, the group only skips messages."""
+    """The claimed offsets in ascending order. If there are none, the group only skips messages."""
 
 
 @define
 class Checkpoint:
-    """The messages of one pop of one queue."""
+    """The messages that one pop received from one queue."""
 
     offsets: Sequence[int]
     pending: int
     """Bit *i* is set while `offsets[i]` is in flight."""
     until_ms: int
     changed: bool = field(default=False, eq=False, kw_only=True)
-    """Whether the consumer has set a new time. For the clock of tests; not in snapshots."""
+    """Whether the consumer changed the invisible time. Only the test clock reads this field, and it
+    is not stored in snapshots.
+    """
     suspended: bool = field(default=False, kw_only=True)
-    """Whether the consumer returned the message without attempting it."""
+    """Whether the consumer returned the message without attempting to process it."""
 
     @property
     def lowest(self) -> int:
-        """The first offset in flight."""
+        """The lowest offset that is still in flight."""
         return self.offsets[(self.pending & -self.pending).bit_length() - 1]
 
     def in_flight(self) -> tuple[int, ...]:
-        """The offsets in flight, ascending."""
-        return tuple(o for number, o in enumerate(self.offsets) if self.pending >> number & 1)
+        """Return the in-flight offsets in ascending order."""
+        return tuple(
+            offset for number, offset in enumerate(self.offsets) if self.pending >> number & 1
+        )
 
     def bit(self, offset: int) -> int:
-        """The bit of an offset that is in flight; 0 if it is not."""
+        """Return the bit for an offset if it is in flight, and 0 otherwise."""
         try:
             return self.pending & 1 << self.offsets.index(offset)
         except ValueError:
@@ -139,35 +153,37 @@ class Checkpoint:
 
 @define
 class Held:
-    """A message that is consumed in order."""
+    """An in-flight message that is consumed in order."""
 
     pop_ms: int
     until_ms: int
     count: int
-    """How many attempts failed before this pop."""
+    """The number of attempts that failed before this pop."""
     changed: bool = field(default=False, eq=False, kw_only=True)
-    """As of a `Checkpoint`."""
+    """Whether the consumer changed the invisible time, as in `Checkpoint.changed`."""
     suspended: bool = field(default=False, kw_only=True)
-    """Whether it was not attempted: the consumer said so, or the latest pop did not include it."""
+    """Whether the message was not attempted, either because the consumer suspended it or because
+    the latest pop did not include it.
+    """
 
 
 @define
 class Order:
-    """The messages of a queue that are consumed in order and not acknowledged."""
+    """The unacknowledged messages of a queue that is consumed in order."""
 
     attempt_id: str = ""
-    """A pop with the same id is a retry: its client did not get the answer."""
+    """The id of the latest pop. A pop with the same id is a retry after a lost response."""
     held: dict[int, Held] = field(factory=dict)
-    """By offset, ascending."""
+    """The messages, keyed by offset in ascending order."""
 
     def blocked_until_ms(self) -> int:
-        """When the queue may be popped again, if nothing is acknowledged; 0 if at any time."""
+        """Return the time until which unacknowledged messages block the queue, or 0."""
         return max((held.until_ms for held in self.held.values()), default=0)
 
     def count_failure(self) -> None:
-        """Count an attempt for the message at which the consumer stopped.
+        """Count a failed attempt for the message at which the consumer stopped.
 
-        All messages are then suspended until they are popped again.
+        All messages are then marked as suspended until they are popped again.
         """
         first = next(iter(self.held.values()))
         first.count += not first.suspended
@@ -177,7 +193,7 @@ class Order:
 
 @define
 class PopQueue:
-    """One queue of which one group has something in flight."""
+    """The in-flight messages of one consumer group in one queue."""
 
     next_offset: int
     """The offset of the group's next pop."""
@@ -186,27 +202,27 @@ class PopQueue:
     in_flight: int = 0
     _by_lowest: list[tuple[int, Handle]] = field(factory=list, eq=False)
     _by_time: list[tuple[int, Handle]] = field(factory=list, eq=False)
-    # Both heaps are derived from the checkpoints, and may hold stale entries.
+    # Both heaps are derived from the checkpoints, and may contain stale entries.
 
     @property
     def progress(self) -> int:
-        """The first offset that is in flight."""
+        """The first offset that is in flight, or `next_offset` if there is none."""
         lowest = next(iter(self.order.held), self.next_offset)
         heap = self._by_lowest
         while heap:
-            known, handle = heap[0]
+            recorded, handle = heap[0]
             checkpoint = self.checkpoints.get(handle)
             if checkpoint is None:
                 heapq.heappop(heap)
-            elif checkpoint.lowest != known:
+            elif checkpoint.lowest != recorded:
                 heapq.heapreplace(heap, (checkpoint.lowest, handle))
             else:
-                return min(lowest, known)
+                return min(lowest, recorded)
         return lowest
 
     @property
     def due_ms(self) -> int | None:
-        """When the first checkpoint is due; None if there is none."""
+        """The earliest due time of any checkpoint, or None if there are no checkpoints."""
         heap = self._by_time
         while heap:
             until_ms, handle = heap[0]
@@ -217,39 +233,40 @@ class PopQueue:
         return None
 
     def needed_from(self, now_ms: int) -> int | None:
-        """The first offset that the log must keep: in flight, or to be redelivered.
+        """Return the first offset that the log must retain for this queue, or None.
 
-        None if there is none. Messages popped in order whose time is over do not count: they are
-        not copied, but stay in the queue for as long as the log keeps them.
+        The log must retain messages that are in flight or awaiting redelivery. Expired messages of
+        ordered pops are excluded. They are not copied to a retry topic, and stay in the queue only
+        until retention deletes them.
         """
         kept = (offset for offset, held in self.order.held.items() if held.until_ms > now_ms)
-        found = [*islice(kept, 1)]
+        candidates = [*islice(kept, 1)]
         if self.checkpoints:
-            _progress = self.progress  # brings the heap up to date
-            found.append(self._by_lowest[0][0])
-        return min(found, default=None)
+            _progress = self.progress  # Reading the property updates the heap.
+            candidates.append(self._by_lowest[0][0])
+        return min(candidates, default=None)
 
     def due(self, now_ms: int) -> Iterator[tuple[Handle, Checkpoint]]:
-        """The checkpoints that are due, by time."""
-        for until_ms, handle in sorted(each for each in self._by_time if each[0] <= now_ms):
+        """Yield the checkpoints that are due, earliest first."""
+        for until_ms, handle in sorted(entry for entry in self._by_time if entry[0] <= now_ms):
             checkpoint = self.checkpoints.get(handle)
             if checkpoint is not None and checkpoint.until_ms == until_ms:
                 yield handle, checkpoint
 
     def has(self, handle: Handle) -> bool:
-        """Whether anything is in flight by this handle."""
+        """Check whether any message is in flight under this handle."""
         return handle in self.checkpoints or any(
             held.pop_ms == handle[1] for held in self.order.held.values()
         )
 
     def offsets_in_flight(self, handle: Handle) -> Sequence[int]:
-        """The messages that are in flight by this handle."""
+        """Return the offsets of the messages that are in flight under this handle."""
         if handle in self.checkpoints:
             return self.checkpoints[handle].in_flight()
         return [offset for offset, held in self.order.held.items() if held.pop_ms == handle[1]]
 
     def expire(self, handle: Handle, stamped_ms: int) -> None:
-        """Make the messages in flight by this handle due."""
+        """Mark the messages that are in flight under this handle as due."""
         checkpoint = self.checkpoints.get(handle)
         if checkpoint is not None and checkpoint.until_ms > stamped_ms:
             checkpoint.until_ms = stamped_ms
@@ -259,20 +276,20 @@ class PopQueue:
                 held.until_ms = min(held.until_ms, stamped_ms)
 
     def add(self, handle: Handle, checkpoint: Checkpoint) -> None:
-        """Put the messages of a checkpoint in flight."""
+        """Add a checkpoint, which puts its messages in flight."""
         self.checkpoints[handle] = checkpoint
         self.in_flight += checkpoint.pending.bit_count()
         heapq.heappush(self._by_lowest, (checkpoint.lowest, handle))
         heapq.heappush(self._by_time, (checkpoint.until_ms, handle))
         limit = 2 * len(self.checkpoints) + STALE_MAX
         if len(self._by_time) > limit or len(self._by_lowest) > limit:
-            self._by_lowest = [(each.lowest, h) for h, each in self.checkpoints.items()]
-            self._by_time = [(each.until_ms, h) for h, each in self.checkpoints.items()]
+            self._by_lowest = [(cp.lowest, key) for key, cp in self.checkpoints.items()]
+            self._by_time = [(cp.until_ms, key) for key, cp in self.checkpoints.items()]
             heapq.heapify(self._by_lowest)
             heapq.heapify(self._by_time)
 
     def take(self, handle: Handle, offset: int) -> bool:
-        """Remove one message from a checkpoint; False if it is not in flight by this handle."""
+        """Remove a message from its checkpoint. Return False if the handle does not cover it."""
         checkpoint = self.checkpoints.get(handle)
         bit = checkpoint.bit(offset) if checkpoint is not None else 0
         if checkpoint is None or not bit:
@@ -290,24 +307,26 @@ class PopQueue:
 
 @define
 class Pops:
-    """What each group has in flight of each queue."""
+    """The in-flight messages of every consumer group and queue."""
 
     count: int = 0
-    """Checkpoints, and queues consumed in order. While it is 0, readers need not look further."""
+    """The number of checkpoints plus the number of queues that are consumed in order. Readers can
+    skip the table while this is 0.
+    """
     _queues: IndexedDict[PopKey, PopQueue] = field(factory=IndexedDict)
 
     def get(self, key: PopKey) -> PopQueue | None:
-        """The queue, or None if nothing of it is in flight for the group."""
+        """Return the state of a queue, or None if the group has no messages in flight from it."""
         return self._queues.get(key)
 
     def queues(self) -> Iterable[tuple[PopKey, PopQueue]]:
-        """All queues with messages in flight; not to be kept across an await."""
+        """Return all queues with messages in flight. Do not keep the result across an await."""
         return self._queues.items()
 
     def pop(
         self, key: PopKey, claim: Claim, *, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
-        """Take the messages of a valid claim. Returns a reason if none is taken."""
+        """Put the messages of a validated claim in flight, or return why it is declined."""
         queue = self._queues.get(key)
         count = count_of(claim.runs)
         if count and self.count >= CHECKPOINTS_MAX:
@@ -337,14 +356,15 @@ class Pops:
         attempt_id: str,
         exact_attempts: bool,
     ) -> Reason | tuple[int, ...]:
-        """The same, in order. Returns how many attempts of each message have failed.
+        """Pop messages in order, and return the number of failed attempts for each message.
 
-        Without `exact_attempts` (below feature level 3), every earlier pop of a message counts.
+        If the claim is declined, return the reason. If `exact_attempts` is false (below feature
+        level 3), every earlier pop of a message counts as an attempt.
         """
         queue = self._queues.get(key)
         offsets = offsets_of(claim.runs)
         if queue is not None and queue.checkpoints:
-            return Reason.OUTDATED  # messages of it are in flight out of order
+            return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
         if not offsets:
             return ()
         if self.count >= CHECKPOINTS_MAX:
@@ -354,26 +374,26 @@ class Pops:
             self.count += 1
         held = queue.order.held
         if held:
-            again = bool(attempt_id) and attempt_id == queue.order.attempt_id
-            if not again and not self._may_take_over(queue, offsets, stamped_ms):
+            is_retry = bool(attempt_id) and attempt_id == queue.order.attempt_id
+            if not is_retry and not self._may_take_over(queue, offsets, stamped_ms):
                 return Reason.OUTDATED
             if not held.keys() >= set(offsets):
                 return Reason.OUTDATED
-            if exact_attempts and not again:
+            if exact_attempts and not is_retry:
                 queue.order.count_failure()
-            added = not exact_attempts and not again
+            added = not exact_attempts and not is_retry
             counts = tuple(held[offset].count + added for offset in offsets)
         else:
             queue.next_offset = claim.next_offset
             queue.in_flight = len(offsets)
             counts = (0,) * len(offsets)
         queue.order.attempt_id = attempt_id
-        for offset, before in zip(offsets, counts, strict=True):
-            held[offset] = Held(stamped_ms, stamped_ms + invisible_ms, before)
+        for offset, failures in zip(offsets, counts, strict=True):
+            held[offset] = Held(stamped_ms, stamped_ms + invisible_ms, failures)
         return counts
 
     def ack(self, key: PopKey, handle: Handle, offset: int) -> bool:
-        """Acknowledge a message; False if it is not in flight by this handle."""
+        """Acknowledge a message. Return False if it is not in flight under this handle."""
         queue = self._queues.get(key)
         if queue is None:
             return False
@@ -397,9 +417,10 @@ class Pops:
         invisible_ms: int,
         suspended: bool = False,
     ) -> Reason | int:
-        """Give a message in flight a new invisible time, counted from `stamped_ms`.
+        """Give an in-flight message a new invisible time, measured from `stamped_ms`.
 
-        Returns the stamp of its new handle, whose first offset is the message's own.
+        Return the timestamp of the new handle, or the reason for the failure. The first offset of
+        the new handle is the offset of the message.
         """
         queue = self._queues.get(key)
         held = queue.order.held.get(offset) if queue is not None else None
@@ -414,21 +435,23 @@ class Pops:
         if splits and self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
         queue.take(handle, offset)
-        pop_ms = max(stamped_ms, handle[1] + 1)  # the clock of a new leader may be behind
-        own = Checkpoint((offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended)
-        queue.add((offset, pop_ms), own)
+        pop_ms = max(stamped_ms, handle[1] + 1)  # The clock of a new leader may be behind.
+        separate = Checkpoint(
+            (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
+        )
+        queue.add((offset, pop_ms), separate)
         self.count += splits
         return pop_ms
 
     def redelivered(self, key: PopKey, handle: Handle) -> None:
-        """Remove a checkpoint whose messages were stored again."""
+        """Remove a checkpoint whose messages have been stored for redelivery."""
         self._queues[key].drop(handle)
         self.count -= 1
 
     def complete(self, key: PopKey) -> int | None:
-        """Finish a change of a queue: forget it if nothing is in flight any more.
+        """Complete a change to a queue, and remove the queue if it has no messages in flight.
 
-        Returns the group's progress, or None if the table does not have the queue.
+        Return the group's progress, or None if the queue is not in the table.
         """
         queue = self._queues.get(key)
         if queue is None:
@@ -438,15 +461,16 @@ class Pops:
         return queue.progress
 
     def drop(self, key: PopKey) -> None:
-        """End the flight of all messages of a queue: their handles have no effect any more."""
+        """Remove all in-flight messages of a queue, which invalidates their handles."""
         queue = self._queues.pop(key, None)
         if queue is not None:
             self.count -= len(queue.checkpoints) + bool(queue.order.held)
 
     def trim(self, starts: Mapping[tuple[str, int], int]) -> tuple[PopKey, ...]:
-        """Remove messages before these first offsets, which the log has deleted.
+        """Remove the messages that were trimmed. `starts` has the new first offset of each queue.
 
-        Returns the queues that changed; the caller calls `complete` for each.
+        Return the keys of the queues that changed. The caller must call `complete` for each of
+        them.
         """
         changed = [
             (key, queue)
@@ -456,11 +480,11 @@ class Pops:
         for key, queue in changed:
             first = starts[key[1:]]
             self.count -= len(queue.checkpoints) + bool(queue.order.held)
-            for handle, each in list(queue.checkpoints.items()):
-                for offset in each.in_flight():
+            for handle, checkpoint in list(queue.checkpoints.items()):
+                for offset in checkpoint.in_flight():
                     if offset < first:
                         queue.take(handle, offset)
-            for offset in [each for each in queue.order.held if each < first]:
+            for offset in [offset for offset in queue.order.held if offset < first]:
                 del queue.order.held[offset]
                 queue.in_flight -= 1
             queue.next_offset = max(queue.next_offset, first)
@@ -468,24 +492,29 @@ class Pops:
         return tuple(key for key, _queue in changed)
 
     def drop_topic(self, topic: str) -> None:
-        """Remove a deleted topic from every group."""
+        """Remove the in-flight messages of a deleted topic from every group."""
         for key in self._queues.keys_with(1, topic):
             self.drop(key)
 
     def drop_group(self, group: str) -> None:
-        """Remove a deleted group."""
+        """Remove the in-flight messages of a deleted group."""
         for key in self._queues.keys_with(0, group):
             self.drop(key)
 
     def state(self) -> Primitives:
-        """All rows as primitives, sorted: queues with their checkpoints and ordered messages."""
+        """Return one row of primitives per queue, with its checkpoints and ordered messages."""
         return [
             [
                 *key,
                 queue.next_offset,
                 [
-                    [*handle, each.until_ms, each.pending, [list(r) for r in runs_of(each.offsets)]]
-                    for handle, each in sorted(queue.checkpoints.items(), key=_handle)
+                    [
+                        *handle,
+                        checkpoint.until_ms,
+                        checkpoint.pending,
+                        [list(run) for run in runs_of(checkpoint.offsets)],
+                    ]
+                    for handle, checkpoint in sorted(queue.checkpoints.items(), key=_handle)
                 ],
                 queue.order.attempt_id,
                 [
@@ -497,7 +526,7 @@ class Pops:
         ]
 
     def suspensions(self) -> list[Suspension]:
-        """The messages that are suspended, sorted."""
+        """Return the suspended messages in sorted order."""
         rows: list[Suspension] = []
         for key, queue in self._queues.items():
             rows += [
@@ -520,7 +549,7 @@ class Pops:
     def _take_over(
         self, key: PopKey, queue: PopQueue, claim: Claim, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
-        """Let an unordered pop take messages that were popped in order and are due."""
+        """Let an unordered pop take over messages that were popped in order and are due."""
         offsets = offsets_of(claim.runs)
         held = queue.order.held
         if not offsets or not held.keys() >= set(offsets):

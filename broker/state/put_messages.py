@@ -1,4 +1,4 @@
-"""`PutMessages`: the command that stores messages, with a layout that one join builds.
+"""Defines `PutMessages`, the command that stores messages. Its payload is built with a single join.
 
     offset  size  field                                    integers are big-endian
     0       1     tag (1)
@@ -7,12 +7,13 @@
     10      2     number of queues q
     12      4     number of messages m
     16      ...   q times: queue id i32, topic length u8, topic UTF-8
-    ...     14 m  m times: number of its queue in the table u16, record size u32, tags code i64
-    ...     ...   the records, as RocketMQ stores them, with blank offset fields
+    ...     14 m  m times: index into the queue table u16, record size u32, tag code i64
+    ...     ...   the records in RocketMQ's storage format, with blank offset fields
 
-Invariants: the records stay here: their log position is the *physical offset* that clients see. So
-the layout is never rewritten, and nothing follows the records. A queue is in the table once,
-however many messages it gets. Neither encoding nor decoding looks into a record.
+Invariants: The records stay in this entry, and their log position is the *physical offset* that
+clients see. The layout is therefore never rewritten, and nothing follows the records. Each queue
+appears in the table once, regardless of how many messages it receives. Neither the encoder nor the
+decoder inspects the records.
 """
 
 import struct
@@ -36,30 +37,30 @@ assert QUEUE.size == 5
 MESSAGE = struct.Struct(">HIq")
 assert MESSAGE.size == 14
 
-QUEUES_MAX: Final = 65_535  # the u16 a message names its queue by
+QUEUES_MAX: Final = 65_535  # A message refers to its queue with a u16 index.
 MESSAGES_MAX: Final = 65_536
-"""Bounds the memory that applying takes; proposals reach their limit of bytes first."""
+"""Bounds the memory needed to apply the command. Proposals reach their byte limit first."""
 
 Message = tuple[str, int, int, bytes]
-"""(topic, queue id, tags code, record): a plain tuple, because there is one per message."""
+"""(topic, queue id, tag code, record). It is a plain tuple for speed, as each message needs one."""
 
 
 class PutMessages(Struct, frozen=True, kw_only=True):
-    """Messages to be stored, decoded as far as assigning their offsets needs."""
+    """The messages to store, decoded only as far as is necessary to assign their offsets."""
 
     stamped_ms: int
     queues: tuple[tuple[str, int], ...]
     table: memoryview
-    """One `MESSAGE` per message."""
+    """One `MESSAGE` struct per message."""
     records_at: int
-    """Where in the payload the first record begins."""
+    """The offset of the first record within the payload."""
     payload_bytes: int
 
 
 def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
-    """The payload for these messages.
+    """Encode the payload of a `PutMessages` command.
 
-    Messages of one queue get offsets in this order.
+    Messages for the same queue receive their offsets in the order given.
     """
     if native.compiled and (payload := native.compiled.encode_put_messages(stamped_ms, messages)):
         return payload
@@ -83,10 +84,12 @@ def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
 
 
 def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
-    """The command of a payload; applying it checks that the records fill the payload exactly.
+    """Decode the payload of a `PutMessages` command.
 
-    **Raises** `UnknownCommand` for another version, `MalformedCommand` for anything that
-    `encode_put_messages` does not write.
+    Whether the records fill the payload exactly is checked later, when the command is applied.
+
+    **Raises** `UnknownCommand` if the version is unknown, and `MalformedCommand` if
+    `encode_put_messages` could not have produced the payload.
     """
     view = memoryview(payload)
     try:
@@ -94,26 +97,29 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
         assert tag == TAG
         if version != VERSION:
             raise UnknownCommand(tag, version)
-        at = HEAD.size
+        offset = HEAD.size
         queues = []
         for _ in range(queue_count):
-            queue_id, length = QUEUE.unpack_from(view, at)
-            at += QUEUE.size
-            # If the payload ends within a name, `records_at` lies behind its end, which is checked
+            queue_id, length = QUEUE.unpack_from(view, offset)
+            offset += QUEUE.size
+            # If the payload ends inside a name, `records_at` is past its end, which is detected
             # below.
-            queues.append((str(view[at : at + length], "utf-8"), queue_id))
-            at += length
+            queues.append((str(view[offset : offset + length], "utf-8"), queue_id))
+            offset += length
     except (struct.error, UnicodeDecodeError) as error:
         raise MalformedCommand(f"PutMessages: {error}") from error
-    records_at = at + message_count * MESSAGE.size
+    records_at = offset + message_count * MESSAGE.size
     if message_count > MESSAGES_MAX or records_at > len(view):
-        raise MalformedCommand(f"{message_count} messages do not fit {len(view)} bytes")
+        raise MalformedCommand(
+            f"{message_count} messages exceed the limit or do not fit in a payload of "
+            f"{len(view)} bytes"
+        )
     if len(set(queues)) != len(queues):
-        raise MalformedCommand("a queue is in the table twice")
+        raise MalformedCommand("a queue appears twice in the queue table")
     return PutMessages(
         stamped_ms=stamped_ms,
         queues=tuple(queues),
-        table=view[at:records_at],
+        table=view[offset:records_at],
         records_at=records_at,
         payload_bytes=len(view),
     )

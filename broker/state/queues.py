@@ -1,9 +1,9 @@
-"""How far each queue reaches, and the assignment of offsets to messages.
+"""Tracks the offset range of each queue, and assigns offsets to messages.
 
-Invariants: offsets of a queue are dense, and start at 0 or where the queue of a deleted topic of
-the same name ended (`deletions`). A queue is in the table from its first message on, so unused
-queues cost nothing. The log positions of messages are not kept here: the effect `IndexMessages`
-hands them to the consume queues.
+Invariants: The offsets of a queue are consecutive. They start at 0, or where the queue ended in a
+deleted topic with the same name (see `deletions`). A queue is added to the table with its first
+message, so unused queues cost nothing. The log positions of messages are not stored here. The
+`IndexMessages` effect passes them to the consume queues.
 """
 
 import struct
@@ -23,17 +23,17 @@ from dledger_py.ledger.machine import Applied
 
 @define
 class QueueRange:
-    """One queue: it holds the offsets `min_offset` <= offset < `next_offset`."""
+    """The offsets of one queue, which satisfy `min_offset` <= offset < `next_offset`."""
 
     min_offset: int = 0
     next_offset: int = 0
     last_stored_ms: int = 0
-    """The stamp of the newest message; 0 if there never was one."""
+    """The timestamp of the newest message, or 0 if the queue never had a message."""
 
 
 @frozen(kw_only=True)
 class QueueTotals:
-    """The messages and bytes stored since the log's beginning."""
+    """The number of messages and bytes stored since the log was created."""
 
     messages: int
     bytes: int
@@ -44,44 +44,47 @@ _NEVER_WRITTEN = QueueRange()
 
 @define
 class Queues:
-    """The first and next offset of every queue."""
+    """The offset range of every queue."""
 
     messages_total: int = 0
     bytes_total: int = 0
     by_topic: dict[str, dict[int, QueueRange]] = field(factory=dict)
 
     def min_offset(self, topic: str, queue_id: int) -> int:
-        """The first offset that can be read; 0 for a queue without messages."""
+        """Return the first offset that can be read, or 0 if the queue never had a message."""
         return self._get(topic, queue_id).min_offset
 
     def next_offset(self, topic: str, queue_id: int) -> int:
-        """The offset the next message gets: RocketMQ's *max offset*. 0 if there was no message."""
+        """Return the offset of the next message, which RocketMQ calls the *max offset*.
+
+        Return 0 if the queue never had a message.
+        """
         return self._get(topic, queue_id).next_offset
 
     def last_stored_ms(self, topic: str, queue_id: int) -> int:
-        """When the newest message was stamped; 0 if there is none."""
+        """Return the timestamp of the newest message, or 0 if there is none."""
         return self._get(topic, queue_id).last_stored_ms
 
     def all(self) -> tuple[tuple[str, int], ...]:
-        """Every (topic, queue id) that ever got a message, sorted."""
+        """Return the (topic, queue id) of every queue that ever received a message, sorted."""
         return tuple(
-            (topic, each) for topic in sorted(self.by_topic) for each in self.written(topic)
+            (topic, queue_id) for topic in sorted(self.by_topic) for queue_id in self.written(topic)
         )
 
     def written(self, topic: str) -> tuple[int, ...]:
-        """The queues of a topic that ever got a message, sorted."""
+        """Return the sorted ids of the topic's queues that ever received a message."""
         return tuple(sorted(self.by_topic.get(topic, ())))
 
     def totals(self) -> QueueTotals:
-        """The totals, for statistics."""
+        """Return the totals for statistics."""
         return QueueTotals(messages=self.messages_total, bytes=self.bytes_total)
 
     def state(self) -> Primitives:
-        """The totals and all rows."""
+        """Return the totals and all rows as primitives."""
         return [self.messages_total, self.bytes_total, self.rows()]
 
     def rows(self) -> list[Primitives]:
-        """(topic, queue id, min offset, next offset, last stored ms), sorted."""
+        """Return sorted rows of (topic, queue id, min offset, next offset, last store time)."""
         return [
             (topic, queue_id, queue.min_offset, queue.next_offset, queue.last_stored_ms)
             for topic in sorted(self.by_topic)
@@ -93,12 +96,12 @@ class Queues:
         self.by_topic.setdefault(topic, {})[queue_id] = queue
 
     def begin_at(self, offsets: Mapping[tuple[str, int], int]) -> None:
-        """Let these queues, which have no messages yet, begin at these offsets."""
+        """Set the initial offsets of queues that have no messages yet."""
         for (topic, queue_id), offset in offsets.items():
             self.restore(topic, queue_id, QueueRange(min_offset=offset, next_offset=offset))
 
     def ends(self, topic: str) -> dict[int, int]:
-        """Queue id → next offset, of the queues of a topic that ever got a message."""
+        """Return the next offset of each of the topic's queues that ever had a message, by id."""
         return {number: queue.next_offset for number, queue in self.by_topic.get(topic, {}).items()}
 
     def drop(self, topic: str) -> None:
@@ -106,7 +109,7 @@ class Queues:
         self.by_topic.pop(topic, None)
 
     def trim(self, starts: Iterable[tuple[str, int, int]]) -> tuple[tuple[str, int, int], ...]:
-        """Let queues begin at these offsets. Returns those that begin later than before."""
+        """Raise the first offsets of queues, and return the first offsets that changed."""
         moved = []
         for topic, queue_id, first in starts:
             queue = self.by_topic.get(topic, {}).get(queue_id)
@@ -116,31 +119,38 @@ class Queues:
         return tuple(moved)
 
     def put(self, command: PutMessages, topics: Topics, position: int) -> Applied:
-        """Give each message the next offset of its queue; `position` is the log's, of the payload.
+        """Assign each message the next offset of its queue.
 
-        Each message for a queue that does not exist gets a `Reason`, and is not stored.
+        `position` is the log position of the payload. A message for a queue that does not exist is
+        not stored, and its reply is a `Reason`.
 
-        **Raises** `MalformedCommand`, before anything changed, if the sizes do not add up.
+        **Raises** `MalformedCommand`, before changing any state, if the record sizes do not match
+        the size of the payload.
         """
-        targets = [self._target(topics.get(name), name, each) for name, each in command.queues]
-        firsts = [each.next_offset if isinstance(each, QueueRange) else each for each in targets]
+        targets = [
+            self._target(topics.get(name), name, queue_id) for name, queue_id in command.queues
+        ]
+        first_offsets = [
+            target.next_offset if isinstance(target, QueueRange) else target for target in targets
+        ]
         start = position + command.records_at
-        replies, units, stored_bytes, at = _assign_offsets(command.table, firsts, start)
-        if at != position + command.payload_bytes:
+        replies, units, stored_bytes, end = _assign_offsets(command.table, first_offsets, start)
+        if end != position + command.payload_bytes:
             raise MalformedCommand(
-                f"records end at byte {at - position} of a payload of {command.payload_bytes}"
+                f"the records end at byte {end - position}, but the payload has "
+                f"{command.payload_bytes} bytes"
             )
         effects: list[Effect] = []
         stamped_ms = command.stamped_ms
-        for number, of_queue in enumerate(units):
-            if of_queue:
+        for number, queue_units in enumerate(units):
+            if queue_units:
                 target = targets[number]
                 assert isinstance(target, QueueRange)
                 topic, queue_id = command.queues[number]
                 if not target.next_offset:
                     self.by_topic.setdefault(topic, {})[queue_id] = target
-                effects.append(IndexMessages(topic, queue_id, target.next_offset, of_queue))
-                count = len(of_queue) // UNIT.size
+                effects.append(IndexMessages(topic, queue_id, target.next_offset, queue_units))
+                count = len(queue_units) // UNIT.size
                 target.next_offset += count
                 target.last_stored_ms = stamped_ms
                 self.messages_total += count
@@ -163,8 +173,11 @@ class Queues:
 def _assign_offsets(
     table: memoryview, first_offsets: list[int | Reason], position: int
 ) -> tuple[list[MessageReply], list[bytes], int, int]:
-    """The reply to each message, the units of each queue, the bytes stored, and the position behind
-    the records. A queue that takes no messages has a reason in place of its first offset."""
+    """Return (reply per message, units per queue, bytes stored, position after the records).
+
+    For a queue that cannot accept messages, `first_offsets` contains a `Reason` instead of an
+    offset.
+    """
     offsets = first_offsets.copy()
     units = [bytearray() for _ in offsets]
     replies: list[MessageReply] = []
@@ -182,7 +195,9 @@ def _assign_offsets(
                 replies.append(offset)
             position += size
     except IndexError:
-        raise MalformedCommand("a message names a queue that is not in the table") from None
+        raise MalformedCommand(
+            "a message refers to a queue that is not in the queue table"
+        ) from None
     except struct.error:
-        raise MalformedCommand(f"a record of {size} bytes") from None
-    return replies, [bytes(each) for each in units], stored_bytes, position
+        raise MalformedCommand(f"a record has an invalid size of {size} bytes") from None
+    return replies, [bytes(queue_units) for queue_units in units], stored_bytes, position

@@ -1,12 +1,13 @@
-"""Recalled messages whose delivery time has not come.
+"""A compact table of recalled messages whose delivery time has not been reached.
 
-A recall is stored as a hash of 64 bits of topic, unique id and time, so that producers may recall
-most of the messages they send. Two recalls of one minute have the same hash once in 10^19 pairs.
+A recall is stored as a 64-bit hash of the topic, the unique id and the delivery time. This is small
+enough that producers can recall most of the messages that they send. The probability that two
+recalls for the same minute collide is about 1 in 10^19.
 
-Invariants: equal recalls give an equal table. The recalls of a minute are removed an hour after
-messages of a later minute were delivered.
+Invariants: The same recalls always produce the same table. The recalls for a minute are removed
+once delivery has progressed an hour past that minute.
 
-See also: when a recall is accepted, and how it stops a delivery (`moves`).
+See also: `moves` decides whether a recall is accepted, and prevents the delivery.
 """
 
 from array import array
@@ -21,39 +22,42 @@ from dledger_py.broker.state.cbor import Primitives
 MINUTE_MS: Final = 60_000
 
 KEPT_MS: Final = 3_600_000
-"""How long a recall is kept after messages of its time were delivered. It covers the difference
-between the clocks of two leaders in a row."""
+"""How long a recall is kept after the messages for its delivery time were delivered. This covers
+the clock difference between two successive leaders.
+"""
 
 RECALLS_MAX: Final = 4_000_000
-"""Kept at once, in 32 MB: 500 a second for two hours. This limit and the next decide replies, so
-raising one is a new feature level."""
+"""The maximum number of stored recalls. They use 32 MB, and correspond to 500 recalls per second
+for two hours. This limit and `MINUTES_MAX` affect the results of commands, so raising either
+requires a new feature level.
+"""
 
 MINUTES_MAX: Final = 100_000
-"""Different minutes with recalls: ten weeks without a gap."""
+"""The maximum number of distinct minutes with recalls, which is about ten consecutive weeks."""
 
-PART_MAX: Final = 20_000  # recalls of one section of a snapshot: some 180 KB
+PART_MAX: Final = 20_000  # A snapshot section with this many recalls is about 180 KB.
 
 Row = tuple[int, int, Sequence[int]]
-"""(minute, number of its latest recall, recalls)."""
+"""(minute, sequence number of its latest recall, hashes of its recalls)."""
 
 
 @define
 class Minute:
-    """The recalls of messages for one minute."""
+    """The recalls of the messages that are scheduled for one minute."""
 
     latest: int = 0
-    """The number of the latest; recalls are numbered in the order of the log."""
+    """The sequence number of the latest recall. Recalls are numbered in log order."""
     keys: "array[int]" = field(factory=lambda: array("q"))
 
 
 @define
 class Recalls:
-    """Recalls by the minute of their delivery time."""
+    """The recalls, grouped by the minute of their delivery time."""
 
     count: int = 0
     _minutes: dict[int, Minute] = field(factory=dict)
-    _asked: tuple[int, set[int]] = field(default=(-1, set()), eq=False)
-    """The recalls of the minute that was searched last, as a set: a cache."""
+    _cached: tuple[int, set[int]] = field(default=(-1, set()), eq=False)
+    """A cache of the most recently searched minute, with its recalls as a set."""
 
     def __contains__(self, message: tuple[str, str, int]) -> bool:
         number = message[2] // MINUTE_MS
@@ -61,49 +65,55 @@ class Recalls:
         return minute is not None and key_of(*message) in self._keys(number, minute)
 
     def latest_between(self, soonest_ms: int, latest_ms: int) -> int:
-        """The number of the latest recall for these minutes; 0 if there is none."""
+        """Return the sequence number of the latest recall in this time range, or 0 if none."""
         first, last = soonest_ms // MINUTE_MS, latest_ms // MINUTE_MS
         if last - first < len(self._minutes):
-            found = (self._minutes.get(number) for number in range(first, last + 1))
-            return max((minute.latest for minute in found if minute is not None), default=0)
+            minutes = (self._minutes.get(number) for number in range(first, last + 1))
+            return max((minute.latest for minute in minutes if minute is not None), default=0)
         return max(
-            (each.latest for number, each in self._minutes.items() if first <= number <= last),
+            (minute.latest for number, minute in self._minutes.items() if first <= number <= last),
             default=0,
         )
 
     def add(self, topic: str, unique_id: str, deliver_ms: int, number: int) -> str | None:
-        """Add a recall. Returns an error if the table is full."""
-        at = deliver_ms // MINUTE_MS
-        minute = self._minutes.get(at)
+        """Add a recall. Return an error message if the table is full."""
+        minute_number = deliver_ms // MINUTE_MS
+        minute = self._minutes.get(minute_number)
         key = key_of(topic, unique_id, deliver_ms)
         if minute is None:
             if len(self._minutes) >= MINUTES_MAX:
-                return f"only messages for {MINUTES_MAX} different minutes can be recalled at once"
+                return (
+                    f"recalls can be stored for at most {MINUTES_MAX} different delivery minutes "
+                    "at a time"
+                )
             minute = Minute()
-        keys = self._keys(at, minute)
+        keys = self._keys(minute_number, minute)
         if key not in keys:
             if self.count >= RECALLS_MAX:
-                return f"only {RECALLS_MAX} recalls are kept at once"
+                return f"at most {RECALLS_MAX} recalls can be stored at a time"
             keys.add(key)
             minute.keys.append(key)
             self.count += 1
         minute.latest = number
-        self._minutes[at] = minute
+        self._minutes[minute_number] = minute
         return None
 
     def forget(self, moved_ms: int) -> None:
-        """Remove recalls that are no longer needed, since messages for this time were delivered."""
-        over = (moved_ms - KEPT_MS) // MINUTE_MS
-        for number in [each for each in self._minutes if each < over]:
+        """Remove the recalls that are obsolete because delivery has reached `moved_ms`."""
+        cutoff = (moved_ms - KEPT_MS) // MINUTE_MS
+        for number in [minute for minute in self._minutes if minute < cutoff]:
             self.count -= len(self._minutes.pop(number).keys)
-            self._asked = -1, set()
+            self._cached = -1, set()
 
     def rows(self) -> list[Row]:
-        """A copy, sorted by minute; it takes 8 bytes for each recall."""
-        return [(at, each.latest, each.keys[:]) for at, each in sorted(self._minutes.items())]
+        """Return a copy of the table, sorted by minute. The copy uses 8 bytes per recall."""
+        return [
+            (number, minute.latest, minute.keys[:])
+            for number, minute in sorted(self._minutes.items())
+        ]
 
     def state(self) -> Primitives:
-        """All rows as primitives, sorted."""
+        """Return all rows as sorted primitives."""
         return [*map(plain_row, self.rows())]
 
     def restore(self, number: int, latest: int, keys: Sequence[int]) -> None:
@@ -112,25 +122,25 @@ class Recalls:
         self.count += len(keys)
 
     def _keys(self, number: int, minute: Minute) -> set[int]:
-        if self._asked[0] != number or len(self._asked[1]) != len(minute.keys):
-            self._asked = number, set(minute.keys)
-        return self._asked[1]
+        if self._cached[0] != number or len(self._cached[1]) != len(minute.keys):
+            self._cached = number, set(minute.keys)
+        return self._cached[1]
 
 
 def key_of(topic: str, unique_id: str, deliver_ms: int) -> int:
-    """The hash of a recall."""
+    """Return the hash that identifies a recall."""
     text = f"{topic}\0{unique_id}\0{deliver_ms}".encode(errors="surrogatepass")
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "big", signed=True)
 
 
 def plain_row(row: Row) -> Primitives:
-    """A minute as primitives."""
+    """Convert the row of one minute to primitives."""
     number, latest, keys = row
     return [number, latest, sorted(keys)]
 
 
 def parts_of(rows: Iterable[Row]) -> Iterator[Primitives]:
-    """Minutes as primitives, in parts of `PART_MAX` recalls or one minute."""
+    """Yield the rows as primitives, in parts of about `PART_MAX` recalls. Rows are not split."""
     part: list[Primitives] = []
     size = 0
     for row in rows:

@@ -1,7 +1,7 @@
-"""The replies that the proposer of a command gets when it is applied.
+"""The replies that the proposer of a command receives when the command is applied.
 
-A refusal that every member reaches alike is a reply, not an exception: the entry is in the log and
-was applied without effect. Handlers translate a `Reason` into a response code.
+A rejection that is the same on every member is a reply rather than an exception, because the entry
+is in the log and was applied without effect. Handlers translate a `Reason` into a response code.
 """
 
 from enum import Enum
@@ -10,7 +10,7 @@ from attrs import frozen
 
 
 class Reason(Enum):
-    """Why a command had no effect; the same on every member."""
+    """The reason why a command had no effect. It is the same on every member."""
 
     UNKNOWN_TOPIC = "unknown topic"
     UNKNOWN_QUEUE = "unknown queue"
@@ -28,24 +28,26 @@ class Reason(Enum):
 
 
 Stored = tuple[int, int]
-"""(queue offset, log position of the record): a plain tuple, because there is one per message."""
+"""(queue offset, log position of the record). It is a plain tuple for speed, as each message needs
+one.
+"""
 
 MessageReply = Stored | Reason
-"""The reply to `PutMessages` is a list of these, one for each message, in their order."""
+"""The result for one message. The reply to `PutMessages` is a list of these, in message order."""
 
 
 @frozen(kw_only=True)
 class Done:
-    """The command was applied. `changed` is false if the state already was as it says."""
+    """The command was applied. `changed` is false if it did not need to change the state."""
 
     changed: bool
     created: tuple[str, ...] = ()
-    """Names of topics and groups that did not exist before."""
+    """The names of the topics and groups that were created."""
 
 
 @frozen(kw_only=True)
 class Declined:
-    """The command was refused, and nothing was changed."""
+    """The command was rejected, and the state is unchanged."""
 
     reason: Reason
     detail: str
@@ -53,17 +55,17 @@ class Declined:
 
 @frozen(kw_only=True)
 class Owned:
-    """The queues, (topic, queue id), that the consumer owns after the command."""
+    """The requested queues that the consumer owns after the command, as (topic, queue id)."""
 
     queues: tuple[tuple[str, int], ...]
 
 
 @frozen(kw_only=True)
 class Popped:
-    """For each pop, the outcome of each of its claims.
+    """The outcome of each claim of each pop.
 
-    A reason if it takes nothing; else, for a pop in order, how often each message was popped
-    before.
+    The outcome of a declined claim is a `Reason`. Otherwise it is a tuple, which for an ordered pop
+    contains the number of earlier attempts for each message.
     """
 
     outcomes: tuple[tuple[Reason | tuple[int, ...], ...], ...]
@@ -75,7 +77,7 @@ class Completed:
 
     acked: int
     changed: tuple[Reason | int, ...]
-    """For each change the stamp of the new handle, or why it had no effect."""
+    """For each change, the timestamp of the new handle, or the reason why the change failed."""
 
 
 Reply = list[MessageReply] | Done | Declined | Owned | Popped | Completed

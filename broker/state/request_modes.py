@@ -1,7 +1,7 @@
-"""Whether the consumers of a group get the messages of a topic by pull or by pop.
+"""Stores whether each consumer group receives the messages of a topic with pull or with pop.
 
-Invariants: the table has what operators have set; all others pull. Modes are deleted with their
-topic or group.
+Invariants: The table contains only the modes that operators have set, and the default is pull.
+Modes are deleted together with their topic or group.
 
 **Source**: RocketMQ's `MessageRequestModeManager.java`.
 """
@@ -18,50 +18,54 @@ POP: Final = "POP"
 MODES: Final = frozenset({PULL, POP})
 
 MODES_MAX: Final = 100_000
-"""Of all topics together. It decides replies, so raising it is an upgrade."""
+"""The maximum number of modes across all topics. The limit affects the results of commands, so
+raising it requires a coordinated upgrade.
+"""
 
 
 @frozen
 class RequestMode:
-    """The mode of one group for one topic."""
+    """The request mode of one consumer group for one topic."""
 
     mode: str = PULL
     pop_share_queues: int = 0
-    """How many consumers share a queue besides the one that has it; 0 or fewer: all share all."""
+    """The number of consumers that share a queue in addition to its assigned consumer. If it is 0
+    or less, all consumers share all queues.
+    """
 
 
 @define
 class RequestModes:
-    """Modes by topic and group."""
+    """The request modes, keyed by topic and consumer group."""
 
     _modes: IndexedDict[tuple[str, str], RequestMode] = field(factory=IndexedDict)
 
     def get(self, topic: str, group: str) -> RequestMode | None:
-        """The mode that was set, if any."""
+        """Return the mode that was set, or None."""
         return self._modes.get((topic, group))
 
     def has_room(self, topic: str, group: str) -> bool:
-        """Whether the mode of this group for this topic can be set."""
+        """Check whether this mode can be set without exceeding `MODES_MAX`."""
         return len(self._modes) < MODES_MAX or (topic, group) in self._modes
 
     def put(self, topic: str, group: str, mode: RequestMode) -> bool:
-        """Set it; False if it is set already."""
+        """Set the mode. Return False if it already had this value."""
         changed = self._modes.get((topic, group)) != mode
         self._modes[topic, group] = mode
         return changed
 
     def drop_topic(self, topic: str) -> None:
-        """Remove a deleted topic."""
+        """Remove the modes of a deleted topic."""
         for key in self._modes.keys_with(0, topic):
             del self._modes[key]
 
     def drop_group(self, group: str) -> None:
-        """Remove a deleted group."""
+        """Remove the modes of a deleted group."""
         for key in self._modes.keys_with(1, group):
             del self._modes[key]
 
     def state(self) -> Primitives:
-        """(topic, group, mode, queues shared), sorted."""
+        """Return sorted rows of (topic, group, mode, pop_share_queues)."""
         return [
             [*key, mode.mode, mode.pop_share_queues] for key, mode in sorted(self._modes.items())
         ]

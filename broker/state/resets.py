@@ -1,13 +1,13 @@
-"""Offsets that operators have set for groups, and that their consumers have not adopted yet.
+"""Tracks the offset resets that operators have requested and consumers have not adopted yet.
 
-Invariants: a reset is kept beside the offset it sets until a consumer continues there: it commits
-exactly that offset, or pulls from it, which the leader reports by `EndResets`. Until then other
-commits of that queue are ignored, since they are about messages consumed before the reset. So a
-change of leader neither loses a reset nor repeats one. The last reset of a queue counts. Resets are
-deleted with their topic or group.
+Invariants: A reset stays pending until a consumer resumes from the new offset. That happens when
+the consumer commits exactly that offset, or when it pulls from that offset and the leader proposes
+`EndResets`. Until then, other commits for the queue are ignored, because they refer to messages
+that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
+The latest reset of a queue wins. Resets are deleted together with their topic or group.
 
-**Source**: RocketMQ's `ConsumerOffsetManager.java`, which loses its resets when the process ends,
-and ends a reset with the first answer that mentions it, received or not.
+**Source**: RocketMQ's `ConsumerOffsetManager.java`. It loses its resets when the process exits, and
+it clears a reset with the first response that reports it, even if that response is lost.
 """
 
 from collections.abc import Iterable
@@ -19,46 +19,48 @@ from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
 
 RESETS_MAX: Final = 100_000
-"""Queues of all groups together: bounds the memory that resets of unused groups can fill. It
-decides replies, so raising it is an upgrade."""
+"""The maximum number of pending resets across all groups. It bounds the memory that resets of
+unused groups can consume. The limit affects the results of commands, so raising it requires a
+coordinated upgrade.
+"""
 
 Queue = tuple[str, int]
 """(topic, queue id)."""
 
 Reset = tuple[int, int]
-"""(offset, stamp of the command in ms), which tells it from others to the same offset."""
+"""(offset, command timestamp in ms). The timestamp distinguishes resets to the same offset."""
 
 
 @define
 class Resets:
-    """The pending resets of each group."""
+    """The pending resets of each consumer group."""
 
     _groups: dict[str, dict[Queue, Reset]] = field(factory=dict)
     _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
-    """(group, topic, queue id) of each reset."""
+    """The (group, topic, queue id) of each reset."""
     count: int = 0
-    """The number of pending resets. While it is 0, readers need not look further."""
+    """The number of pending resets. Readers can skip the table while this is 0."""
 
     def get(self, group: str, topic: str, queue_id: int) -> Reset | None:
-        """Where the group is to continue in the queue; None if no reset is pending."""
-        found = self._groups.get(group)
-        return found.get((topic, queue_id)) if found else None
+        """Return the pending reset for this group and queue, or None."""
+        pending = self._groups.get(group)
+        return pending.get((topic, queue_id)) if pending else None
 
     def has_room(self, group: str, topic: str, queue_ids: Iterable[int]) -> bool:
-        """Whether resets of these queues keep within `RESETS_MAX`."""
-        known = self._groups.get(group, {})
-        new = sum((topic, queue_id) not in known for queue_id in set(queue_ids))
+        """Check whether these queues can be reset without exceeding `RESETS_MAX`."""
+        pending = self._groups.get(group, {})
+        new = sum((topic, queue_id) not in pending for queue_id in set(queue_ids))
         return self.count + new <= RESETS_MAX
 
     def put(self, group: str, topic: str, queue_id: int, reset: Reset) -> None:
-        """Add a reset; it replaces an earlier one of the queue."""
+        """Add a reset, replacing any earlier reset of the same queue."""
         queues = self._groups.setdefault(group, {})
         self.count += (topic, queue_id) not in queues
         queues[topic, queue_id] = reset
         self._keys[group, topic, queue_id] = None
 
     def end(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
-        """A consumer continues at this offset; False if no reset asked for it."""
+        """Complete the pending reset to this offset. Return False if there is no such reset."""
         reset = self.get(group, topic, queue_id)
         if reset is None or reset[0] != offset:
             return False
@@ -66,16 +68,16 @@ class Resets:
         return True
 
     def drop_topic(self, topic: str) -> None:
-        """Remove a deleted topic from every group."""
+        """Remove the resets of a deleted topic from every group."""
         for group, _topic, queue_id in self._keys.keys_with(1, topic):
             self._drop(group, [(topic, queue_id)])
 
     def drop_group(self, group: str) -> None:
-        """Remove a deleted group."""
+        """Remove the resets of a deleted group."""
         self._drop(group, list(self._groups.get(group, ())))
 
     def state(self) -> Primitives:
-        """All rows as primitives, sorted."""
+        """Return all rows as sorted primitives."""
         return [
             [group, topic, queue_id, offset, stamped_ms]
             for group, queues in sorted(self._groups.items())

@@ -1,21 +1,21 @@
-"""The whole replicated state ↔ bytes, so that a member need not apply the log from its beginning.
+"""Encodes and restores snapshots of the replicated state, which avoid replaying the entire log.
 
-    header     magic, version, the place in the log the state stands for, crc of the header
-    section*   kind u8, body length u32, crc u32, body: one canonical CBOR array
-    end        a section of kind END: [bytes before it]; nothing follows
+    header     magic, version, the point in the log that the state represents, header CRC
+    section*   kind u8, body length u32, CRC u32, body (one canonical CBOR array)
+    end        a section of kind END, containing [number of preceding bytes]; nothing follows
 
-Sections come in the order of `SectionKind`; a table has as many as it needs, its rows sorted. The
-crc of a section continues that of the section before, so a missing, exchanged or foreign section is
-found.
+Sections appear in the order of `SectionKind`. A table uses as many sections as it needs, and its
+rows are sorted. The CRC of each section continues the CRC of the previous one, so a missing,
+reordered or foreign section is detected.
 
-Invariants: equal states at equal places give equal bytes, so members can compare theirs. A snapshot
-is restored whole or refused with the reason. A version never changes its meaning, and earlier
-versions stay readable. A group writes the version of its feature level, which its oldest
-members can read. Derived data is not in here: consume queues have checkpoints of their own
-(`store.checkpoints`).
+Invariants: Equal states at the same point in the log produce identical bytes, so members can
+compare their snapshots. A snapshot is either restored completely or rejected with a reason. The
+meaning of a version never changes, and earlier versions remain readable. A broker group writes the
+version that belongs to its feature level, which even its oldest members can read. Derived data is
+not included, because the consume queues have separate checkpoints (see `store.checkpoints`).
 
-See also: what the sections hold (`snapshot_sections`); when snapshots are taken and where they are
-kept (`ledger.snapshotter`).
+See also: `snapshot_sections` defines the contents of the sections, and `ledger.snapshotter` decides
+when snapshots are taken and where they are stored.
 """
 
 import struct
@@ -33,15 +33,15 @@ from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 MAGIC: Final = b"DLEDGMS\0"
 VERSION: Final = 6
 VERSIONS: Final = (1, 2, 3, 4, 5, 6)
-# 2 added locks; 3 moves, resets and transactions; 4 pops; 5 feature levels above the first;
-# 6 suspended messages.
+# Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
+# version 5 added feature levels above 1, and version 6 added suspended messages.
 
 _BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
 }
-"""The version that a group writes, and the last kind of section in that version."""
+"""The snapshot version written at each feature level, and the last section kind of that version."""
 
 HEADER = struct.Struct(">8sHHQQQI")
 assert HEADER.size == 40
@@ -54,24 +54,24 @@ _CRC: Final = struct.Struct(">I")
 
 @frozen(kw_only=True)
 class Place:
-    """Where in the log a state stands: everything up to this entry has been applied."""
+    """A point in the log. All entries up to and including this one have been applied."""
 
     index: int
     term: int
     position: int
-    """Log position behind the entry, where the header of the next begins."""
+    """The log position after the entry, where the header of the next entry starts."""
 
 
 @frozen(kw_only=True)
 class Captured:
-    """A copy of the state that does not change; any thread may encode it."""
+    """An immutable copy of the state, which any thread may encode."""
 
     at: Place
     version: int
     parts: Sequence[tuple[SectionKind, Any]]
 
     def chunks(self) -> Iterator[bytes]:
-        """The snapshot in pieces, none much larger than `BODY_BYTES_MAX`."""
+        """Yield the encoded snapshot in chunks that are not much larger than `BODY_BYTES_MAX`."""
         header = HEADER.pack(
             MAGIC, self.version, 0, self.at.index, self.at.term, self.at.position, 0
         )[: -_CRC.size]
@@ -80,17 +80,20 @@ class Captured:
         length = HEADER.size
         for kind, part in self.parts:
             for body in SECTIONS[kind].bodies(part):
-                crc = _chained(crc, kind, body)
+                crc = _chained_crc(crc, kind, body)
                 yield SECTION.pack(kind, len(body), crc) + body
                 length += SECTION.size + len(body)
         body = encode([length])
-        yield SECTION.pack(SectionKind.END, len(body), _chained(crc, SectionKind.END, body)) + body
+        yield (
+            SECTION.pack(SectionKind.END, len(body), _chained_crc(crc, SectionKind.END, body))
+            + body
+        )
 
 
 def capture(machine: ReplicatedState, at: Place) -> Captured:
-    """A copy of the state after the entry of `at`.
+    """Copy the state, which must reflect the log up to `at`.
 
-    Call it on the event loop between two applied entries; encode the copy chunk by chunk.
+    Call this on the event loop between two entries, and then encode the copy one chunk at a time.
     """
     version, last_kind = _BY_FEATURE_LEVEL[machine.feature_level.number]
     return Captured(
@@ -105,106 +108,129 @@ def capture(machine: ReplicatedState, at: Place) -> Captured:
 
 
 def encode_snapshot(machine: ReplicatedState, at: Place) -> bytes:
-    """The whole snapshot at once. For a state of many queues use `capture`, then `chunks`."""
+    """Encode a snapshot in one step. For a large state, use `capture` and `chunks` instead."""
     return b"".join(capture(machine, at).chunks())
 
 
 def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, Place]:
-    """The machine of a snapshot, and the place in the log behind which it continues.
+    """Restore a snapshot, and return the state and the point in the log that it represents.
 
-    **Raises** `SnapshotRefused` for anything that `Captured.chunks` does not write.
+    **Raises** `SnapshotRefused` if `Captured.chunks` could not have produced the data.
     """
     view = memoryview(data)
     at, crc = _read_header(view)
-    restoring = _Restoring()
-    place = HEADER.size
+    restorer = _Restorer()
+    offset = HEADER.size
     while True:
-        kind, body, crc = _read_section(view, place, crc)
-        if kind is not SectionKind.END and kind < restoring.kind:
-            raise SnapshotRefused(f"byte {place}: {kind.name} come after {restoring.kind.name}")
+        kind, body, crc = _read_section(view, offset, crc)
+        if kind is not SectionKind.END and kind < restorer.kind:
+            raise SnapshotRefused(
+                f"byte {offset}: section {kind.name} must not follow section {restorer.kind.name}"
+            )
         try:
             if kind is SectionKind.END:
-                _check_end(decode(body), place, len(view) - SECTION.size - len(body))
-                if restoring.kind is SectionKind.END:
-                    raise MalformedCommand("there were no counters")
-                return restoring.machine, at
-            restoring.add(kind, decode(body))
+                _check_end(decode(body), offset, len(view) - SECTION.size - len(body))
+                if restorer.kind is SectionKind.END:
+                    raise MalformedCommand("the snapshot does not start with a COUNTERS section")
+                return restorer.machine, at
+            restorer.add(kind, decode(body))
         except MalformedCommand as error:
-            raise SnapshotRefused(f"byte {place}: {kind.name}: {error}") from error
-        place += SECTION.size + len(body)
+            raise SnapshotRefused(f"byte {offset}: invalid {kind.name} section: {error}") from error
+        offset += SECTION.size + len(body)
 
 
 def _read_header(view: memoryview) -> tuple[Place, int]:
     if len(view) < HEADER.size:
-        raise SnapshotRefused(f"{len(view)} bytes, a header has {HEADER.size}: truncated")
+        raise SnapshotRefused(
+            f"the snapshot is truncated: it has {len(view)} bytes, but the header alone needs "
+            f"{HEADER.size}"
+        )
     magic, version, flags, index, term, position, crc = HEADER.unpack_from(view)
     if magic != MAGIC:
-        raise SnapshotRefused(f"magic {magic.hex()}, expected {MAGIC.hex()}: not a snapshot")
-    found = zlib.crc32(view[: HEADER.size - _CRC.size])
-    if found != crc:
-        raise SnapshotRefused(f"header: crc {found:08x}, expected {crc:08x}: damaged")
+        raise SnapshotRefused(
+            f"the data is not a snapshot: its magic number is {magic.hex()}, expected {MAGIC.hex()}"
+        )
+    computed = zlib.crc32(view[: HEADER.size - _CRC.size])
+    if computed != crc:
+        raise SnapshotRefused(
+            f"the snapshot header is corrupt: its CRC is {computed:08x}, expected {crc:08x}"
+        )
     if version not in VERSIONS or flags:
         raise SnapshotRefused(
-            f"version {version} flags {flags}, this build knows versions up to {VERSION}, flags 0"
+            f"the snapshot has version {version} and flags {flags}, but this build supports only "
+            f"versions up to {VERSION} with flags 0"
         )
     return Place(index=index, term=term, position=position), crc
 
 
-def _read_section(view: memoryview, place: int, before: int) -> tuple[SectionKind, bytes, int]:
-    left = len(view) - place - SECTION.size
-    if left < 0:
-        raise SnapshotRefused(f"byte {place}: the snapshot is truncated, a section is missing")
-    number, length, crc = SECTION.unpack_from(view, place)
-    if length > left:
+def _read_section(
+    view: memoryview, offset: int, previous_crc: int
+) -> tuple[SectionKind, bytes, int]:
+    remaining = len(view) - offset - SECTION.size
+    if remaining < 0:
+        raise SnapshotRefused(f"byte {offset}: the snapshot is truncated, and a section is missing")
+    number, length, crc = SECTION.unpack_from(view, offset)
+    if length > remaining:
         raise SnapshotRefused(
-            f"byte {place}: a section of {length} bytes, only {left} follow: truncated or damaged"
+            f"byte {offset}: the snapshot is truncated or corrupt: the section has {length} "
+            f"bytes, but only {remaining} follow"
         )
-    body = bytes(view[place + SECTION.size : place + SECTION.size + length])
-    found = _chained(before, number, body)
-    if found != crc:
+    body = bytes(view[offset + SECTION.size : offset + SECTION.size + length])
+    computed = _chained_crc(previous_crc, number, body)
+    if computed != crc:
         raise SnapshotRefused(
-            f"byte {place}: section crc {found:08x}, expected {crc:08x}: damaged or out of place"
+            f"byte {offset}: the section is corrupt or misplaced: its CRC is {computed:08x}, "
+            f"expected {crc:08x}"
         )
     try:
         return SectionKind(number), body, crc
     except ValueError:
-        raise SnapshotRefused(f"byte {place}: section kind {number} is unknown") from None
+        raise SnapshotRefused(f"byte {offset}: section kind {number} is unknown") from None
 
 
 def _check_end(value: Primitives, length: int, end_at: int) -> None:
     if value != (length,):
-        raise SnapshotRefused(f"byte {length}: the end claims {value} bytes before it")
+        raise SnapshotRefused(
+            f"byte {length}: the END section has the wrong snapshot length {value}"
+        )
     if end_at != length:
         raise SnapshotRefused(f"{end_at - length} bytes follow the end of the snapshot")
 
 
 @define
-class _Restoring:
-    """The state that has been read so far. Rows come sorted, so none can be there twice."""
+class _Restorer:
+    """Builds the state from the sections. Keys must be strictly ascending, which rejects
+    duplicates.
+    """
 
     machine: ReplicatedState = field(factory=ReplicatedState)
     kind: SectionKind = SectionKind.END
     _last: Any = None
-    """The key of the newest row."""
+    """The key of the previous row."""
 
     def add(self, kind: SectionKind, body: Primitives) -> None:
-        """Restore the rows of one section. **Raises** `MalformedCommand`."""
+        """Restore the rows of one section. **Raises** `MalformedCommand` if it is invalid."""
         section = SECTIONS[kind]
         if self.kind is SectionKind.END and kind is not SectionKind.COUNTERS:
-            raise MalformedCommand("there were no counters")
+            raise MalformedCommand("the snapshot does not start with a COUNTERS section")
         if kind is not self.kind:
             self.kind, self._last = kind, None
         elif section.key is None:
-            raise MalformedCommand("they are there already")
+            raise MalformedCommand("the section appears more than once")
         for row in section.rows(body):
             if section.key is not None:
                 key = section.key(row)
                 if self._last is not None and not self._last < key:
-                    raise MalformedCommand(f"{key!r} comes after {self._last!r}")
+                    raise MalformedCommand(
+                        f"the rows are not sorted: {key!r} follows {self._last!r}"
+                    )
                 self._last = key
             section.restore(self.machine, row)
 
 
-def _chained(before: int, kind: int, body: bytes) -> int:
-    """The crc of a section behind one with the crc `before`. A wrong length moves the body."""
-    return zlib.crc32(body, zlib.crc32(bytes((kind,)), before))
+def _chained_crc(previous_crc: int, kind: int, body: bytes) -> int:
+    """Return the CRC of a section, continuing from the CRC of the previous section.
+
+    The length field is not included, because a wrong length changes the body that is checked.
+    """
+    return zlib.crc32(body, zlib.crc32(bytes((kind,)), previous_crc))

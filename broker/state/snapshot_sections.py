@@ -1,13 +1,13 @@
-"""What each section of a snapshot holds: how it is captured from the tables, and restored.
+"""Defines the sections of a snapshot, and how each is captured from the tables and restored.
 
-    kind            body: one canonical CBOR array
-    COUNTERS        [data version of topics, of groups, messages and bytes ever stored]
+    kind            body (one canonical CBOR array)
+    COUNTERS        [topic data version, group data version, total messages, total bytes]
     MOVES           [latest delivery time that was moved, number of recalls]
-    FEATURE_LEVEL   [feature level, number of recalls at the last deletion of a topic]
-    all others      rows of one table, sorted; a large table has several sections
+    FEATURE_LEVEL   [feature level, number of recalls at the last topic deletion]
+    all others      the sorted rows of one table; a large table uses several sections
 
-Invariants: a kind is never reused, and its rows never change: a further table is a new kind in a
-new version of the snapshot.
+Invariants: A section kind is never reused, and the format of its rows never changes. A new table
+requires a new kind and a new snapshot version.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -44,12 +44,13 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import Half
 
-ROWS_MAX: Final = 1000  # of a section; encoding so many holds the interpreter about a millisecond
-BODY_BYTES_MAX: Final = 256 * 1024  # a larger section is halved, unless it has one row
+# This is the limit per section. Encoding this many rows holds the GIL for about a millisecond.
+ROWS_MAX: Final = 1000
+BODY_BYTES_MAX: Final = 256 * 1024  # A larger section is split in half, unless it has only one row.
 
 
 class SectionKind(IntEnum):
-    """The number of each section."""
+    """The number that identifies each kind of section."""
 
     END = 0
     COUNTERS = 1
@@ -75,23 +76,23 @@ class SectionKind(IntEnum):
 
 @frozen(kw_only=True)
 class Section:
-    """How one part of the state is written and read."""
+    """The functions that write and read one part of the state."""
 
     capture: Callable[[Tables], Any]
-    """Copies the part on the event loop."""
+    """Copies this part of the state. It runs on the event loop."""
     bodies: Callable[[Any], Iterator[bytes]]
-    """Encodes the copy, in any thread."""
+    """Encodes the copy as section bodies. It may run in any thread."""
     rows: Callable[[Primitives], Sequence[Any]]
-    """The rows of a decoded body. **Raises** `MalformedCommand`."""
+    """Returns the rows of a decoded body. **Raises** `MalformedCommand` if the body is invalid."""
     key: Callable[[Any], Any] | None
-    """The key of a row, by which rows are sorted; None for a section that occurs once."""
+    """Returns the sort key of a row. It is None for a section that occurs only once."""
     restore: Callable[[Tables, Any], None]
-    """Puts a row into the tables. **Raises** `MalformedCommand`."""
+    """Adds a row to the tables. **Raises** `MalformedCommand` if the row is inconsistent."""
 
 
 @frozen(kw_only=True)
 class Counters:
-    """The numbers that a snapshot begins with."""
+    """The counters in the first section of a snapshot."""
 
     topics_version: DataVersion
     groups_version: DataVersion
@@ -118,21 +119,28 @@ def _restore_counters(tables: Tables, counters: Counters) -> None:
 def _restore_queue(tables: Tables, row: tuple[str, int, int, int, int]) -> None:
     topic, queue_id, first, end, stored_ms = row
     if topic not in tables.topics or not 0 <= first <= end:
-        raise MalformedCommand(f"queue {queue_id} of {topic!r} cannot be: {first}-{end}")
+        raise MalformedCommand(
+            f"the snapshot has an invalid offset range {first}-{end} "
+            f"for queue {queue_id} of topic {topic!r}"
+        )
     tables.queues.restore(topic, queue_id, QueueRange(first, end, stored_ms))
 
 
 def _restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
     _group, topic, queue_id, offset = row
     if topic not in tables.topics or offset < 0:
-        raise MalformedCommand(f"offset {offset} of queue {queue_id} of {topic!r} cannot be")
+        raise MalformedCommand(
+            f"the snapshot has an invalid offset {offset} for queue {queue_id} of topic {topic!r}"
+        )
     tables.offsets.put(*row)
 
 
 def _restore_lock(tables: Tables, row: tuple[str, str, int, str, int]) -> None:
     group, topic, queue_id, owner, renewed_ms = row
     if topic not in tables.topics:
-        raise MalformedCommand(f"a lock of queue {queue_id} of {topic!r} cannot be")
+        raise MalformedCommand(
+            f"the snapshot has a lock on queue {queue_id} of the unknown topic {topic!r}"
+        )
     tables.locks.restore(group, (topic, queue_id), QueueLock(owner, renewed_ms))
 
 
@@ -140,7 +148,9 @@ def _restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:
     topic, queue_id, offset = row
     exists = queue_id in tables.queues.written(topic)
     if not exists or not 0 <= offset <= tables.queues.next_offset(topic, queue_id):
-        raise MalformedCommand(f"cursor {offset} of queue {queue_id} of {topic!r} cannot be")
+        raise MalformedCommand(
+            f"the snapshot has an invalid cursor {offset} for queue {queue_id} of topic {topic!r}"
+        )
     tables.moves.restore_cursor(topic, queue_id, offset)
 
 
@@ -152,14 +162,19 @@ def _restore_recall(tables: Tables, row: tuple[int, str, str, int]) -> None:
 def _restore_half(tables: Tables, row: tuple[int, int, int, int, int, int]) -> None:
     position, *half = row
     if min(row) < 0:
-        raise MalformedCommand(f"a half message at {position} cannot be: {half}")
+        raise MalformedCommand(
+            f"the half message at log position {position} has a negative field: {half}"
+        )
     tables.transactions.restore(position, Half(*half))
 
 
 def _restore_reset(tables: Tables, row: tuple[str, str, int, int, int]) -> None:
     group, topic, queue_id, offset, stamped_ms = row
     if tables.offsets.get(group, topic, queue_id) != offset:
-        raise MalformedCommand(f"a reset of queue {queue_id} of {topic!r} to {offset} cannot be")
+        raise MalformedCommand(
+            f"the reset of queue {queue_id} of topic {topic!r} to offset {offset} does not match "
+            "the group's offset"
+        )
     tables.resets.put(group, topic, queue_id, (offset, stamped_ms))
 
 
@@ -183,17 +198,25 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
     for first, pop_ms, until_ms, pending, runs in checkpoints:
         count = count_of(runs)
         if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in runs):
-            raise MalformedCommand(f"a checkpoint of {count} messages")
+            raise MalformedCommand(
+                f"a checkpoint has invalid offset runs with a total of {count} messages"
+            )
         if not 0 < pending < 1 << count or (first, pop_ms) in queue.checkpoints:
-            raise MalformedCommand(f"checkpoint {first} of {pop_ms} with bits {pending} cannot be")
+            raise MalformedCommand(
+                f"checkpoint ({first}, {pop_ms}) is a duplicate or has an invalid bit mask "
+                f"{pending}"
+            )
         queue.add((first, pop_ms), Checkpoint(offsets_of(runs), pending, until_ms))
-    queue.order = Order(attempt_id, {offset: Held(*each) for offset, *each in held})
+    queue.order = Order(attempt_id, {offset: Held(*fields) for offset, *fields in held})
     queue.in_flight += len(queue.order.held)
     if not queue.in_flight or list(queue.order.held) != sorted(queue.order.held):
-        raise MalformedCommand("a queue with nothing in flight, or in no order")
+        raise MalformedCommand(
+            "a queue has no messages in flight, or its ordered messages are not sorted"
+        )
     if tables.offsets.get(group, topic, queue_id) != queue.progress:
         raise MalformedCommand(
-            f"messages of queue {queue_id} of {topic!r} in flight from {queue.progress} cannot be"
+            f"the first in-flight offset {queue.progress} in queue {queue_id} of topic {topic!r} "
+            "does not match the group's offset"
         )
     tables.pops.restore((group, topic, queue_id), queue)
 
@@ -224,13 +247,13 @@ def _restore_deletion(tables: Tables, row: tuple[int, str, tuple[tuple[int, int]
 
 
 def _bodies(rows: Sequence[Primitives]) -> Iterator[bytes]:
-    """The rows of a table, `ROWS_MAX` or `BODY_BYTES_MAX` at a time."""
+    """Encode the rows of a table as bodies, each limited by `ROWS_MAX` and `BODY_BYTES_MAX`."""
     for first in range(0, len(rows), ROWS_MAX):
         yield from _halved(rows[first : first + ROWS_MAX])
 
 
 def _halved(rows: Sequence[Primitives]) -> Iterator[bytes]:
-    """The rows in one body, or halved until each body is small enough or a single row."""
+    """Encode the rows, splitting them in half until each body is small enough or has one row."""
     body = encode(rows)
     if len(body) <= BODY_BYTES_MAX or len(rows) == 1:
         yield body
@@ -248,7 +271,7 @@ def _table(
     key: Callable[[Any], Any],
     bodies: Callable[[Sequence[Any]], Iterator[bytes]] = _bodies,
 ) -> Section:
-    """A section that holds rows of this type."""
+    """Define a section that contains rows of this type."""
     rows = converter(tuple[row, ...]).from_primitives
     return Section(capture=capture, bodies=bodies, rows=rows, key=key, restore=restore)
 
@@ -256,7 +279,7 @@ def _table(
 def _configs(
     kind: Any, capture: Callable[[Tables], Sequence[Any]], restore: Callable[[Tables, Any], None]
 ) -> Section:
-    """A section of settings, which are sorted and converted when they are encoded."""
+    """Define a section of configurations. They are sorted and converted during encoding."""
     to_primitives, name = converter(kind).to_primitives, attrgetter("name")
 
     def bodies(configs: Sequence[Any]) -> Iterator[bytes]:
@@ -270,7 +293,7 @@ def _configs(
 def _single(
     kind: Any, capture: Callable[[Tables], Any], restore: Callable[[Tables, Any], None]
 ) -> Section:
-    """A section that occurs once and is one value."""
+    """Define a section that occurs once and contains a single value."""
     value = converter(kind)
     return Section(
         capture=capture,
@@ -284,93 +307,101 @@ def _single(
 SECTIONS: Final[dict[SectionKind, Section]] = {
     SectionKind.COUNTERS: _single(Counters, _capture_counters, _restore_counters),
     SectionKind.TOPICS: _configs(
-        TopicConfig, lambda t: tuple(t.topics), lambda t, config: t.topics.restore(config)
+        TopicConfig,
+        lambda tables: tuple(tables.topics),
+        lambda tables, config: tables.topics.restore(config),
     ),
     SectionKind.GROUPS: _configs(
-        GroupConfig, lambda t: tuple(t.groups), lambda t, config: t.groups.restore(config)
+        GroupConfig,
+        lambda tables: tuple(tables.groups),
+        lambda tables, config: tables.groups.restore(config),
     ),
     SectionKind.QUEUES: _table(
         tuple[str, int, int, int, int],  # topic, queue id, min offset, next offset, last stored ms
-        lambda t: t.queues.rows(),
+        lambda tables: tables.queues.rows(),
         _restore_queue,
         key=itemgetter(0, 1),
     ),
     SectionKind.OFFSETS: _table(
         tuple[str, str, int, int],  # group, topic, queue id, offset
-        lambda t: t.offsets.state(),
+        lambda tables: tables.offsets.state(),
         _restore_offset,
         key=itemgetter(0, 1, 2),
     ),
     SectionKind.LOCKS: _table(
         tuple[str, str, int, str, int],  # group, topic, queue id, owner, renewed ms
-        lambda t: t.locks.state(),
+        lambda tables: tables.locks.state(),
         _restore_lock,
         key=itemgetter(0, 1, 2),
     ),
     SectionKind.CURSORS: _table(
         tuple[str, int, int],  # topic, queue id, offset
-        lambda t: t.moves.cursors(),
+        lambda tables: tables.moves.cursors(),
         _restore_cursor,
         key=itemgetter(0, 1),
     ),
     SectionKind.RECALLS: _table(
         tuple[int, str, str, int],  # number, topic, unique id, deliver ms
-        lambda t: t.moves.first_level_recalls(),
+        lambda tables: tables.moves.first_level_recalls(),
         _restore_recall,
         key=itemgetter(0),
     ),
     SectionKind.TRANSACTIONS: _table(
         # log position, queue offset, size, stamped ms, checks, checked ms
         tuple[int, int, int, int, int, int],
-        lambda t: t.transactions.state(),
+        lambda tables: tables.transactions.state(),
         _restore_half,
         key=itemgetter(0),
     ),
     SectionKind.RESETS: _table(
         tuple[str, str, int, int, int],  # group, topic, queue id, offset, stamped ms
-        lambda t: t.resets.state(),
+        lambda tables: tables.resets.state(),
         _restore_reset,
         key=itemgetter(0, 1, 2),
     ),
     SectionKind.MOVES: _single(
-        tuple[int, int], lambda t: (t.moves.moved_ms, t.moves.recalls_count), _restore_moves
+        tuple[int, int],
+        lambda tables: (tables.moves.moved_ms, tables.moves.recalls_count),
+        _restore_moves,
     ),
     SectionKind.DECLINED_PUTS: _table(
         int,  # log position
-        lambda t: t.declined_puts.state(),
-        lambda t, position: t.declined_puts.add(position),
+        lambda tables: tables.declined_puts.state(),
+        lambda tables, position: tables.declined_puts.add(position),
         key=int,
     ),
     SectionKind.POPS: _table(
-        PopRow, lambda t: t.pops.state(), _restore_pops, key=itemgetter(0, 1, 2)
+        PopRow, lambda tables: tables.pops.state(), _restore_pops, key=itemgetter(0, 1, 2)
     ),
     SectionKind.REQUEST_MODES: _table(
-        tuple[str, str, str, int],  # topic, group, mode, queues shared
-        lambda t: t.request_modes.state(),
+        tuple[str, str, str, int],  # topic, group, mode, pop_share_queues
+        lambda tables: tables.request_modes.state(),
         _restore_request_mode,
         key=itemgetter(0, 1),
     ),
     SectionKind.FEATURE_LEVEL: _single(
         tuple[int, int],
-        lambda t: (t.feature_level.number, t.moves.last_deletion),
+        lambda tables: (tables.feature_level.number, tables.moves.last_deletion),
         _restore_feature_level,
     ),
     SectionKind.MINUTES: _table(
-        tuple[int, int, tuple[int, ...]],  # minute, number of its latest recall, recalls
-        lambda t: t.moves.condensed.rows(),
-        lambda t, row: t.moves.condensed.restore(*row),
+        tuple[int, int, tuple[int, ...]],  # minute, latest sequence number, recall hashes
+        lambda tables: tables.moves.condensed.rows(),
+        lambda tables, row: tables.moves.condensed.restore(*row),
         key=itemgetter(0),
         bodies=lambda rows: map(encode, parts_of(rows)),
     ),
     SectionKind.DELETIONS: _table(
-        tuple[int, str, tuple[tuple[int, int], ...]],  # log position, topic, queues with their ends
-        lambda t: t.deletions.state(),
+        tuple[int, str, tuple[tuple[int, int], ...]],  # log position, topic, end offsets of queues
+        lambda tables: tables.deletions.state(),
         _restore_deletion,
         key=itemgetter(0, 1),
     ),
-    SectionKind.USERS: _configs(User, lambda t: tuple(t.users), lambda t, user: t.users.put(user)),
+    SectionKind.USERS: _configs(
+        User, lambda tables: tuple(tables.users), lambda tables, user: tables.users.put(user)
+    ),
     SectionKind.SUSPENSIONS: _table(
-        Suspension, lambda t: t.pops.suspensions(), _restore_suspension, key=tuple
+        Suspension, lambda tables: tables.pops.suspensions(), _restore_suspension, key=tuple
     ),
 }
-"""By kind, in the order in which they are written."""
+"""The definition of each kind of section, in the order in which the sections are written."""

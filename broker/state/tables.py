@@ -1,8 +1,8 @@
-"""The tables of the replicated state: what commands read and change, and handlers read.
+"""The tables of the replicated state. Commands read and change them, and handlers read them.
 
-Invariants: the state machine alone changes them, always between two awaits. Handlers read them
-directly, and keep no view of them across an await. State that need not survive a change of leader
-(connections, long polls) is elsewhere, and so is every file.
+Invariants: Only the state machine changes the tables, and it never awaits during a change. Handlers
+read them directly, and must not keep a view of them across an await. The tables contain neither
+files nor state that may be lost at a leader change, such as connections and long polls.
 """
 
 import hashlib
@@ -38,7 +38,7 @@ _VERSION = converter(DataVersion)
 
 @define(eq=False)
 class Tables:
-    """All of them."""
+    """All tables of the replicated state."""
 
     topics: Topics = field(factory=Topics)
     groups: Groups = field(factory=Groups)
@@ -56,26 +56,26 @@ class Tables:
     feature_level: FeatureLevel = field(factory=FeatureLevel)
 
     def put_messages(self, command: PutMessages, position: int) -> Applied:
-        """Store messages whose payload begins at this log position."""
+        """Store messages. `position` is the log position of the command's payload."""
         applied = self.queues.put(command, self.topics, position)
-        for effect in applied.effects:  # one for each queue that got any
+        for effect in applied.effects:  # There is one effect per queue that received messages.
             if type(effect) is IndexMessages and effect.topic == names.HALF_TOPIC:
                 self.transactions.begin(effect.first_offset, effect.units, command.stamped_ms)
         return applied
 
     def become(self, other: "Tables") -> None:
-        """Take over the state of restored tables, which must not be used afterwards.
+        """Replace the contents of these tables with those of `other`, which must not be used again.
 
-        Each table stays the same object, so a handler that holds one sees its new contents. What
-        readers derive from effects, they have to derive again.
+        Each table keeps its identity, so a handler that references a table sees the new contents.
+        Any data that was derived from effects must be rebuilt.
         """
         for table in fields(Tables):
-            mine, theirs = getattr(self, table.name), getattr(other, table.name)
-            for attribute in fields(type(mine)):
-                setattr(mine, attribute.name, getattr(theirs, attribute.name))
+            target, source = getattr(self, table.name), getattr(other, table.name)
+            for attribute in fields(type(target)):
+                setattr(target, attribute.name, getattr(source, attribute.name))
 
     def state(self) -> Primitives:
-        """The whole state as primitives, independent of the order in which it came about."""
+        """Return the complete state as primitives, in a form independent of insertion order."""
         return [
             _VERSION.to_primitives(self.topics.data_version),
             [_TOPIC.to_primitives(config) for config in self.topics.sorted()],
@@ -97,5 +97,8 @@ class Tables:
         ]
 
     def state_digest(self) -> bytes:
-        """SHA-256 of the state's canonical CBOR: equal on members that applied the same entries."""
+        """Return the SHA-256 of the state's canonical CBOR.
+
+        Members that have applied the same entries have the same digest.
+        """
         return hashlib.sha256(encode(self.state())).digest()

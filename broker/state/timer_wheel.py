@@ -1,21 +1,22 @@
-"""In which queue a delayed message waits: one queue for each delay level, and a timing wheel.
+"""Chooses the queue in which a delayed message waits: a delay level's queue or a timing wheel slot.
 
-Messages of one delay level wait equally long, so their queue (of `SCHEDULE_TOPIC`) is in the order
-in which they are due. Messages for any other time wait in a wheel (`TIMER_TOPIC`), as in *Hashed
-and Hierarchical Timing Wheels* (Varghese and Lauck, 1987), whose slots are queues:
+All messages with the same delay level wait equally long, so their queue in `SCHEDULE_TOPIC` is
+ordered by due time. Messages with an arbitrary delivery time wait in a timing wheel, as described
+in *Hashed and Hierarchical Timing Wheels* (Varghese and Lauck, 1987). Its slots are the queues of
+`TIMER_TOPIC`:
 
-    ring 0    512 slots of 50 ms     for up to 20 s ahead: due at its very time
-    ring 1    256 slots of 12.8 s    for up to 51 min ahead: due 2 s before its slot begins
-    ring 2     32 slots of 30 min    for any later time; due after 12 h at the latest
+    ring 0    512 slots of 50 ms     up to 20 s ahead; due at the exact delivery time
+    ring 1    256 slots of 12.8 s    up to 51 min ahead; due 2 s before the slot starts
+    ring 2     32 slots of 30 min    any later time; due after at most 12 h
 
-A message that is due in ring 1 or 2 moves to the ring and slot for the time that is left. So it is
-written again once or twice, and once every 12 hours.
+When a message in ring 1 or 2 is due, it moves to the ring and slot for its remaining delay. A
+message is therefore rewritten once or twice, plus once for every 12 hours of delay.
 
-Invariants: no message waits longer than half a day in one slot, so the log need not be kept longer
-for it. A ring is never filled to its end: if the clock of a new leader is behind, its messages do
-not end up behind those of the next revolution.
+Invariants: No message waits in one slot for more than 12 hours, so the log does not need to be
+retained longer for its sake. A ring is never filled completely. This ensures that, if the clock of
+a new leader is behind, its messages are not queued after those of the next revolution.
 
-**Source**: RocketMQ's `MessageStoreConfig.java` for the levels,
+**Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
 docs/development/protocol/transactions-delays-pop.md.
 """
 
@@ -33,12 +34,12 @@ LEVELS_MS: Final = tuple(
         *(3600, 7200),
     )
 )
-"""How long each level waits: level 1 first."""
+"""The delay of each level, starting with level 1."""
 
 WAITING_TOPICS: Final = frozenset({names.SCHEDULE_TOPIC, names.TIMER_TOPIC})
 
 EARLY_MS: Final = 2_000
-"""How long before its slot begins a message leaves an outer ring."""
+"""A message leaves an outer ring this long before its slot starts."""
 
 
 @frozen
@@ -57,12 +58,12 @@ _RINGS: Final = (
 WHEEL_QUEUES: Final = sum(ring.slots for ring in _RINGS)
 
 FURTHEST_MS: Final = 100 * 366 * 86_400_000
-"""How far ahead a delivery time may be: a century; later times are mistakes in the unit."""
+"""The maximum delay, which is one century. A later delivery time probably uses the wrong unit."""
 
 
 @frozen
 class WaitingQueue:
-    """Where a message waits, and until when."""
+    """The queue in which a message waits, and the time at which it is due there."""
 
     topic: str
     queue_id: int
@@ -70,25 +71,28 @@ class WaitingQueue:
 
 
 def is_exact(topic: str, queue_id: int) -> bool:
-    """Whether messages of this queue are delivered at their exact times: a slot of ring 0."""
+    """Check whether the queue is a slot of ring 0, whose messages are due at their exact times."""
     return topic == names.TIMER_TOPIC and queue_id < _RINGS[0].slots
 
 
 def longest_wait_ms(topic: str, queue_id: int) -> int:
-    """How long after it was stored in this waiting queue a message is due at the latest."""
+    """Return the maximum time from storing a message in this waiting queue until it is due."""
     if topic == names.SCHEDULE_TOPIC:
         return LEVELS_MS[min(queue_id, len(LEVELS_MS) - 1)]
     return next(ring.ahead_ms for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
 
 
 def at_level(level: int, now_ms: int) -> WaitingQueue:
-    """Where a message of a delay level (from 1) waits; the last level stands for higher ones."""
+    """Return the waiting queue for a delay level.
+
+    Levels start at 1. A level above the highest one is treated as the highest.
+    """
     level = min(level, len(LEVELS_MS))
     return WaitingQueue(names.SCHEDULE_TOPIC, level - 1, now_ms + LEVELS_MS[level - 1])
 
 
 def until(deliver_ms: int, now_ms: int) -> WaitingQueue:
-    """Where a message for this time waits. A slot of an outer ring may be due at once."""
+    """Return the waiting queue for a delivery time. A slot in an outer ring may already be due."""
     for ring in _RINGS:
         if deliver_ms - now_ms < ring.ahead_ms:
             break

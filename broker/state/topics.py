@@ -1,6 +1,7 @@
 """The topics of this broker group and their settings.
 
-See also: the commands (`commands.topics_and_groups`), legal names (`names`), the queues (`queues`).
+See also: `commands.topics_and_groups` changes this table, `names` validates topic names, and
+`queues` tracks the offsets of the queues.
 """
 
 from bisect import bisect_left, insort
@@ -23,14 +24,16 @@ PERM_MAX: Final = PERM_READ | PERM_WRITE | PERM_INHERIT
 FILTER_TYPES: Final = frozenset({"SINGLE_TAG", "MULTI_TAG"})
 
 QUEUES_MAX: Final = 65_536
-"""Per topic: tools list every queue in one response. RocketMQ sets no limit."""
-TOPICS_MAX: Final = 100_000  # bounds the memory that clients can fill by inventing names
-# Both limits decide replies, so raising one is an upgrade.
+"""The maximum number of queues per topic. RocketMQ has no limit, but tools list every queue in a
+single response.
+"""
+TOPICS_MAX: Final = 100_000  # This bounds the memory that clients can consume by inventing names.
+# Both limits affect the results of commands, so raising either requires a coordinated upgrade.
 
 
 @frozen(kw_only=True)
 class TopicConfig:
-    """Settings of one topic; the defaults are those of RocketMQ's `TopicConfig.java`."""
+    """The settings of a topic, with the defaults of RocketMQ's `TopicConfig.java`."""
 
     name: str
     read_queues: int = 16
@@ -43,38 +46,40 @@ class TopicConfig:
 
     @property
     def queues(self) -> int:
-        """How many queues may hold messages: while a topic shrinks, some are only read."""
+        """The number of queues that may contain messages. While a topic shrinks, some are
+        read-only.
+        """
         return max(self.read_queues, self.write_queues)
 
     @property
     def readable(self) -> bool:
-        """Whether consumers may pull."""
+        """Whether consumers may pull from the topic."""
         return bool(self.perm & PERM_READ)
 
     @property
     def writable(self) -> bool:
-        """Whether producers may send."""
+        """Whether producers may send to the topic."""
         return bool(self.perm & PERM_WRITE)
 
     @property
     def inheritable(self) -> bool:
-        """Whether the topic serves as a template for topics created on their first message."""
+        """Whether the topic can be a template for automatically created topics."""
         return bool(self.perm & PERM_INHERIT)
 
 
 @define
 class Topics(ConfigTable[TopicConfig]):
-    """Every topic, also internal ones and retry topics."""
+    """The table of all topics, including internal topics and retry topics."""
 
     _sorted: tuple[list[str], list[str]] | None = field(default=None, init=False, eq=False)
-    """The names in order, and the reversed names in order. The first search builds both lists."""
+    """The sorted names and the sorted reversed names. Both lists are built by the first search."""
 
     def starting_with(self, prefix: str) -> list[str]:
-        """The names with this prefix, without a pass through all names."""
+        """Return the names with this prefix, without scanning all names."""
         return _with_prefix(self._sorted_names()[0], prefix)
 
     def ending_with(self, suffix: str) -> list[str]:
-        """The names with this suffix, without a pass through all names."""
+        """Return the names with this suffix, without scanning all names."""
         return [name[::-1] for name in _with_prefix(self._sorted_names()[1], suffix[::-1])]
 
     def put(self, configs: Iterable[TopicConfig], stamped_ms: int) -> tuple[str, ...]:
@@ -102,27 +107,34 @@ class Topics(ConfigTable[TopicConfig]):
 
 
 def _with_prefix(ordered: list[str], prefix: str) -> list[str]:
-    """Names are ASCII, so each one with the prefix sorts before the prefix with U+0080."""
+    """Return the names with this prefix from a sorted list.
+
+    Names are ASCII, so every match sorts before the prefix followed by U+0080.
+    """
     return ordered[bisect_left(ordered, prefix) : bisect_left(ordered, prefix + "\x80")]
 
 
 def settings_error(config: TopicConfig) -> str | None:
-    """What is wrong with a topic's settings, apart from its name; None if nothing is."""
+    """Return an error message if the topic's settings are invalid. The name is not checked."""
     for kind, queues in (("read", config.read_queues), ("write", config.write_queues)):
-        # RocketMQ lets an operator shrink one of the two to zero, to drain a topic.
+        # RocketMQ lets an operator reduce either count to zero in order to drain a topic.
         if not 0 <= queues <= QUEUES_MAX:
             return (
-                f"topic {config.name!r}: {queues} {kind} queues, only 0-{QUEUES_MAX} are possible"
+                f"the number of {kind} queues of topic {config.name!r} must be between 0 and "
+                f"{QUEUES_MAX}, not {queues}"
             )
     if not 0 <= config.perm <= PERM_MAX:
-        return f"topic {config.name!r}: perm {config.perm}, only 0-{PERM_MAX} are possible"
+        return (
+            f"the perm value of topic {config.name!r} must be between 0 and {PERM_MAX}, not "
+            f"{config.perm}"
+        )
     if config.filter_type not in FILTER_TYPES:
-        return f"topic {config.name!r}: filter type {config.filter_type!r} is unknown"
+        return f"topic {config.name!r} has the unknown filter type {config.filter_type!r}"
     return None
 
 
 def topic_from_template(name: str, template: TopicConfig, queues: int) -> TopicConfig:
-    """The settings of a topic that a producer's first message creates."""
+    """Return the settings for a topic that is created by a producer's first message."""
     clamped = max(1, min(queues, template.write_queues))
     return TopicConfig(
         name=name,
@@ -135,29 +147,29 @@ def topic_from_template(name: str, template: TopicConfig, queues: int) -> TopicC
 
 
 def retry_topic(group: str, queues: int = 1) -> TopicConfig:
-    """The retry topic of a group."""
+    """Return the settings of a consumer group's retry topic."""
     return _topic(names.retry_topic_name(group), max(1, queues), PERM_READ | PERM_WRITE)
 
 
 def pop_retry_topic(group: str, topic: str, level: FeatureLevel) -> TopicConfig:
-    """The topic that receives new retries of what a group popped of a topic."""
+    """Return the settings of the topic that receives new pop retries for a group and a topic."""
     name, legacy_name = names.pop_retry_topic_names(group, topic)
     return _topic(name if level.has(SEPARATE_RETRIES) else legacy_name, 1, PERM_READ | PERM_WRITE)
 
 
 def dead_letter_topic(group: str) -> TopicConfig:
-    """The dead-letter topic of a group."""
+    """Return the settings of a consumer group's dead-letter topic."""
     return _topic(names.dead_letter_topic_name(group), 1, PERM_READ | PERM_WRITE)
 
 
 def standard_topics(
     cluster: str, broker: str, *, auto_create: bool = True, trace: bool = True
 ) -> tuple[TopicConfig, ...]:
-    """The topics every broker group has from its start, as RocketMQ's brokers do.
+    """Return the topics that every broker group starts with, as RocketMQ's brokers do.
 
-    `auto_create` adds the template topic, with which producers create topics by sending. `trace`
-    adds the topic for message traces; Go clients send traces only where it exists. If the cluster
-    and the broker have the same name, the cluster's topic serves both.
+    `auto_create` adds the template topic, which lets producers create a topic by sending to it.
+    `trace` adds the topic for message traces, without which Go clients do not send traces. If the
+    cluster and the broker have the same name, the cluster's topic is used for both.
     """
     all_bits = PERM_READ | PERM_WRITE | PERM_INHERIT
     read_write = PERM_READ | PERM_WRITE

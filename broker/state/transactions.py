@@ -1,18 +1,20 @@
-"""The pending half messages: those whose transaction has not ended.
+"""Tracks the pending half messages, whose transactions have not been resolved yet.
 
-A half message is a record in the half topic, and is pending from its entry on. It ends once:
-committed, rolled back or expired. The same entry of the log stores the message that takes its
-place, if there is one, so a repeated verdict does not store it twice.
+A half message is a record in the half topic. It is pending from the moment its entry is applied,
+and it is resolved exactly once, as committed, rolled back or expired. The entry that resolves it
+also stores the resulting message, if there is one, so a repeated verdict does not store the message
+twice.
 
-Invariants: a half message is identified by the log position of its record. The log keeps that
-record while the half message is pending: retention reads `lowest_position`. The leader checks
-`HALVES_MAX` before it accepts a half message; applying does not.
+Invariants: A half message is identified by the log position of its record. The log retains the
+record while the half message is pending, because retention respects `lowest_position`. The leader
+enforces `HALVES_MAX` before it accepts a half message. The limit is not checked when the entry is
+applied.
 
-See also: what a half looks like and what becomes of it (`transaction.half_messages`), when its
-producer is asked (`transaction.check_back`).
+See also: `transaction.half_messages` builds and converts half messages, and
+`transaction.check_back` decides when to query their producers.
 
-**Source**: RocketMQ's `TransactionalMessageServiceImpl.java`, which keeps the same in a queue of
-*op* messages, and stores a half message again with each check.
+**Source**: RocketMQ's `TransactionalMessageServiceImpl.java`, which stores this state in a queue of
+*op* messages, and rewrites a half message at every check.
 """
 
 from collections.abc import Iterator
@@ -24,8 +26,9 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
 
 HALVES_MAX: Final = 100_000
-"""Pending half messages of a broker group. RocketMQ sets no limit; here a producer that never ends
-its transactions cannot fill the memory of all members."""
+"""The maximum number of pending half messages in a broker group. RocketMQ has no limit. This one
+prevents a producer that never ends its transactions from exhausting the memory of all members.
+"""
 
 
 @define
@@ -33,15 +36,15 @@ class Half:
     """One pending half message."""
 
     queue_offset: int
-    """Its offset in the half topic's queue."""
+    """The offset of the message in the half topic's queue."""
     size: int
-    """Of its record."""
+    """The size of the record in bytes."""
     stamped_ms: int
-    """When it was stored."""
+    """The time at which the message was stored."""
     checks: int = 0
-    """How often its producer was asked for the state of the transaction."""
+    """The number of transaction checks that were sent to the producer."""
     checked_ms: int = 0
-    """When it was asked last; 0 if never."""
+    """The time of the last check, or 0 if there was none."""
 
 
 @define
@@ -49,30 +52,33 @@ class Transactions:
     """The pending half messages."""
 
     _pending: dict[int, Half] = field(factory=dict)
-    """By log position, in the order of the log."""
+    """The half messages in log order, keyed by log position."""
 
     def __len__(self) -> int:
         return len(self._pending)
 
     def get(self, position: int) -> Half | None:
-        """The half message whose record is at this log position, if it is pending."""
+        """Return the pending half message at this log position, or None."""
         return self._pending.get(position)
 
     def lowest_position(self) -> int | None:
-        """Where in the log the oldest pending half begins; None if there is none."""
+        """Return the log position of the oldest pending half message, or None if there is none."""
         return next(iter(self._pending), None)
 
     def newest_first(self) -> Iterator[tuple[int, Half]]:
-        """(log position, half message), the newest first; not to be kept across an await."""
+        """Iterate over (log position, half message) pairs, newest first.
+
+        Do not keep the iterator across an await.
+        """
         return reversed(self._pending.items())
 
     def begin(self, first_offset: int, units: bytes, stamped_ms: int) -> None:
-        """Add the records of these consume-queue units, which have dense offsets."""
+        """Add a half message for each consume queue unit, with consecutive offsets."""
         for number, (position, size, _code) in enumerate(UNIT.iter_unpack(units)):
             self._pending[position] = Half(first_offset + number, size, stamped_ms)
 
     def checked(self, position: int, stamped_ms: int) -> bool:
-        """Count a check; False if the half message is not pending."""
+        """Record a transaction check. Return False if the half message is not pending."""
         half = self._pending.get(position)
         if half is None:
             return False
@@ -85,14 +91,14 @@ class Transactions:
         del self._pending[position]
 
     def drop(self) -> None:
-        """Remove all of them."""
+        """Remove all pending half messages."""
         self._pending.clear()
 
     def state(self) -> Primitives:
-        """All rows as primitives, sorted."""
+        """Return all rows as sorted primitives."""
         return [
-            [position, h.queue_offset, h.size, h.stamped_ms, h.checks, h.checked_ms]
-            for position, h in self._pending.items()
+            [position, half.queue_offset, half.size, half.stamped_ms, half.checks, half.checked_ms]
+            for position, half in self._pending.items()
         ]
 
     def restore(self, position: int, half: Half) -> None:

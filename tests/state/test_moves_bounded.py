@@ -55,7 +55,7 @@ def test_a_group_of_the_first_level_keeps_few_recalls(table) -> None:
         table.recall_at_first_level("orders", name, 10 * HOUR_MS) for name in ("a", "b", "c", "b")
     ]
 
-    assert [None, None, "only 2 recalls are kept at once", None] == answers
+    assert [None, None, "at most 2 recalls can be stored at a time", None] == answers
     assert table.recalled("orders", "a", 10 * HOUR_MS)
     assert not table.recalled("orders", "c", 10 * HOUR_MS)
 
@@ -86,7 +86,7 @@ def test_a_delivered_message_cannot_be_recalled(table) -> None:
     delivered(table, 1 * HOUR_MS)
     delivered(table, 0)
 
-    assert "delivered already" in (table.recall("orders", "a", 2 * HOUR_MS) or "")
+    assert "already been delivered" in (table.recall("orders", "a", 2 * HOUR_MS) or "")
 
 
 @pytest.mark.parametrize("bound", ["RECALLS_MAX", "MINUTES_MAX"])
@@ -96,7 +96,7 @@ def test_the_number_of_recalls_is_bounded(monkeypatch, bound) -> None:
     answers = [table.recall("orders", "u", hour * HOUR_MS) for hour in (2, 3, 4, 2)]
 
     assert [True, True, False, True] == [answer is None for answer in answers]
-    assert "only" in answers[2]
+    assert "at most 2" in answers[2]
     assert [True, False] == [table.recalled("orders", "u", hour * HOUR_MS) for hour in (3, 4)]
 
 

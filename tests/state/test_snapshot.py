@@ -284,7 +284,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},
         Deletion: {"position", "ends"},
-        Recalls: {"count", "_minutes", "_asked"},
+        Recalls: {"count", "_minutes", "_cached"},
         Minute: {"latest", "keys"},
         Users: {"_users", "_size_bytes"},
         FeatureLevel: {"number"},
@@ -405,62 +405,74 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
 @pytest.mark.parametrize(
     "data, reason",
     [
-        (b"", "0 bytes, a header has 40: truncated"),
-        (b"x" + GOOD[1:], "magic .* not a snapshot"),
-        (damaged(20), "header: crc .* damaged"),
-        (headed(7), "version 7 flags 0, this build knows versions up to 6, flags 0"),
-        (headed(0), "version 0 flags 0, this build knows"),
-        (headed(1, 1), "version 1 flags 1, this build knows"),
-        (GOOD[: HEADER.size], "byte 40: the snapshot is truncated, a section is missing"),
-        (GOOD[:-1], "only 3 follow: truncated or damaged"),
-        (damaged(HEADER.size + SECTION.size), "byte 40: section crc .* damaged or out of place"),
-        (damaged(HEADER.size), "byte 40: section crc"),
-        (without(SectionKind.GROUPS), "section crc .* out of place"),
-        (with_checksums(without(SectionKind.LOCKS)), "the end claims .* bytes before it"),
+        (b"", "truncated: it has 0 bytes, but the header alone needs 40"),
+        (b"x" + GOOD[1:], "not a snapshot: its magic number is"),
+        (damaged(20), "header is corrupt: its CRC is"),
+        (
+            headed(7),
+            "version 7 and flags 0, but this build supports only versions up to 6 with flags 0",
+        ),
+        (headed(0), "version 0 and flags 0, but this build supports"),
+        (headed(1, 1), "version 1 and flags 1, but this build supports"),
+        (GOOD[: HEADER.size], "byte 40: the snapshot is truncated, and a section is missing"),
+        (GOOD[:-1], "truncated or corrupt: .* only 3 follow"),
+        (
+            damaged(HEADER.size + SECTION.size),
+            "byte 40: the section is corrupt or misplaced: its CRC",
+        ),
+        (damaged(HEADER.size), "byte 40: the section is corrupt"),
+        (without(SectionKind.GROUPS), "corrupt or misplaced: its CRC"),
+        (
+            with_checksums(without(SectionKind.LOCKS)),
+            "the END section has the wrong snapshot length",
+        ),
         (GOOD + b"\0", "1 bytes follow the end"),
         (GOOD + GOOD, f"{len(GOOD)} bytes follow the end"),
-        (snapshot_of(), "there were no counters"),
-        (snapshot_of(COUNTERS, COUNTERS), "COUNTERS: they are there already"),
+        (snapshot_of(), "does not start with a COUNTERS section"),
+        (snapshot_of(COUNTERS, COUNTERS), "COUNTERS section: .* more than once"),
         (snapshot_of(COUNTERS, (99, [])), "section kind 99 is unknown"),
         (
             snapshot_of(COUNTERS, (SectionKind.CURSORS, [["a", 0, 1]])),
-            "cursor 1 of queue 0 of 'a' cannot",
+            "invalid cursor 1 for queue 0 of topic 'a'",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.RECALLS, [[1, "a", "U1", 5], [1, "a", "U2", 5]])),
-            "RECALLS: 1 comes after 1",
+            "RECALLS section: the rows are not sorted: 1 follows 1",
         ),
-        (snapshot_of((SectionKind.TOPICS, [TOPIC]), COUNTERS), "there were no counters"),
+        (
+            snapshot_of((SectionKind.TOPICS, [TOPIC]), COUNTERS),
+            "does not start with a COUNTERS section",
+        ),
         (
             snapshot_of(COUNTERS, (SectionKind.GROUPS, []), (SectionKind.TOPICS, [TOPIC])),
-            "TOPICS come after GROUPS",
+            "TOPICS must not follow section GROUPS",
         ),
-        (snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC, TOPIC])), "'a' comes after 'a'"),
+        (snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC, TOPIC])), "'a' follows 'a'"),
         (
             snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.TOPICS, [TOPIC])),
-            "'a' comes after",
+            "'a' follows",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC[:-1]])),
-            "TOPICS: expected 8 fields, found 7",
+            "TOPICS section: expected 8 fields, found 7",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.QUEUES, [["a", 0, 0, 1, 1]])),
-            "queue 0 of 'a' cannot be",
+            "invalid offset range 0-1 for queue 0 of topic 'a'",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.TRANSACTIONS, [[9, 0, 1, 1, -1, 0]])),
-            "a half message at 9 cannot be",
+            "half message at log position 9 has a negative field",
         ),
         (
             snapshot_of(
                 COUNTERS, (SectionKind.TRANSACTIONS, [[9, 0, 1, 1, 0, 0], [8, 1, 1, 1, 0, 0]])
             ),
-            "8 comes after 9",
+            "8 follows 9",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.LOCKS, [["g", "a", 0, "one", 1]])),
-            "a lock of queue 0 of 'a' cannot be",
+            "a lock on queue 0 of the unknown topic 'a'",
         ),
         (
             snapshot_of(
@@ -469,27 +481,30 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
                 (SectionKind.OFFSETS, [["g", "a", 0, 2]]),
                 (SectionKind.RESETS, [["g", "a", 0, 1, 0]]),
             ),
-            "a reset of queue 0 of 'a' to 1 cannot be",
+            "reset of queue 0 of topic 'a' to offset 1 does not match",
         ),
         (
             snapshot_of(
                 COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.QUEUES, [["a", 0, 2, 1, 1]])
             ),
-            "queue 0 of 'a' cannot be: 2-1",
+            "invalid offset range 2-1 for queue 0 of topic 'a'",
         ),
-        (snapshot_of(COUNTERS, (SectionKind.POPS, [pops()])), "in flight from 5 cannot be"),
-        (snapshot_of(COUNTERS, (SectionKind.POPS, [pops([])])), "nothing in flight"),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POPS, [pops()])),
+            "in-flight offset 5 .* does not match",
+        ),
+        (snapshot_of(COUNTERS, (SectionKind.POPS, [pops([])])), "no messages in flight"),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 0, [[5, 2]]]])])),
-            "with bits 0",
+            "invalid bit mask 0",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 4, [[5, 2]]]])])),
-            "with bits 4",
+            "invalid bit mask 4",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 1, [[5, 1]]]] * 2)])),
-            "5 of 1 with",
+            r"checkpoint \(5, 1\) is a duplicate",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([[5, 1, 9, 1, [[5, 99]]]])])),
@@ -497,13 +512,13 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops([], [[6, 1, 9, 0], [5, 1, 9, 0]])])),
-            "in no order",
+            "not sorted",
         ),
         (
             snapshot_of(
                 COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.OFFSETS, [["g", "a", 0, -1]])
             ),
-            "offset -1 of queue 0 of 'a' cannot be",
+            "invalid offset -1 for queue 0 of topic 'a'",
         ),
     ],
 )

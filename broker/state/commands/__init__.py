@@ -1,19 +1,20 @@
-"""The commands of the replicated log: what each says, and what applying it changes.
+"""The commands of the replicated log, and the code that applies them.
 
-    topics_and_groups   create, change and delete topics and consumer groups
-    offsets             commit and reset how far a group has consumed
-    locks               own queues, for groups that consume in order
-    delays              move delayed messages when their time has come; recall them
-    transactions        end half messages; count checks of their producers
-    pops                pop messages, acknowledge them, redeliver them
-    users               create, change and delete users and their policies
-    log                 trim the log; raise the feature level
+    topics_and_groups   create, update and delete topics and consumer groups
+    offsets             commit and reset consumer offsets
+    locks               lock and unlock queues for ordered consumption
+    delays              move delayed messages when they are due, or recall them
+    transactions        resolve half messages, and count transaction checks
+    pops                pop, acknowledge and redeliver messages
+    users               create, update and delete users and their policies
+    log                 trim the log, and raise the feature level
 
-Invariants: the proposer stamps the time, so applying needs no clock. A command says what is wanted,
-not what the proposer saw: applying decides against the state at the entry's place in the log.
+Invariants: The proposer timestamps each command, so applying it does not require a clock. A command
+describes the desired change rather than the state that the proposer observed. Its outcome depends
+on the state at the entry's position in the log.
 
-See also: tags and bytes (`state.codec`); `PutMessages`, which carries every message that a producer
-sends (`state.put_messages`).
+See also: `state.codec` defines the tags and the encoding. `state.put_messages` defines
+`PutMessages`, which carries every message that a producer sends.
 """
 
 from typing import Protocol
@@ -23,14 +24,14 @@ from dledger_py.ledger.machine import Applied
 
 
 class Command(Protocol):
-    """A command; a frozen record."""
+    """The interface of a command. Every command is a frozen record."""
 
     @property
     def stamped_ms(self) -> int:
-        """When it was proposed."""
+        """The time at which the command was proposed."""
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        """Carry it out. `position` is the log's, of the command's payload.
+        """Apply the command. `position` is the log position of its payload.
 
-        **Raises** `Unappliable`, before anything changed.
+        **Raises** `Unappliable`, before changing any state, if this build cannot apply the command.
         """

@@ -1,7 +1,7 @@
-"""Commands for delayed messages: move them when their time has come, or recall them.
+"""Commands that move delayed messages when they are due, or recall them.
 
-See also: what is moved and what a recall keeps from being moved (`state.moves`), when a message is
-due (`delay.deliveries`).
+See also: `state.moves` tracks the moved and recalled messages, and `delay.deliveries` decides when
+a message is due.
 """
 
 from collections.abc import Sequence
@@ -27,16 +27,16 @@ _MOVE: Final = converter(Move)
 
 @frozen(kw_only=True)
 class MoveMessages:
-    """Store messages that are due, and move on in the queue where they waited; or do neither."""
+    """Atomically store messages that are due and advance the cursor of their waiting queue."""
 
     move: Move
     messages: PutMessages
     messages_at: int
-    """Where in the payload the layout of `PutMessages` begins."""
+    """The offset within the payload at which the embedded `PutMessages` starts."""
 
     @property
     def stamped_ms(self) -> int:
-        """When it was proposed."""
+        """The time at which the command was proposed."""
         return self.move.stamped_ms
 
     def apply(self, tables: Tables, position: int) -> Applied:
@@ -50,32 +50,39 @@ class MoveMessages:
         return applied
 
     def _error(self, tables: Tables) -> str | None:
-        """Why the messages cannot be moved in the present state."""
+        """Return the reason why the messages cannot be moved in the current state, or None."""
         move = self.move
         end = tables.queues.next_offset(move.topic, move.queue_id)
         if move.next_offset > end or not tables.moves.admits(move):
-            return "something else came first"
+            return "the state has changed since the move was proposed"
         for topic, queue_id in self.messages.queues:
             config = tables.topics.get(topic)
-            # The next proposal finds them a queue; the messages of a deleted topic are dropped.
+            # The next proposal chooses another queue. Messages for a deleted topic are dropped.
             if config is not None and not 0 <= queue_id < config.queues:
-                return f"{topic!r} has shrunk"
+                return f"topic {topic!r} has fewer queues than when the move was proposed"
         return None
 
 
 def encode_move(move: Move, messages: Sequence[Message]) -> bytes:
-    """The payload of a `MoveMessages`."""
+    """Encode the payload of a `MoveMessages` command."""
     head = _MOVE.to_primitives(move)
     return encode_conditional_put(MOVE_TAG, MOVE_VERSION, head, move.stamped_ms, messages)
 
 
 def decode_move(payload: bytes | memoryview) -> MoveMessages:
-    """The inverse. **Raises** `UnknownCommand`, `MalformedCommand`."""
+    """Decode the payload of a `MoveMessages` command.
+
+    **Raises** `UnknownCommand` if the version is unknown, and `MalformedCommand` if the payload is
+    invalid.
+    """
     view = memoryview(payload)
     head, messages_at = split_conditional_put(view, MOVE_VERSION, "MoveMessages")
     move = _MOVE.from_primitives(head)
     if not 0 <= move.first_offset < move.next_offset:
-        raise MalformedCommand(f"a move from {move.first_offset} to {move.next_offset}")
+        raise MalformedCommand(
+            f"MoveMessages has an invalid offset range from {move.first_offset} to "
+            f"{move.next_offset}"
+        )
     return MoveMessages(
         move=move, messages=decode_put_messages(view[messages_at:]), messages_at=messages_at
     )
@@ -83,11 +90,11 @@ def decode_move(payload: bytes | memoryview) -> MoveMessages:
 
 @frozen(kw_only=True)
 class RecallMessage:
-    """Do not deliver this message, which waits for a time of its own."""
+    """Cancel the delivery of a message that is scheduled for a specific time."""
 
     stamped_ms: int
     topic: str
-    """The topic that it was sent to."""
+    """The topic that the message was sent to."""
     unique_id: str
     deliver_ms: int
 

@@ -1,4 +1,4 @@
-"""Commands by which a consumer owns queues, for groups that consume in order."""
+"""Commands that lock and unlock queues for consumer groups that consume in order."""
 
 from attrs import frozen
 
@@ -10,7 +10,7 @@ from dledger_py.ledger.machine import Applied
 
 @frozen(kw_only=True)
 class LockQueues:
-    """Let a consumer own those of these queues that no other consumer of its group owns."""
+    """Lock these queues for a consumer, except those that another consumer in its group owns."""
 
     stamped_ms: int
     group: str
@@ -30,7 +30,7 @@ class LockQueues:
 
 @frozen(kw_only=True)
 class UnlockQueues:
-    """Free those of these queues that the consumer owns."""
+    """Unlock these queues, skipping any that the consumer does not own."""
 
     stamped_ms: int
     group: str

@@ -1,4 +1,4 @@
-"""Commands about the log as a whole: where it begins, and by which rules it is applied."""
+"""Commands that affect the whole log: trimming it, and raising its feature level."""
 
 from attrs import frozen
 
@@ -11,15 +11,16 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
 QueueStart = tuple[str, int, int]
-"""(topic, queue id, first offset that stays)."""
+"""(topic, queue id, first offset that is retained)."""
 
 
 @frozen(kw_only=True)
 class TrimLog:
-    """Delete the oldest messages: the entries up to `index`, which end at log position `position`.
+    """Delete the log entries up to `index`, which end at the log position `position`.
 
-    `queues` says where each queue begins then; the leader has looked that up. Many queues take
-    several commands, of which only the last has an index; the others have 0.
+    `queues` lists the new first offset of each queue, as determined by the leader. If there are
+    many queues, they are spread over several commands. Only the last of these commands has an
+    index, and the others have an index of 0.
     """
 
     stamped_ms: int
@@ -40,7 +41,7 @@ class TrimLog:
 
 @frozen(kw_only=True)
 class RaiseFeatureLevel:
-    """Apply the rest of the log by the rules of this level, which all members know."""
+    """Apply all later entries by the rules of this feature level, which every member supports."""
 
     stamped_ms: int
     level: int

@@ -1,4 +1,4 @@
-"""Commands that say how far a consumer group has consumed a topic."""
+"""Commands that commit and reset the offsets of consumer groups."""
 
 from attrs import frozen
 
@@ -19,41 +19,42 @@ QueuePosition = tuple[int, int]
 
 @frozen(kw_only=True)
 class CommitOffsets:
-    """Store offsets of consumer groups; later entries of the tuple win."""
+    """Store consumer offsets. If a queue appears more than once, the last commit wins."""
 
     stamped_ms: int
     commits: tuple[Commit, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
         for commit in self.commits:
-            if _counts(tables, *commit):
+            if _accepts_commit(tables, *commit):
                 tables.offsets.put(*commit)
         return Applied(Done(changed=True))
 
 
-def _counts(tables: Tables, group: str, topic: str, queue_id: int, offset: int) -> bool:
-    """Whether a committed offset is stored; a commit that came too late is ignored."""
+def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offset: int) -> bool:
+    """Decide whether to store a committed offset. Outdated commits are ignored."""
     if tables.feature_level.has(LIFECYCLES) and (
         group not in tables.groups or 0 <= offset < tables.deletions.first_offset(topic, queue_id)
     ):
-        return False  # the group, or an earlier topic of this name, was deleted meanwhile
-    # A commit after its topic's deletion must not count for the next topic of that name. After its
-    # queue's removal it does count: the queue comes back as it was if the topic grows.
+        return False  # The group, or an earlier topic with this name, has been deleted.
+    # A commit that follows the deletion of its topic must not apply to a later topic with the same
+    # name. A commit that follows the removal of its queue does apply, because the queue reappears
+    # unchanged if the topic grows again.
     if topic not in tables.topics or not 0 <= queue_id < topic_settings.QUEUES_MAX:
         return False
     if tables.resets.count:
         reset = tables.resets.get(group, topic, queue_id)
         if reset is not None and not tables.resets.end(group, topic, queue_id, offset):
-            return False  # it is about messages that were consumed before the reset
-    # While messages are in flight, the group's offset follows from them.
+            return False  # The commit refers to messages that were consumed before the reset.
+    # While popped messages are in flight, the group's offset is derived from them.
     return not tables.pops.count or tables.pops.get((group, topic, queue_id)) is None
 
 
 @frozen(kw_only=True)
 class ResetOffsets:
-    """Let a group continue at these offsets of a topic.
+    """Reset a consumer group to these offsets in a topic.
 
-    Other commits of its consumers are ignored until a consumer continues there.
+    Commits of other offsets are ignored until a consumer resumes from the new offset.
     """
 
     stamped_ms: int
@@ -66,18 +67,23 @@ class ResetOffsets:
         config = tables.topics.get(topic)
         if config is None:
             return Applied(
-                Declined(reason=Reason.UNKNOWN_TOPIC, detail=f"there is no topic {topic!r}")
+                Declined(reason=Reason.UNKNOWN_TOPIC, detail=f"topic {topic!r} does not exist")
             )
         if group not in tables.groups:
             return Applied(
-                Declined(reason=Reason.UNKNOWN_GROUP, detail=f"there is no group {group!r}")
+                Declined(
+                    reason=Reason.UNKNOWN_GROUP, detail=f"consumer group {group!r} does not exist"
+                )
             )
         for queue_id, offset in self.queues:
             if not 0 <= queue_id < config.queues or offset < 0:
-                detail = f"offset {offset} of queue {queue_id} of {topic!r} cannot be"
+                detail = (
+                    f"cannot reset queue {queue_id} of topic {topic!r} to offset {offset}: the "
+                    "queue does not exist or the offset is negative"
+                )
                 return Applied(Declined(reason=Reason.UNKNOWN_QUEUE, detail=detail))
         if not tables.resets.has_room(group, topic, (queue_id for queue_id, _ in self.queues)):
-            detail = f"only {RESETS_MAX} queues may wait for consumers to take up a reset"
+            detail = f"at most {RESETS_MAX} queues can have a pending offset reset"
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail))
         for queue_id, offset in self.queues:
             tables.offsets.put(group, topic, queue_id, offset)
@@ -88,7 +94,7 @@ class ResetOffsets:
 
 @frozen(kw_only=True)
 class EndResets:
-    """Consumers of a group have continued at these offsets, as a reset asked them to."""
+    """Record that the consumers of a group have resumed from the offsets that a reset specified."""
 
     stamped_ms: int
     group: str

@@ -1,10 +1,10 @@
-"""Commands for messages that consumers pop: take, acknowledge, change, suspend, expire, redeliver.
+"""Commands that pop, acknowledge, extend, suspend, expire and redeliver messages.
 
-Invariants: a command that changes what is in flight of a queue, or where the group stands in it,
-also stores the group's progress among the offsets, in the same entry. A reset that an operator made
-ends when the group pops from there.
+Invariants: When a command changes the in-flight messages of a queue or the group's position in it,
+the same entry also stores the group's progress in the offset table. An operator's offset reset is
+complete when the group pops from the new offset.
 
-See also: what *in flight* means, and what the table decides (`state.pops`).
+See also: `state.pops` defines *in flight* and contains the table that these commands change.
 """
 
 from collections.abc import Sequence
@@ -28,7 +28,7 @@ REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
 
 Ack = tuple[str, str, int, int, int, tuple[Run, ...]]
-"""(group, topic, queue id, first offset and stamp of the handle, runs of offsets)."""
+"""(group, topic, queue id, first offset and timestamp of the handle, runs of offsets)."""
 
 HandleChange = tuple[str, str, int, int, int, int, int]
 """(group, topic, queue id, first offset and stamp of the handle, offset, new time in ms)."""
@@ -37,27 +37,27 @@ ExpiredPop = tuple[str, str, int, int, int]
 """(group, topic, queue id, first offset and stamp of the handle)."""
 
 DueCheckpoint = tuple[int, int, int]
-"""(first offset, stamp of the pop in ms, a bit for each message in flight)."""
+"""(first offset, pop timestamp in ms, bit mask of the messages in flight)."""
 
 
 @frozen(kw_only=True)
 class Pop:
-    """What one pop takes."""
+    """One pop request and the messages that it claims."""
 
     group: str
     invisible_ms: int
-    """How long no other consumer of the group gets it, from the command's stamp on."""
+    """How long the messages are hidden from the rest of the group, from the command's timestamp."""
     ordered: bool
     attempt_id: str
-    """Of a pop in order: a client that did not get the answer repeats it with the same id."""
+    """Identifies an ordered pop. If the response is lost, the client retries with the same id."""
     claims: tuple[Claim, ...]
 
 
 @frozen(kw_only=True)
 class PopMessages:
-    """Give messages to consumers, and hide them from the rest of their groups for a time.
+    """Assign messages to consumers, and temporarily hide them from the rest of their groups.
 
-    Each claim of each pop is decided by itself.
+    Each claim of each pop succeeds or fails independently.
     """
 
     stamped_ms: int
@@ -74,19 +74,19 @@ class PopMessages:
 
 @frozen(kw_only=True)
 class AcknowledgeMessages:
-    """Acknowledge messages in flight, then change how long others stay invisible."""
+    """Acknowledge in-flight messages, and then change the invisible time of other messages."""
 
     stamped_ms: int
     acks: tuple[Ack, ...]
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        touched: dict[PopKey, _Before] = {}
+        touched: dict[PopKey, _StateBefore] = {}
         acked = 0
         for group, topic, queue_id, first, pop_ms, runs in self.acks:
             key = (group, topic, queue_id)
-            touched.setdefault(key, _before(tables, key))
-            for offset in _acknowledged(runs):
+            touched.setdefault(key, _state_before(tables, key))
+            for offset in _acknowledged_offsets(runs):
                 acked += tables.pops.ack(key, (first, pop_ms), offset)
         changed = _change(tables, self.changes, self.stamped_ms, touched, suspended=False)
         return Applied(Completed(acked=acked, changed=changed), _complete_all(tables, touched))
@@ -94,39 +94,43 @@ class AcknowledgeMessages:
 
 @frozen(kw_only=True)
 class SuspendMessages:
-    """Change how long messages stay invisible, and do not count their deliveries as attempts."""
+    """Change the invisible time of messages without counting their deliveries as attempts."""
 
     stamped_ms: int
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        touched: dict[PopKey, _Before] = {}
-        suspended = tables.feature_level.has(EXACT_ATTEMPTS)  # older snapshots cannot store it
+        touched: dict[PopKey, _StateBefore] = {}
+        # Older snapshot versions cannot store suspensions.
+        suspended = tables.feature_level.has(EXACT_ATTEMPTS)
         changed = _change(tables, self.changes, self.stamped_ms, touched, suspended=suspended)
         return Applied(Completed(acked=0, changed=changed), _complete_all(tables, touched))
 
 
 @frozen(kw_only=True)
 class ExpirePops:
-    """Redeliver these messages at once where they are still in flight: their consumer has left."""
+    """Make any messages that are still in flight under these handles due immediately.
+
+    The leader proposes this command when their consumer has left.
+    """
 
     stamped_ms: int
     pops: tuple[ExpiredPop, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        touched: dict[PopKey, _Before] = {}
+        touched: dict[PopKey, _StateBefore] = {}
         for group, topic, queue_id, first, pop_ms in self.pops:
             key = (group, topic, queue_id)
             queue = tables.pops.get(key)
             if queue is not None and queue.has((first, pop_ms)):
-                touched.setdefault(key, _before(tables, key))
+                touched.setdefault(key, _state_before(tables, key))
                 queue.expire((first, pop_ms), self.stamped_ms)
         return Applied(Done(changed=bool(touched)), _complete_all(tables, touched))
 
 
 @frozen(kw_only=True)
 class DueMessages:
-    """Messages of one queue whose invisible time is over, as their proposer saw them."""
+    """The messages of one queue whose invisible time has expired, as observed by the proposer."""
 
     stamped_ms: int
     group: str
@@ -140,26 +144,27 @@ _DUE: Final = converter(DueMessages)
 
 @frozen(kw_only=True)
 class RedeliverMessages:
-    """Move messages that were not acknowledged in time to where they are tried again.
+    """Move messages that were not acknowledged in time to the topic from which they are retried.
 
-    If one of them was acknowledged or changed after the proposal, nothing happens, and the leader
-    proposes the others again: a message is either acknowledged or moved, never both.
+    If one of the messages was acknowledged or changed after the proposal, the command has no
+    effect, and the leader proposes the remaining messages again. A message is therefore either
+    acknowledged or moved, but never both.
     """
 
     due: DueMessages
     messages: PutMessages
     messages_at: int
-    """Where in the payload the layout of `PutMessages` begins."""
+    """The offset within the payload at which the embedded `PutMessages` starts."""
 
     @property
     def stamped_ms(self) -> int:
-        """When it was proposed."""
+        """The time at which the command was proposed."""
         return self.due.stamped_ms
 
     def apply(self, tables: Tables, position: int) -> Applied:
         due = self.due
         key = (due.group, due.topic, due.queue_id)
-        before = _before(tables, key)
+        before = _state_before(tables, key)
         error = self._error(tables)
         if error is not None:
             if self.messages.queues:
@@ -171,37 +176,41 @@ class RedeliverMessages:
         return Applied(Done(changed=True), [*applied.effects, *_complete(tables, key, before)])
 
     def _error(self, tables: Tables) -> str | None:
-        """Why the messages cannot be moved in the present state."""
+        """Return the reason why the messages cannot be moved in the current state, or None."""
         due = self.due
         queue = tables.pops.get((due.group, due.topic, due.queue_id))
         for first, pop_ms, pending in due.checkpoints:
             checkpoint = queue.checkpoints.get((first, pop_ms)) if queue is not None else None
             if checkpoint is None or checkpoint.pending != pending:
-                return "it was acknowledged meanwhile"
+                return "a message was acknowledged or changed after the redelivery was proposed"
             if checkpoint.until_ms > due.stamped_ms:
-                return "its time is not up"
+                return "the invisible time of a message has not expired"
         for topic, queue_id in self.messages.queues:
             config = tables.topics.get(topic)
             if config is None or not 0 <= queue_id < config.queues:
-                return f"queue {queue_id} of {topic!r} is not there"
+                return f"queue {queue_id} of topic {topic!r} does not exist"
         if len({checkpoint[:2] for checkpoint in due.checkpoints}) < len(due.checkpoints):
-            return "a checkpoint is named twice"
+            return "a checkpoint is listed more than once"
         return None
 
 
 def encode_redelivery(due: DueMessages, messages: Sequence[Message]) -> bytes:
-    """The payload of a `RedeliverMessages`."""
+    """Encode the payload of a `RedeliverMessages` command."""
     head = _DUE.to_primitives(due)
     return encode_conditional_put(REDELIVER_TAG, REDELIVER_VERSION, head, due.stamped_ms, messages)
 
 
 def decode_redelivery(payload: bytes | memoryview) -> RedeliverMessages:
-    """The inverse. **Raises** `UnknownCommand`, `MalformedCommand`."""
+    """Decode the payload of a `RedeliverMessages` command.
+
+    **Raises** `UnknownCommand` if the version is unknown, and `MalformedCommand` if the payload is
+    invalid.
+    """
     view = memoryview(payload)
     head, messages_at = split_conditional_put(view, REDELIVER_VERSION, "RedeliverMessages")
     due = _DUE.from_primitives(head)
     if not due.checkpoints:
-        raise MalformedCommand("RedeliverMessages: it names no checkpoint")
+        raise MalformedCommand("RedeliverMessages does not list any checkpoint")
     return RedeliverMessages(
         due=due, messages=decode_put_messages(view[messages_at:]), messages_at=messages_at
     )
@@ -209,7 +218,7 @@ def decode_redelivery(payload: bytes | memoryview) -> RedeliverMessages:
 
 @frozen(kw_only=True)
 class SetRequestMode:
-    """Let the consumers of a group get the messages of a topic by pull or by pop."""
+    """Set whether a consumer group receives the messages of a topic with pull or with pop."""
 
     stamped_ms: int
     topic: str
@@ -220,25 +229,26 @@ class SetRequestMode:
     def apply(self, tables: Tables, position: int) -> Applied:
         topic, group = self.topic, self.group
         if topic not in tables.topics:
-            return _declined(Reason.UNKNOWN_TOPIC, f"there is no topic {topic!r}")
+            return _declined(Reason.UNKNOWN_TOPIC, f"topic {topic!r} does not exist")
         if group not in tables.groups:
-            return _declined(Reason.UNKNOWN_GROUP, f"there is no group {group!r}")
+            return _declined(Reason.UNKNOWN_GROUP, f"consumer group {group!r} does not exist")
         if self.mode not in MODES:
             expected = ", ".join(sorted(MODES))
             return _declined(
-                Reason.INVALID_SETTING, f"mode {self.mode!r}: expected one of {expected}"
+                Reason.INVALID_SETTING,
+                f"invalid request mode {self.mode!r}: expected one of {expected}",
             )
         if not tables.request_modes.has_room(topic, group):
-            return _declined(Reason.TABLE_FULL, f"only {MODES_MAX} modes are kept")
+            return _declined(Reason.TABLE_FULL, f"at most {MODES_MAX} request modes can be stored")
         mode = RequestMode(self.mode, self.pop_share_queues)
         return Applied(Done(changed=tables.request_modes.put(topic, group, mode)))
 
 
 def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
-    """The offset from which the group pops next; None if it has never consumed the queue.
+    """Return the offset of the group's next pop, or None if it has never consumed the queue.
 
-    It may lie before the queue's first message or behind its last: the next pop moves it to where
-    messages are.
+    The offset may be before the first message of the queue or after the last one. In that case, the
+    next pop moves it into the valid range.
     """
     queue = tables.pops.get(key)
     if queue is None:
@@ -247,7 +257,7 @@ def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
 
 
 def trim_pops(tables: Tables, starts: Sequence[tuple[str, int, int]]) -> list[Effect]:
-    """End the flight of messages that the log has deleted: queues begin at these offsets."""
+    """Remove in-flight messages that are below the new first offsets in `starts`."""
     effects: list[Effect] = []
     if tables.pops.count:
         first_offsets = {(topic, queue_id): first for topic, queue_id, first in starts}
@@ -256,11 +266,11 @@ def trim_pops(tables: Tables, starts: Sequence[tuple[str, int, int]]) -> list[Ef
     return effects
 
 
-_Before = tuple[int | None, bool]
-"""When the first message of a queue was due before it was changed; whether it was in order."""
+_StateBefore = tuple[int | None, bool]
+"""The state of a queue before a change: (earliest due time, whether it was consumed in order)."""
 
 
-def _before(tables: Tables, key: PopKey) -> _Before:
+def _state_before(tables: Tables, key: PopKey) -> _StateBefore:
     queue = tables.pops.get(key)
     return (None, False) if queue is None else (queue.due_ms, bool(queue.order.held))
 
@@ -269,15 +279,15 @@ def _change(
     tables: Tables,
     changes: Sequence[HandleChange],
     stamped_ms: int,
-    touched: dict[PopKey, _Before],
+    touched: dict[PopKey, _StateBefore],
     *,
     suspended: bool,
 ) -> tuple[Reason | int, ...]:
-    """Change invisible times, and add the queues to `touched`. Returns the outcome of each."""
+    """Change invisible times, add the queues to `touched`, and return the outcomes."""
     outcomes = []
     for group, topic, queue_id, first, pop_ms, offset, invisible_ms in changes:
         key = (group, topic, queue_id)
-        touched.setdefault(key, _before(tables, key))
+        touched.setdefault(key, _state_before(tables, key))
         outcomes.append(
             tables.pops.change(
                 key,
@@ -291,12 +301,12 @@ def _change(
     return tuple(outcomes)
 
 
-def _complete_all(tables: Tables, touched: dict[PopKey, _Before]) -> list[Effect]:
+def _complete_all(tables: Tables, touched: dict[PopKey, _StateBefore]) -> list[Effect]:
     return [effect for key, before in touched.items() for effect in _complete(tables, key, before)]
 
 
-def _complete(tables: Tables, key: PopKey, before: _Before) -> list[Effect]:
-    """Store the group's progress after a queue was changed; the effects of the change."""
+def _complete(tables: Tables, key: PopKey, before: _StateBefore) -> list[Effect]:
+    """Store the group's progress after a change to a queue, and return the effects."""
     effects: list[Effect] = []
     queue = tables.pops.get(key)
     progress = tables.pops.complete(key)
@@ -315,12 +325,12 @@ def _complete(tables: Tables, key: PopKey, before: _Before) -> list[Effect]:
 def _claim(
     tables: Tables, pop: Pop, claim: Claim, stamped_ms: int, effects: list[Effect]
 ) -> Reason | tuple[int, ...]:
-    """Take what one claim names, or say why not."""
+    """Pop the messages of one claim, or return the reason why the claim is declined."""
     key = (pop.group, claim.topic, claim.queue_id)
     reason = _claim_error(tables, key, claim)
     if reason is not None:
         return reason
-    before = _before(tables, key)
+    before = _state_before(tables, key)
     times = {"stamped_ms": stamped_ms, "invisible_ms": pop.invisible_ms}
     if pop.ordered:
         exact = tables.feature_level.has(EXACT_ATTEMPTS)
@@ -342,7 +352,7 @@ def _claim(
 
 
 def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
-    """Why the claim is refused in the present state."""
+    """Return the reason why the claim is invalid in the current state, or None."""
     group, topic, queue_id = key
     config = tables.topics.get(topic)
     if config is None:
@@ -353,23 +363,23 @@ def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
         return Reason.UNKNOWN_QUEUE
     if count_of(claim.runs) > MESSAGES_MAX:
         return Reason.INVALID_SETTING
-    at = claim.first_offset
+    runs_end = claim.first_offset
     for first, count in claim.runs:
-        if first < at or count < 1:
+        if first < runs_end or count < 1:
             return Reason.INVALID_SETTING
-        at = first + count
+        runs_end = first + count
     first = tables.queues.min_offset(topic, queue_id)
     end = tables.queues.next_offset(topic, queue_id)
-    if not claim.first_offset <= claim.next_offset <= end or claim.next_offset < at:
+    if not claim.first_offset <= claim.next_offset <= end or claim.next_offset < runs_end:
         return Reason.OUTDATED
-    stands = next_pop_offset(tables, key)
-    if stands is not None and claim.first_offset != max(stands, first) and stands <= end:
+    current = next_pop_offset(tables, key)
+    if current is not None and claim.first_offset != max(current, first) and current <= end:
         return Reason.OUTDATED
     return None
 
 
-def _acknowledged(runs: tuple[Run, ...]) -> tuple[int, ...]:
-    """The offsets of an acknowledgement; none if they are more than a checkpoint can have."""
+def _acknowledged_offsets(runs: tuple[Run, ...]) -> tuple[int, ...]:
+    """Return the offsets in these runs, or no offsets if the runs cannot belong to a checkpoint."""
     if any(count < 1 for _first, count in runs) or count_of(runs) > MESSAGES_MAX:
         return ()
     return tuple(offsets_of(runs))

@@ -1,4 +1,4 @@
-"""Commands that create, change and delete topics and consumer groups."""
+"""Commands that create, update and delete topics and consumer groups."""
 
 from collections.abc import Iterable
 
@@ -27,10 +27,10 @@ from dledger_py.ledger.machine import Applied
 
 @frozen(kw_only=True)
 class Initialise:
-    """Create what a new broker group starts with; what exists stays as it is.
+    """Create the initial topics and consumer groups of a broker group, unless they already exist.
 
-    Each new leader proposes it. Unlike `EnsureGroups` it creates no retry topics: a predefined
-    group gets its own when a consumer uses the group.
+    Every new leader proposes this command. Unlike `EnsureGroups`, it does not create retry topics.
+    A predefined group gets its retry topic when a consumer first uses the group.
     """
 
     stamped_ms: int
@@ -43,7 +43,7 @@ class Initialise:
 
 @frozen(kw_only=True)
 class EnsureTopics:
-    """Create those of these topics that do not exist; the others stay as they are."""
+    """Create these topics if they do not exist. Existing topics are not changed."""
 
     stamped_ms: int
     topics: tuple[TopicConfig, ...]
@@ -54,7 +54,7 @@ class EnsureTopics:
 
 @frozen(kw_only=True)
 class PutTopic:
-    """Create a topic, or give an existing one these settings."""
+    """Create a topic, or update the settings of an existing topic."""
 
     stamped_ms: int
     name: str
@@ -95,7 +95,7 @@ class PutTopic:
 
 @frozen(kw_only=True)
 class DeleteTopic:
-    """Delete a topic, its queues, and the offsets that groups have in them."""
+    """Delete a topic, its queues, and the consumer offsets for those queues."""
 
     stamped_ms: int
     name: str
@@ -104,7 +104,8 @@ class DeleteTopic:
         name = self.name
         if not tables.topics.drop(name, self.stamped_ms):
             return Applied(Done(changed=False))
-        # The broker reads its waiting topics from offset 0 on, and delivers their messages.
+        # Waiting topics are excluded, because the broker reads them from offset 0 to deliver their
+        # messages.
         if tables.feature_level.has(LIFECYCLES) and name not in WAITING_TOPICS:
             tables.deletions.put(name, Deletion(position, tables.queues.ends(name)))
             tables.moves.topic_deleted()
@@ -116,20 +117,20 @@ class DeleteTopic:
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)
         if name == names.HALF_TOPIC:
-            tables.transactions.drop()  # their records cannot be found any more
+            tables.transactions.drop()  # The records of the half messages are gone.
         return Applied(Done(changed=True), [DropQueues(name), TopicsChanged((name,))])
 
 
 @frozen(kw_only=True)
 class EnsureGroups:
-    """Create these groups where they do not exist, and each retry topic that is missing."""
+    """Create these consumer groups and their retry topics if they do not exist."""
 
     stamped_ms: int
     groups: tuple[GroupConfig, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
         retry_topics = [
-            # An existing group's own setting counts, not the default that the proposer sends.
+            # If the group exists, its setting overrides the default that the proposer sent.
             topic_settings.retry_topic(
                 config.name, (tables.groups.get(config.name) or config).retry_queues
             )
@@ -140,7 +141,7 @@ class EnsureGroups:
 
 @frozen(kw_only=True)
 class PutGroup:
-    """Create a group, or give an existing one these settings."""
+    """Create a consumer group, or update the settings of an existing group."""
 
     stamped_ms: int
     config: GroupConfig
@@ -159,7 +160,7 @@ class PutGroup:
 
 @frozen(kw_only=True)
 class DeleteGroup:
-    """Delete a group; with `clean_offsets` also its offsets."""
+    """Delete a consumer group. If `clean_offsets` is true, also delete its offsets."""
 
     stamped_ms: int
     name: str
@@ -180,7 +181,7 @@ class DeleteGroup:
 def _create(
     tables: Tables, stamped_ms: int, topics: Iterable[TopicConfig], groups: Iterable[GroupConfig]
 ) -> Applied:
-    """Create what is absent: all of it, or nothing if one part is illegal."""
+    """Create the topics and groups that do not exist. If any of them is invalid, create none."""
     new_topics = {config.name: config for config in topics if config.name not in tables.topics}
     new_groups = {config.name: config for config in groups if config.name not in tables.groups}
     declined = _check(tables, new_topics.values(), new_groups.values())
@@ -198,11 +199,11 @@ def _create(
 
 
 def _begin_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
-    """Let the queues of new topics begin where those of deleted topics of their names ended."""
+    """Start the queues of re-created topics at the offsets where the deleted topics ended."""
     effects: list[Effect] = []
     for topic in created:
         if ends := tables.deletions.ends(topic):
-            tables.queues.begin_at({(topic, queue_id): at for queue_id, at in ends.items()})
+            tables.queues.begin_at({(topic, queue_id): offset for queue_id, offset in ends.items()})
             effects.append(BeginQueues(topic, tuple(sorted(ends.items()))))
     return effects
 
@@ -210,7 +211,7 @@ def _begin_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
 def _check(
     tables: Tables, topics: Iterable[TopicConfig], groups: Iterable[GroupConfig]
 ) -> Declined | None:
-    """The first reason not to put these, or None."""
+    """Return the first reason why these topics and groups cannot be stored, or None."""
     new_topics = new_groups = 0
     for topic in topics:
         error = names.topic_name_error(topic.name)
@@ -230,10 +231,12 @@ def _check(
         new_groups += group.name not in tables.groups
     if new_topics and len(tables.topics) + new_topics > topic_settings.TOPICS_MAX:
         return Declined(
-            reason=Reason.TABLE_FULL, detail=f"only {topic_settings.TOPICS_MAX} topics are possible"
+            reason=Reason.TABLE_FULL,
+            detail=f"a broker group can have at most {topic_settings.TOPICS_MAX} topics",
         )
     if new_groups and len(tables.groups) + new_groups > group_settings.GROUPS_MAX:
         return Declined(
-            reason=Reason.TABLE_FULL, detail=f"only {group_settings.GROUPS_MAX} groups are possible"
+            reason=Reason.TABLE_FULL,
+            detail=f"a broker group can have at most {group_settings.GROUPS_MAX} consumer groups",
         )
     return None

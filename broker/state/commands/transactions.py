@@ -1,6 +1,6 @@
-"""Commands that end a half message, and that count the checks of its producer.
+"""Commands that resolve half messages and count the transaction checks sent to their producers.
 
-`EndTransaction` also stores the message that takes the half message's place:
+`EndTransaction` also stores the message that replaces the half message. It has this layout:
 
     offset  size  field                                    integers are big-endian
     0       1     tag (15)
@@ -8,11 +8,11 @@
     2       8     stamped_ms
     10      8     log position of the half message's record
     18      1     verdict: 1 committed, 2 rolled back, 3 expired
-    19      ...   committed, expired: a whole `PutMessages` of one message; rolled back: nothing
+    19      ...   a complete `PutMessages` with one message; absent if rolled back
 
-Invariants: one entry stores the message and ends the half message. Two entries could be separated
-by a change of leader, and the message would be lost or stored twice. The record lies at the very
-end, as in `PutMessages`, so that it is read where it stands.
+Invariants: A single entry both stores the message and resolves the half message. With two entries,
+a leader change between them could lose the message or store it twice. As in `PutMessages`, the
+record is at the end of the payload, so that it can be read in place.
 """
 
 import struct
@@ -38,31 +38,33 @@ assert END_HEAD.size == 19
 
 
 class Verdict(IntEnum):
-    """How a half message ends."""
+    """The outcome of a transaction."""
 
     COMMITTED = 1
-    """Its message is stored in the real topic."""
+    """The message is stored in its real topic."""
     ROLLED_BACK = 2
-    """Nothing takes its place."""
+    """The message is discarded."""
     EXPIRED = 3
-    """Its producer did not end it in time: a copy is kept in `TRANS_CHECK_MAX_TIME_TOPIC`."""
+    """The producer did not end the transaction in time. A copy of the message is stored in
+    `TRANS_CHECK_MAX_TIME_TOPIC`.
+    """
 
 
 @frozen(kw_only=True)
 class EndTransaction:
-    """End a half message if it is pending."""
+    """Resolve a half message if it is still pending."""
 
     stamped_ms: int
     half_position: int
     verdict: Verdict
     put: bytes = b""
-    """The payload of a `PutMessages` with the one message; empty if there is none."""
+    """The payload of a `PutMessages` with the message to store, or empty if there is no message."""
 
     messages_at: ClassVar = END_HEAD.size
 
     @property
     def messages(self) -> PutMessages | None:
-        """The message to store. **Raises** as `decode_put_messages`."""
+        """The message to store, if any. **Raises** the same errors as `decode_put_messages`."""
         return decode_put_messages(self.put) if self.put else None
 
     def apply(self, tables: Tables, position: int) -> Applied:
@@ -84,7 +86,10 @@ class EndTransaction:
             (outcome,) = applied.reply
             if isinstance(outcome, Reason):
                 tables.declined_puts.add(position)
-                detail = f"queue {queue_id} of topic {topic!r}: {outcome.value}"
+                detail = (
+                    f"cannot store the message in queue {queue_id} of topic {topic!r}: "
+                    f"{outcome.value}"
+                )
                 return Applied(Declined(reason=outcome, detail=detail))
             effects = applied.effects
         tables.transactions.end(self.half_position)
@@ -92,16 +97,18 @@ class EndTransaction:
 
 
 def encode_end_transaction(command: EndTransaction) -> bytes:
-    """The payload of the command."""
+    """Encode the payload of an `EndTransaction` command."""
     position, verdict = command.half_position, command.verdict.value
     return END_HEAD.pack(END_TAG, END_VERSION, command.stamped_ms, position, verdict) + command.put
 
 
 def decode_end_transaction(payload: bytes | memoryview) -> EndTransaction:
-    """The command of a payload; applying it checks that the record fills the payload.
+    """Decode the payload of an `EndTransaction` command.
 
-    **Raises** `UnknownCommand` for another version, of either command; `MalformedCommand` for
-    anything that `encode_end_transaction` does not write.
+    Whether the record fills the payload exactly is checked later, when the command is applied.
+
+    **Raises** `UnknownCommand` if the version of this command or of its `PutMessages` is unknown,
+    and `MalformedCommand` if `encode_end_transaction` could not have produced the payload.
     """
     view = memoryview(payload)
     tag, version = view[0], view[1]
@@ -115,13 +122,16 @@ def decode_end_transaction(payload: bytes | memoryview) -> EndTransaction:
         raise MalformedCommand(f"EndTransaction: {error}") from error
     put = bytes(view[END_HEAD.size :])
     if bool(put) == (verdict is Verdict.ROLLED_BACK):
-        raise MalformedCommand(f"EndTransaction: {verdict.name} with {len(put)} bytes of messages")
+        raise MalformedCommand(
+            f"EndTransaction: the verdict {verdict.name} is invalid with {len(put)} bytes of "
+            "messages"
+        )
     command = EndTransaction(
         stamped_ms=stamped_ms, half_position=position, verdict=verdict, put=put
     )
     if put:
         if len(put) < 2 or put[0] != put_messages.TAG:
-            raise MalformedCommand("EndTransaction: no PutMessages follows the head")
+            raise MalformedCommand("EndTransaction: the header is not followed by a PutMessages")
         messages = command.messages
         assert messages is not None
         if len(messages.queues) != 1 or len(messages.table) != MESSAGE.size:
@@ -131,12 +141,15 @@ def decode_end_transaction(payload: bytes | memoryview) -> EndTransaction:
 
 @frozen(kw_only=True)
 class CheckedTransactions:
-    """The producers of these half messages were asked for the state of their transactions."""
+    """Record that a transaction check was sent to the producer of each of these half messages."""
 
     stamped_ms: int
     halves: tuple[int, ...]
-    """Log positions of their records."""
+    """The log positions of the records of the half messages."""
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        checked = [tables.transactions.checked(at, self.stamped_ms) for at in self.halves]
+        checked = [
+            tables.transactions.checked(half_position, self.stamped_ms)
+            for half_position in self.halves
+        ]
         return Applied(Done(changed=any(checked)))

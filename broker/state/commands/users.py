@@ -1,10 +1,10 @@
-"""Commands that change users and their policies. They belong to feature level 2.
+"""Commands that change users and their policies. They require feature level 2.
 
-Only a super user may change a super user. Applying decides that, since the user may have become
-one after the command was proposed.
+Only a super user may change a super user. This rule is checked when the command is applied, because
+the target may have become a super user after the command was proposed.
 
-Each command succeeds when it is repeated: mqadmin sends it to every member, and would skip the
-other groups after an error.
+Every command is idempotent and succeeds when it is repeated. This matters because mqadmin sends the
+request to every member, and would skip the remaining broker groups after an error.
 """
 
 from abc import ABC, abstractmethod
@@ -21,23 +21,23 @@ from dledger_py.ledger.machine import Applied
 
 @frozen(kw_only=True)
 class CreateUser:
-    """Add a user whose name is free."""
+    """Add a user, unless the name is already in use."""
 
     stamped_ms: int
     user: User
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        known = tables.users.get(self.user.name)
-        if known is None:
+        existing = tables.users.get(self.user.name)
+        if existing is None:
             return _put(tables, self.user)
-        if evolve(known, entries=()) == self.user:
+        if evolve(existing, entries=()) == self.user:
             return Applied(Done(changed=False))
-        return _declined(Reason.EXISTS, f"user {known.name} exists already")
+        return _declined(Reason.EXISTS, f"user {existing.name} already exists")
 
 
 @frozen(kw_only=True)
 class UserChange(ABC):
-    """A command about a user that exists."""
+    """The base class of commands that change an existing user."""
 
     stamped_ms: int
     name: str
@@ -53,12 +53,12 @@ class UserChange(ABC):
 
     @abstractmethod
     def _change(self, tables: Tables, user: User) -> Applied:
-        """Carry the command out on a user that its proposer may change."""
+        """Apply the command to a user that the proposer is allowed to change."""
 
 
 @frozen(kw_only=True)
 class UpdateUser(UserChange):
-    """Change what is not None."""
+    """Update a user. Fields that are None are left unchanged."""
 
     encrypted_secret: str | None
     is_super: bool | None
@@ -76,7 +76,7 @@ class UpdateUser(UserChange):
 
 @frozen(kw_only=True)
 class DeleteUser(UserChange):
-    """Delete the user with its entries."""
+    """Delete a user and the user's policy rules."""
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if tables.users.get(self.name) is None:
@@ -90,7 +90,7 @@ class DeleteUser(UserChange):
 
 @frozen(kw_only=True)
 class PutPolicies(UserChange):
-    """Add entries, in place of those for the same resources."""
+    """Add policy rules, replacing any existing rules for the same resources."""
 
     entries: tuple[PolicyRule, ...]
 
@@ -101,7 +101,7 @@ class PutPolicies(UserChange):
 
 @frozen(kw_only=True)
 class DeletePolicies(UserChange):
-    """Delete the entry of this policy type and resource; with None all entries."""
+    """Delete the rule for a (policy type, resource) key, or all rules if the key is None."""
 
     key: tuple[str, str] | None
 
@@ -114,7 +114,9 @@ def _put(tables: Tables, user: User) -> Applied:
     if tables.users.get(user.name) == user:
         return Applied(Done(changed=False))
     if not tables.users.has_room(user):
-        return _declined(Reason.TABLE_FULL, f"users and policies may take {TABLE_BYTES_MAX} bytes")
+        return _declined(
+            Reason.TABLE_FULL, f"users and policies are limited to {TABLE_BYTES_MAX} bytes in total"
+        )
     tables.users.put(user)
     return Applied(Done(changed=True), [UsersChanged()])
 
