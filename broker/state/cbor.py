@@ -1,7 +1,8 @@
 """Converts between typed values and canonical CBOR, the encoding of snapshots and most commands.
 
 A class is encoded as an array of its fields, in the order of their definition. A tuple is also
-encoded as an array. The only other values are 64-bit integers, strings, booleans and null.
+encoded as an array, and so is a NamedTuple, whose field names are not stored. The only other values
+are 64-bit integers, strings, booleans and null.
 
 Invariants: Every value has exactly one encoding. The decoder re-encodes its result and compares the
 bytes, so it rejects overlong integers, indefinite lengths, trailing bytes, tags and maps. The
@@ -67,8 +68,8 @@ class Converter(Generic[T]):
 def converter(kind: type[T]) -> Converter[T]:
     """Derive the converter for a type from its annotations.
 
-    The supported types are `int`, `str`, `bool`, `X | None`, tuples, and attrs classes whose fields
-    have supported types.
+    The supported types are `int`, `str`, `bool` and `X | None`, as well as tuples, NamedTuples and
+    attrs classes whose fields have supported types.
     """
     return _converter(kind)
 
@@ -82,6 +83,8 @@ def _converter(kind: Any) -> Converter[Any]:
             kind, {field.name: _converter(hints[field.name]) for field in attrs.fields(kind)}
         )
     origin, arguments = get_origin(kind), get_args(kind)
+    if _is_named_tuple(kind):
+        return _row([_converter(hint) for hint in get_type_hints(kind).values()], kind)
     if origin is tuple and arguments[1:] == (...,):
         return _many(_converter(arguments[0]))
     if origin is tuple:
@@ -89,6 +92,10 @@ def _converter(kind: Any) -> Converter[Any]:
     if origin in (UnionType, Union) and len(arguments) == 2 and arguments[1] is type(None):
         return _optional(_converter(arguments[0]))
     raise TypeError(f"the type {kind} cannot be encoded as CBOR")
+
+
+def _is_named_tuple(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
 def _exactly(kind: type[T]) -> Converter[T]:
@@ -136,10 +143,15 @@ def _many(item: Converter[T]) -> Converter[tuple[T, ...]]:
     )
 
 
-def _row(items: list[Converter[Any]]) -> Converter[tuple[Any, ...]]:
+def _row(
+    items: list[Converter[Any]], kind: type[tuple[Any, ...]] = tuple
+) -> Converter[tuple[Any, ...]]:
+    """Return a converter for tuples of a fixed length, which are decoded as instances of `kind`."""
+
     def from_primitives(values: Primitives) -> tuple[Any, ...]:
         array = _array(values, len(items))
-        return tuple(item.from_primitives(value) for item, value in zip(items, array, strict=True))
+        fields = [item.from_primitives(value) for item, value in zip(items, array, strict=True)]
+        return tuple.__new__(kind, fields)  # This is faster than a NamedTuple's constructor.
 
     return Converter(
         lambda values: [

@@ -40,7 +40,7 @@ for a pop, and `pop.redelivery` handles the messages that are due.
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define, field, frozen
 
@@ -72,11 +72,19 @@ PopKey = tuple[str, str, int]
 Handle = tuple[int, int]
 """(first offset of the checkpoint, pop timestamp in ms)."""
 
-Suspension = tuple[str, str, int, int, int]
-"""(group, topic, queue id, offset, stamp of the handle) of a suspended message."""
-
 Run = tuple[int, int]
 """(first offset, number of offsets)."""
+
+
+class Suspension(NamedTuple):
+    """A message whose latest delivery does not count as an attempt."""
+
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+    pop_ms: int
+    """The timestamp of the handle."""
 
 
 def runs_of(offsets: Iterable[int]) -> tuple[Run, ...]:
@@ -530,12 +538,12 @@ class Pops:
         rows: list[Suspension] = []
         for key, queue in self._queues.items():
             rows += [
-                (*key, *handle)
+                Suspension(*key, *handle)
                 for handle, checkpoint in queue.checkpoints.items()
                 if checkpoint.suspended
             ]
             rows += [
-                (*key, offset, held.pop_ms)
+                Suspension(*key, offset, held.pop_ms)
                 for offset, held in queue.order.held.items()
                 if held.suspended
             ]

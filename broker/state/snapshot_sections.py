@@ -13,7 +13,7 @@ requires a new kind and a new snapshot version.
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from operator import attrgetter, itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from attrs import frozen
 
@@ -100,6 +100,83 @@ class Counters:
     bytes_total: int
 
 
+# The row classes define the format of their sections, and are created only during a restore. The
+# tables capture rows as plain tuples and lists in the same field order, because capturing runs on
+# the event loop, and creating a NamedTuple is several times slower.
+
+
+class QueueRow(NamedTuple):
+    """The offset range of one queue."""
+
+    topic: str
+    queue_id: int
+    min_offset: int
+    next_offset: int
+    last_stored_ms: int
+
+
+class LockRow(NamedTuple):
+    """A consumer's lock on one queue."""
+
+    group: str
+    topic: str
+    queue_id: int
+    owner: str
+    renewed_ms: int
+
+
+class HalfMessageRow(NamedTuple):
+    """A pending half message. See `Half` for the meaning of the fields."""
+
+    position: int
+    """The log position of the record."""
+    queue_offset: int
+    size: int
+    stamped_ms: int
+    checks: int
+    checked_ms: int
+
+
+class ResetRow(NamedTuple):
+    """A pending offset reset."""
+
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+    stamped_ms: int
+
+
+class CheckpointRow(NamedTuple):
+    """The messages that one pop received from one queue."""
+
+    first_offset: int
+    """The first offset of the handle."""
+    pop_ms: int
+    """The timestamp of the handle."""
+    until_ms: int
+    """The time at which the messages are due."""
+    pending: int
+    """The bit mask of the messages that are still in flight."""
+    runs: tuple[Run, ...]
+
+
+HeldRow = tuple[int, int, int, int]
+"""(offset, pop timestamp, due time, number of failed attempts) of a message consumed in order."""
+
+
+class PopRow(NamedTuple):
+    """The in-flight messages of one consumer group in one queue."""
+
+    group: str
+    topic: str
+    queue_id: int
+    next_offset: int
+    checkpoints: tuple[CheckpointRow, ...]
+    attempt_id: str
+    held: tuple[HeldRow, ...]
+
+
 def _capture_counters(tables: Tables) -> Counters:
     return Counters(
         topics_version=tables.topics.data_version,
@@ -116,14 +193,14 @@ def _restore_counters(tables: Tables, counters: Counters) -> None:
     tables.queues.bytes_total = counters.bytes_total
 
 
-def _restore_queue(tables: Tables, row: tuple[str, int, int, int, int]) -> None:
-    topic, queue_id, first, end, stored_ms = row
-    if topic not in tables.topics or not 0 <= first <= end:
+def _restore_queue(tables: Tables, row: QueueRow) -> None:
+    if row.topic not in tables.topics or not 0 <= row.min_offset <= row.next_offset:
         raise MalformedCommand(
-            f"the snapshot has an invalid offset range {first}-{end} "
-            f"for queue {queue_id} of topic {topic!r}"
+            f"the snapshot has an invalid offset range {row.min_offset}-{row.next_offset} "
+            f"for queue {row.queue_id} of topic {row.topic!r}"
         )
-    tables.queues.restore(topic, queue_id, QueueRange(first, end, stored_ms))
+    queue = QueueRange(row.min_offset, row.next_offset, row.last_stored_ms)
+    tables.queues.restore(row.topic, row.queue_id, queue)
 
 
 def _restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
@@ -135,13 +212,12 @@ def _restore_offset(tables: Tables, row: tuple[str, str, int, int]) -> None:
     tables.offsets.put(*row)
 
 
-def _restore_lock(tables: Tables, row: tuple[str, str, int, str, int]) -> None:
-    group, topic, queue_id, owner, renewed_ms = row
-    if topic not in tables.topics:
+def _restore_lock(tables: Tables, row: LockRow) -> None:
+    if row.topic not in tables.topics:
         raise MalformedCommand(
-            f"the snapshot has a lock on queue {queue_id} of the unknown topic {topic!r}"
+            f"the snapshot has a lock on queue {row.queue_id} of the unknown topic {row.topic!r}"
         )
-    tables.locks.restore(group, (topic, queue_id), QueueLock(owner, renewed_ms))
+    tables.locks.restore(row.group, (row.topic, row.queue_id), QueueLock(row.owner, row.renewed_ms))
 
 
 def _restore_cursor(tables: Tables, row: tuple[str, int, int]) -> None:
@@ -159,74 +235,68 @@ def _restore_recall(tables: Tables, row: tuple[int, str, str, int]) -> None:
     tables.moves.restore_recall(topic, unique_id, Recall(number, deliver_ms))
 
 
-def _restore_half(tables: Tables, row: tuple[int, int, int, int, int, int]) -> None:
-    position, *half = row
+def _restore_half(tables: Tables, row: HalfMessageRow) -> None:
+    half = Half(row.queue_offset, row.size, row.stamped_ms, row.checks, row.checked_ms)
     if min(row) < 0:
         raise MalformedCommand(
-            f"the half message at log position {position} has a negative field: {half}"
+            f"the half message at log position {row.position} has a negative field: {half}"
         )
-    tables.transactions.restore(position, Half(*half))
+    tables.transactions.restore(row.position, half)
 
 
-def _restore_reset(tables: Tables, row: tuple[str, str, int, int, int]) -> None:
-    group, topic, queue_id, offset, stamped_ms = row
-    if tables.offsets.get(group, topic, queue_id) != offset:
+def _restore_reset(tables: Tables, row: ResetRow) -> None:
+    if tables.offsets.get(row.group, row.topic, row.queue_id) != row.offset:
         raise MalformedCommand(
-            f"the reset of queue {queue_id} of topic {topic!r} to offset {offset} does not match "
-            "the group's offset"
+            f"the reset of queue {row.queue_id} of topic {row.topic!r} to offset {row.offset} "
+            "does not match the group's offset"
         )
-    tables.resets.put(group, topic, queue_id, (offset, stamped_ms))
+    tables.resets.put(row.group, row.topic, row.queue_id, (row.offset, row.stamped_ms))
 
 
 def _restore_moves(tables: Tables, row: tuple[int, int]) -> None:
     tables.moves.moved_ms, tables.moves.recalls_count = row
 
 
-CheckpointRow = tuple[int, int, int, int, tuple[Run, ...]]
-"""(first offset, stamp of the pop, due time, bits in flight, runs of offsets)."""
-
-HeldRow = tuple[int, int, int, int]
-"""(offset, stamp of the pop, due time, earlier pops)."""
-
-PopRow = tuple[str, str, int, int, tuple[CheckpointRow, ...], str, tuple[HeldRow, ...]]
-"""(group, topic, queue id, next offset, checkpoints, attempt id, messages in order)."""
-
-
 def _restore_pops(tables: Tables, row: PopRow) -> None:
-    group, topic, queue_id, next_offset, checkpoints, attempt_id, held = row
-    queue = PopQueue(next_offset)
-    for first, pop_ms, until_ms, pending, runs in checkpoints:
-        count = count_of(runs)
-        if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in runs):
-            raise MalformedCommand(
-                f"a checkpoint has invalid offset runs with a total of {count} messages"
-            )
-        if not 0 < pending < 1 << count or (first, pop_ms) in queue.checkpoints:
-            raise MalformedCommand(
-                f"checkpoint ({first}, {pop_ms}) is a duplicate or has an invalid bit mask "
-                f"{pending}"
-            )
-        queue.add((first, pop_ms), Checkpoint(offsets_of(runs), pending, until_ms))
-    queue.order = Order(attempt_id, {offset: Held(*fields) for offset, *fields in held})
+    key = (row.group, row.topic, row.queue_id)
+    queue = PopQueue(row.next_offset)
+    for checkpoint in row.checkpoints:
+        _restore_checkpoint(queue, checkpoint)
+    queue.order = Order(row.attempt_id, {offset: Held(*fields) for offset, *fields in row.held})
     queue.in_flight += len(queue.order.held)
     if not queue.in_flight or list(queue.order.held) != sorted(queue.order.held):
         raise MalformedCommand(
             "a queue has no messages in flight, or its ordered messages are not sorted"
         )
-    if tables.offsets.get(group, topic, queue_id) != queue.progress:
+    if tables.offsets.get(*key) != queue.progress:
         raise MalformedCommand(
-            f"the first in-flight offset {queue.progress} in queue {queue_id} of topic {topic!r} "
-            "does not match the group's offset"
+            f"the first in-flight offset {queue.progress} in queue {row.queue_id} of topic "
+            f"{row.topic!r} does not match the group's offset"
         )
-    tables.pops.restore((group, topic, queue_id), queue)
+    tables.pops.restore(key, queue)
+
+
+def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
+    handle = (row.first_offset, row.pop_ms)
+    count = count_of(row.runs)
+    if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in row.runs):
+        raise MalformedCommand(
+            f"a checkpoint has invalid offset runs with a total of {count} messages"
+        )
+    if not 0 < row.pending < 1 << count or handle in queue.checkpoints:
+        raise MalformedCommand(
+            f"checkpoint {handle} is a duplicate or has an invalid bit mask {row.pending}"
+        )
+    queue.add(handle, Checkpoint(offsets_of(row.runs), row.pending, row.until_ms))
 
 
 def _restore_suspension(tables: Tables, row: Suspension) -> None:
-    group, topic, queue_id, offset, pop_ms = row
-    queue = tables.pops.get((group, topic, queue_id)) or PopQueue(offset)
-    message = queue.checkpoints.get((offset, pop_ms)) or queue.order.held.get(offset)
+    queue = tables.pops.get((row.group, row.topic, row.queue_id)) or PopQueue(row.offset)
+    message = queue.checkpoints.get((row.offset, row.pop_ms)) or queue.order.held.get(row.offset)
     if message is None:
-        raise MalformedCommand(f"message {offset} of {topic!r} is suspended but not in flight")
+        raise MalformedCommand(
+            f"message {row.offset} of topic {row.topic!r} is suspended but not in flight"
+        )
     message.suspended = True
 
 
@@ -317,7 +387,7 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables, config: tables.groups.restore(config),
     ),
     SectionKind.QUEUES: _table(
-        tuple[str, int, int, int, int],  # topic, queue id, min offset, next offset, last stored ms
+        QueueRow,
         lambda tables: tables.queues.rows(),
         _restore_queue,
         key=itemgetter(0, 1),
@@ -329,7 +399,7 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         key=itemgetter(0, 1, 2),
     ),
     SectionKind.LOCKS: _table(
-        tuple[str, str, int, str, int],  # group, topic, queue id, owner, renewed ms
+        LockRow,
         lambda tables: tables.locks.state(),
         _restore_lock,
         key=itemgetter(0, 1, 2),
@@ -347,14 +417,13 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         key=itemgetter(0),
     ),
     SectionKind.TRANSACTIONS: _table(
-        # log position, queue offset, size, stamped ms, checks, checked ms
-        tuple[int, int, int, int, int, int],
+        HalfMessageRow,
         lambda tables: tables.transactions.state(),
         _restore_half,
         key=itemgetter(0),
     ),
     SectionKind.RESETS: _table(
-        tuple[str, str, int, int, int],  # group, topic, queue id, offset, stamped ms
+        ResetRow,
         lambda tables: tables.resets.state(),
         _restore_reset,
         key=itemgetter(0, 1, 2),

@@ -13,9 +13,12 @@ from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
 from dledger_py.broker.state.commands.pops import (
+    Ack,
     AcknowledgeMessages,
     DueMessages,
+    ExpiredPop,
     ExpirePops,
+    HandleChange,
     Pop,
     PopMessages,
     SetRequestMode,
@@ -169,8 +172,8 @@ EXAMPLES: dict[str, Command] = {
     ),
     "20-acknowledge-messages": AcknowledgeMessages(
         stamped_ms=1_700_000_001_000,
-        acks=(("shop", "orders", 3, 0, 1_700_000_000_000, ((0, 1), (2, 2))),),
-        changes=(("shop", "orders", 3, 0, 1_700_000_000_000, 1, 10_000),),
+        acks=(Ack("shop", "orders", 3, 0, 1_700_000_000_000, ((0, 1), (2, 2))),),
+        changes=(HandleChange("shop", "orders", 3, 0, 1_700_000_000_000, 1, 10_000),),
     ),
     "22-set-request-mode": SetRequestMode(
         stamped_ms=1_700_000_000_000,
@@ -181,11 +184,11 @@ EXAMPLES: dict[str, Command] = {
     ),
     "23-raise-feature-level": RaiseFeatureLevel(stamped_ms=1_700_000_000_000, level=2),
     "24-expire-pops": ExpirePops(
-        stamped_ms=1_700_000_000_000, pops=(("shop", "orders", 3, 0, 1_700_000_000_000),)
+        stamped_ms=1_700_000_000_000, pops=(ExpiredPop("shop", "orders", 3, 0, 1_700_000_000_000),)
     ),
     "30-suspend-messages": SuspendMessages(
         stamped_ms=1_700_000_002_000,
-        changes=(("shop", "orders", 3, 1, 1_700_000_001_000, 1, 5_000),),
+        changes=(HandleChange("shop", "orders", 3, 1, 1_700_000_001_000, 1, 5_000),),
     ),
     "25-create-user": users.CreateUser(
         stamped_ms=1_700_000_000_000, user=User(name="shop", encrypted_secret="AAAA")
@@ -315,16 +318,22 @@ _pops = st.one_of(
     st.builds(
         AcknowledgeMessages,
         stamped_ms=_soon,
-        acks=st.lists(st.tuples(*_handled, _runs), max_size=3).map(tuple),
-        changes=st.lists(st.tuples(*_handled, st.integers(0, 3), _soon), max_size=3).map(tuple),
+        acks=st.lists(st.builds(Ack, *_handled, _runs), max_size=3).map(tuple),
+        changes=st.lists(
+            st.builds(HandleChange, *_handled, st.integers(0, 3), _soon), max_size=3
+        ).map(tuple),
     ),
     st.builds(
         SuspendMessages,
         stamped_ms=_soon,
-        changes=st.lists(st.tuples(*_handled, st.integers(0, 3), _soon), max_size=3).map(tuple),
+        changes=st.lists(
+            st.builds(HandleChange, *_handled, st.integers(0, 3), _soon), max_size=3
+        ).map(tuple),
     ),
     st.builds(
-        ExpirePops, stamped_ms=_soon, pops=st.lists(st.tuples(*_handled), max_size=3).map(tuple)
+        ExpirePops,
+        stamped_ms=_soon,
+        pops=st.lists(st.builds(ExpiredPop, *_handled), max_size=3).map(tuple),
     ),
     st.builds(
         SetRequestMode,

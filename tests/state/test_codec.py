@@ -2,6 +2,7 @@
 
 import contextlib
 from pathlib import Path
+from typing import NamedTuple
 
 import cbor2
 import pytest
@@ -10,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.broker.state import put_messages
+from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.codec import (
     CARRIERS,
     COMMANDS,
@@ -293,3 +295,40 @@ def test_the_first_record_is_found_in_whatever_carries_one() -> None:
 def test_noise_never_raises_anything_else(payload: bytes) -> None:
     with contextlib.suppress(Unappliable):
         decode_command(payload)
+
+
+class Inner(NamedTuple):
+    offset: int
+    name: str | None
+
+
+class Outer(NamedTuple):
+    topic: str
+    rows: tuple[Inner, ...]
+
+
+def test_a_named_tuple_is_converted_like_a_plain_tuple() -> None:
+    value = Outer("orders", (Inner(1, None), Inner(2, "b")))
+    plain = converter(tuple[str, tuple[tuple[int, str | None], ...]])
+
+    assert plain.to_primitives(value) == converter(Outer).to_primitives(value)
+
+
+def test_a_named_tuple_is_decoded_with_its_field_names() -> None:
+    decoded = converter(Outer).from_primitives(("orders", ((1, None), (2, "b"))))
+
+    assert ("orders", 2, "b") == (decoded.topic, decoded.rows[1].offset, decoded.rows[1].name)
+
+
+@pytest.mark.parametrize(
+    "values, reason",
+    [
+        ((1,), "expected 2 fields, found 1"),
+        ((1, "a", 2), "expected 2 fields, found 3"),
+        (("a", "a"), "expected a 64-bit integer"),
+        (1, "expected an array"),
+    ],
+)
+def test_a_named_tuple_with_invalid_fields_is_rejected(values: object, reason: str) -> None:
+    with pytest.raises(MalformedCommand, match=reason):
+        converter(Inner).from_primitives(values)

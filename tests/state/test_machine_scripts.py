@@ -28,9 +28,12 @@ from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
 from dledger_py.broker.state.commands.pops import (
+    Ack,
     AcknowledgeMessages,
     DueMessages,
+    ExpiredPop,
     ExpirePops,
+    HandleChange,
     Pop,
     PopMessages,
     SetRequestMode,
@@ -318,7 +321,7 @@ class ScriptRunner:
     def do_ack(self, group: str, queue: str, handle: str, offsets: str) -> Iterator[str]:
         """`ack group queue first@stamp offset,…`"""
         runs = runs_of(int(each) for each in offsets.split(","))
-        ack = (*_pop_key(group, queue), *_handle(handle), runs)
+        ack = Ack(*_pop_key(group, queue), *_handle(handle), runs)
         yield from self._complete(
             AcknowledgeMessages(stamped_ms=self.stamped_ms, acks=(ack,), changes=())
         )
@@ -328,7 +331,7 @@ class ScriptRunner:
     ) -> Iterator[str]:
         """`change group queue first@stamp offset for=ms`"""
         invisible_ms = int(invisible.removeprefix("for="))
-        change = (*_pop_key(group, queue), *_handle(handle), int(offset), invisible_ms)
+        change = HandleChange(*_pop_key(group, queue), *_handle(handle), int(offset), invisible_ms)
         yield from self._complete(
             AcknowledgeMessages(stamped_ms=self.stamped_ms, acks=(), changes=(change,))
         )
@@ -338,7 +341,7 @@ class ScriptRunner:
         pops = []
         for word in words:
             queue, _, handle = word.partition("@")
-            pops.append((*_pop_key(group, queue), *_handle(handle)))
+            pops.append(ExpiredPop(*_pop_key(group, queue), *_handle(handle)))
         yield from self.apply(ExpirePops(stamped_ms=self.stamped_ms, pops=tuple(pops)))
 
     def _complete(self, command: AcknowledgeMessages) -> Iterator[str]:

@@ -8,7 +8,7 @@ See also: `state.pops` defines *in flight* and contains the table that these com
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import frozen
 
@@ -27,14 +27,48 @@ from dledger_py.ledger.machine import Applied
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
 
-Ack = tuple[str, str, int, int, int, tuple[Run, ...]]
-"""(group, topic, queue id, first offset and timestamp of the handle, runs of offsets)."""
 
-HandleChange = tuple[str, str, int, int, int, int, int]
-"""(group, topic, queue id, first offset and stamp of the handle, offset, new time in ms)."""
+class Ack(NamedTuple):
+    """An acknowledgement of messages that are in flight under one handle."""
 
-ExpiredPop = tuple[str, str, int, int, int]
-"""(group, topic, queue id, first offset and stamp of the handle)."""
+    group: str
+    topic: str
+    queue_id: int
+    first_offset: int
+    """The first offset of the handle."""
+    pop_ms: int
+    """The timestamp of the handle."""
+    runs: tuple[Run, ...]
+    """The offsets of the acknowledged messages."""
+
+
+class HandleChange(NamedTuple):
+    """A new invisible time for one in-flight message."""
+
+    group: str
+    topic: str
+    queue_id: int
+    first_offset: int
+    """The first offset of the handle."""
+    pop_ms: int
+    """The timestamp of the handle."""
+    offset: int
+    """The offset of the message."""
+    invisible_ms: int
+    """The new invisible time, measured from the command's timestamp."""
+
+
+class ExpiredPop(NamedTuple):
+    """A handle whose messages become due immediately."""
+
+    group: str
+    topic: str
+    queue_id: int
+    first_offset: int
+    """The first offset of the handle."""
+    pop_ms: int
+    """The timestamp of the handle."""
+
 
 DueCheckpoint = tuple[int, int, int]
 """(first offset, pop timestamp in ms, bit mask of the messages in flight)."""
@@ -83,11 +117,11 @@ class AcknowledgeMessages:
     def apply(self, tables: Tables, position: int) -> Applied:
         touched: dict[PopKey, _StateBefore] = {}
         acked = 0
-        for group, topic, queue_id, first, pop_ms, runs in self.acks:
-            key = (group, topic, queue_id)
+        for ack in self.acks:
+            key, handle = (ack.group, ack.topic, ack.queue_id), (ack.first_offset, ack.pop_ms)
             touched.setdefault(key, _state_before(tables, key))
-            for offset in _acknowledged_offsets(runs):
-                acked += tables.pops.ack(key, (first, pop_ms), offset)
+            for offset in _acknowledged_offsets(ack.runs):
+                acked += tables.pops.ack(key, handle, offset)
         changed = _change(tables, self.changes, self.stamped_ms, touched, suspended=False)
         return Applied(Completed(acked=acked, changed=changed), _complete_all(tables, touched))
 
@@ -119,12 +153,12 @@ class ExpirePops:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         touched: dict[PopKey, _StateBefore] = {}
-        for group, topic, queue_id, first, pop_ms in self.pops:
-            key = (group, topic, queue_id)
+        for pop in self.pops:
+            key, handle = (pop.group, pop.topic, pop.queue_id), (pop.first_offset, pop.pop_ms)
             queue = tables.pops.get(key)
-            if queue is not None and queue.has((first, pop_ms)):
+            if queue is not None and queue.has(handle):
                 touched.setdefault(key, _state_before(tables, key))
-                queue.expire((first, pop_ms), self.stamped_ms)
+                queue.expire(handle, self.stamped_ms)
         return Applied(Done(changed=bool(touched)), _complete_all(tables, touched))
 
 
@@ -285,16 +319,16 @@ def _change(
 ) -> tuple[Reason | int, ...]:
     """Change invisible times, add the queues to `touched`, and return the outcomes."""
     outcomes = []
-    for group, topic, queue_id, first, pop_ms, offset, invisible_ms in changes:
-        key = (group, topic, queue_id)
+    for change in changes:
+        key = (change.group, change.topic, change.queue_id)
         touched.setdefault(key, _state_before(tables, key))
         outcomes.append(
             tables.pops.change(
                 key,
-                (first, pop_ms),
-                offset,
+                (change.first_offset, change.pop_ms),
+                change.offset,
                 stamped_ms=stamped_ms,
-                invisible_ms=invisible_ms,
+                invisible_ms=change.invisible_ms,
                 suspended=suspended,
             )
         )
