@@ -152,9 +152,7 @@ class GroupClock:
         supported = voters > 1 and (self.agreed or not self.chosen)
         target_ns = _clamp(self._offset_ns, lower_ns, upper_ns)
         if voters > 1 and not self.agreed:
-            target_ns = _clamp(
-                self._initial_offset(readings, lower_ns, upper_ns), lower_ns, upper_ns
-            )
+            target_ns = _clamp(self._propose(readings, lower_ns, upper_ns), lower_ns, upper_ns)
         elif self._accepts(target_ns - self._offset_ns, voters):
             self.agreed = True
         else:
@@ -196,9 +194,7 @@ class GroupClock:
             steps=tuple(self._steps),
         )
 
-    def _initial_offset(
-        self, readings: Sequence[ClockReading], lower_ns: int, upper_ns: int
-    ) -> int:
+    def _propose(self, readings: Sequence[ClockReading], lower_ns: int, upper_ns: int) -> int:
         """Return the offset that this member should use while its time is not agreed yet."""
         if upper_ns - lower_ns <= _SKEW_MAX_NS:
             self.agreed = True
