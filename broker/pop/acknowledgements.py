@@ -28,7 +28,7 @@ from dledger_py.broker.errors import (
 from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
-from dledger_py.broker.state.commands.pops import Ack
+from dledger_py.broker.state.commands.pops import Ack, HandleChange
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.broker.state.pops import MESSAGES_MAX, count_of, runs_of
 from dledger_py.broker.state.replies import Reason
@@ -152,7 +152,7 @@ class AckHandler:
             )
             deferred.answer(Answer(header))
 
-        change = (
+        change = HandleChange(
             request.consumer_group,
             request.topic,
             request.queue_id,
@@ -246,7 +246,7 @@ class AckHandler:
             return
         for first in range(0, len(offsets), MESSAGES_MAX):
             chunk = offsets[first : first + MESSAGES_MAX]
-            yield (
+            yield Ack(
                 row.group,
                 topic,
                 row.queue_id,
@@ -257,7 +257,7 @@ class AckHandler:
 
 
 def _ack(group: str, topic: str, queue_id: int, handle: Handle, offset: int) -> Ack:
-    return (group, topic, queue_id, handle.first_offset, handle.pop_ms, ((offset, 1),))
+    return Ack(group, topic, queue_id, handle.first_offset, handle.pop_ms, ((offset, 1),))
 
 
 def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:

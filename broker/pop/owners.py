@@ -28,7 +28,12 @@ from attrs import define, field, frozen
 from dledger_py.broker.clients.client_table import RETURN_MS, WATCHED
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.state.commands.pops import ExpirePops, SuspendMessages
+from dledger_py.broker.state.commands.pops import (
+    ExpiredPop,
+    ExpirePops,
+    HandleChange,
+    SuspendMessages,
+)
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES
 from dledger_py.broker.state.pops import Handle, PopKey
 from dledger_py.remoting.router import Connection
@@ -112,7 +117,9 @@ class PopOwners:
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(LIFECYCLES):
             return
-        rows = [(*key, *handle) for key, handle in taken if self._in_flight((key, handle))]
+        rows = [
+            ExpiredPop(*key, *handle) for key, handle in taken if self._in_flight((key, handle))
+        ]
         for start in range(0, len(rows), EXPIRED_MAX):
             chunk = tuple(rows[start : start + EXPIRED_MAX])
             broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=chunk))
@@ -124,7 +131,7 @@ class PopOwners:
             self.give_back(taken)
             return
         changes = tuple(
-            (*key, *handle, offset, 0)
+            HandleChange(*key, *handle, offset, 0)
             for key, handle in taken
             if (queue := broker.state.pops.get(key)) is not None
             for offset in queue.offsets_in_flight(handle)

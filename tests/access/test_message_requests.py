@@ -83,7 +83,7 @@ async def responses(broker, by):
 async def test_no_request_shows_a_message_of_a_denied_topic(broker, monkeypatch):
     async def scan(search, wanted, found):  # the harness has no key index
         places = payroll.stored_places(broker)
-        await search._gather([place[3] for place in places if place[0] == wanted.topic], found)
+        await search._collect([place[3] for place in places if place[0] == wanted.topic], found)
         return Found(records=tuple(found.records), complete=True)
 
     monkeypatch.setattr(KeySearch, "_find", scan)

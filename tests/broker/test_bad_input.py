@@ -279,7 +279,7 @@ SENDS: Final[tuple[Row, ...]] = (
     ("body too large", {}, bytes(4 * 1024 * 1024 + 1), 13, "4194304"),
     ("topic with a dot", {"b": "a.b"}, b"x", 29, "a.b"),
     ("topic of 128 letters", {"b": "t" * 128}, b"x", 29, "127"),
-    ("no topic's name", {"b": ""}, b"x", 29, "no name"),
+    ("no topic's name", {"b": ""}, b"x", 29, "name is empty"),
     ("no topic", {"b": None}, b"x", 1, "b: missing"),
     ("topic of delays", {"b": "SCHEDULE_TOPIC_XXXX"}, b"x", 16, "forbidden"),
     ("topic of half messages", {"b": "RMQ_SYS_TRANS_HALF_TOPIC"}, b"x", 16, "forbidden"),
@@ -288,7 +288,7 @@ SENDS: Final[tuple[Row, ...]] = (
     ("queue of 33 bits", {"e": str(2**31)}, b"x", 1, "e: '2147483648'"),
     ("queue that is no number", {"e": "x"}, b"x", 1, "e: 'x'"),
     ("retries of an illegal group", {"b": "%RETRY%a.b"}, b"x", 29, "a.b"),
-    ("retries without a group", {"b": "%RETRY%"}, b"x", 29, "no name"),
+    ("retries without a group", {"b": "%RETRY%"}, b"x", 29, "name is empty"),
     ("topic that cannot be made", {"b": "new", "c": "bills"}, b"x", 17, "new"),
 )
 
@@ -361,8 +361,8 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
     (222, ("offset below the first", {"queueId": "0", "offset": "-2"}, b"", 1, "-2")),
     (314, ("unknown destination", {"destGroup": "nobody"}, b"", 26, "nobody")),
     # Topics.
-    (17, ("permission", {"perm": "8"}, b"", 29, "perm 8")),
-    (17, ("queues", {"readQueueNums": "-1"}, b"", 29, "-1 read")),
+    (17, ("permission", {"perm": "8"}, b"", 29, "0 and 7, not 8")),
+    (17, ("queues", {"readQueueNums": "-1"}, b"", 29, "0 and 65536, not -1")),
     (17, ("system topic", {"topic": "TBW102"}, b"", 29, "system topic")),
     (17, ("attribute", {"attributes": "+colour=red"}, b"", 1, "colour")),
     (202, ("unknown topic", {"topic": "nobody"}, b"", 17, "nobody")),

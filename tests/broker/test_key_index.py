@@ -220,7 +220,7 @@ async def test_the_number_of_waiting_searches_is_bounded(tmp_path, monkeypatch) 
         except TooManyQueries:
             results.append("refused")
 
-    async with trio.open_nursery() as nursery, search._one:
+    async with trio.open_nursery() as nursery, search._lock:
         nursery.start_soon(ask)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(ask)

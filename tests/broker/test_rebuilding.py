@@ -260,7 +260,7 @@ def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
     for entry in log[:2]:
         machine.apply(entry)
 
-    with pytest.raises(FailStop, match="2 messages of queue 0 of 'a', but its snapshot 1"):
+    with pytest.raises(FailStop, match=r"2 messages for queue 0 of topic 'a', .* a total of 1;"):
         index_again(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
 
 

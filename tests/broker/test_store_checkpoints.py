@@ -284,9 +284,9 @@ def test_the_next_checkpoint_syncs_the_files_of_an_aborted_one(
 def test_there_is_one_checkpoint_at_a_time(life: Life) -> None:
     work = life.queues.checkpoint()
 
-    with pytest.raises(AssertionError, match="under way"):
+    with pytest.raises(AssertionError, match="in progress"):
         life.queues.checkpoint()
-    with pytest.raises(AssertionError, match="not written yet"):
+    with pytest.raises(AssertionError, match="not been written yet"):
         work.sync()
     life.queues.end_checkpoint()
     life.queues.checkpoint()
@@ -378,10 +378,10 @@ def overwritten(path: Path) -> None:
 @pytest.mark.parametrize(
     "damage, reason",
     [
-        (truncated, "99 bytes, the checkpoint had 100"),
+        (truncated, "99 bytes, but the checkpoint requires 100"),
         (truncated_and_zeroed, "offset 4 was never written"),
-        (overwritten, "offset 4 is at 100, not below 100"),
-        (Path.unlink, "the checkpoint had it, now it is gone"),
+        (overwritten, "offset 4 points to log position 100, which is not below .* position 100"),
+        (Path.unlink, "is missing, but the checkpoint requires it"),
     ],
 )
 def test_files_that_are_too_short_are_refused_and_left_unchanged(
@@ -415,7 +415,7 @@ def test_an_earlier_file_that_is_too_short_is_refused(
     path = tmp_path / "life" / "q" / "orders" / "0" / f"{0:020d}"
     os.truncate(path, 59)
 
-    with pytest.raises(CannotResume, match="59 bytes, the checkpoint had 60"):
+    with pytest.raises(CannotResume, match="59 bytes, but the checkpoint requires 60"):
         ConsumeQueues.open(tmp_path / "life" / "q", saved.reached, below=saved.below)
 
 
@@ -559,7 +559,7 @@ def test_a_failed_sync_stops_the_process(life: Life, monkeypatch: pytest.MonkeyP
         work.sync()
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     monkeypatch.setattr(os, "fsync", failing)
-    with pytest.raises(FailStop, match=r"syncing .*/q/orders/0: .*Input/output error"):
+    with pytest.raises(FailStop, match=r"cannot sync .*/q/orders/0: .*Input/output error"):
         work.sync()
 
 
@@ -585,7 +585,7 @@ def test_a_file_that_is_gone_stops_the_process(tmp_path: Path, life: Life) -> No
     work.write_some()
     (tmp_path / "life" / "q" / "orders" / "0" / queue_file_name(0)).unlink()
 
-    with pytest.raises(FailStop, match="it is gone"):
+    with pytest.raises(FailStop, match="it does not exist"):
         work.sync()
 
 
@@ -602,7 +602,7 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Life) ->
     with pytest.raises(CannotResume):
         queues.resume(saved.reached, below=saved.below)
     queues.index("refunds", 0, 0, units([1]))
-    with pytest.raises(AssertionError, match="indexed already"):
+    with pytest.raises(AssertionError, match="already been indexed"):
         queues.resume(saved.reached, below=saved.below)
     queues.clear()
 

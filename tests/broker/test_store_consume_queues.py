@@ -87,7 +87,7 @@ def test_a_gap_between_units_is_an_assertion_error(tmp_path: Path) -> None:
     queues = small(tmp_path)
     queues.index("orders", 0, 0, dense(0, 3))
 
-    with pytest.raises(AssertionError, match="no units for 1 offsets"):
+    with pytest.raises(AssertionError, match="a gap of 1 offsets"):
         queues.index("orders", 0, 4, dense(4, 1))
 
 
@@ -210,7 +210,7 @@ def test_every_legal_topic_has_a_folder(tmp_path: Path, topic: str) -> None:
 def test_no_topic_leaves_the_directory(tmp_path: Path, topic: str) -> None:
     queues = small(tmp_path, tail_units=1)
 
-    with pytest.raises(AssertionError, match="cannot be a file name"):
+    with pytest.raises(AssertionError, match="cannot be used as a file name"):
         queues.index(topic, 0, 0, dense(0, 1))
 
 
@@ -239,7 +239,7 @@ def test_a_truncated_file_stops_the_process(tmp_path: Path) -> None:
     queues.index("orders", 0, 0, dense(0, 5))
     os.truncate(tmp_path / "orders" / "0" / queue_file_name(0), 50)
 
-    with pytest.raises(FailStop, match="10 bytes from offset 2 on, expected 60"):
+    with pytest.raises(FailStop, match="10 bytes at offset 2, expected 60"):
         queues.range("orders", 0, 2, 3)
 
 

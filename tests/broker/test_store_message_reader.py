@@ -202,7 +202,7 @@ def test_a_corrupt_body_reopens_the_log(stored_body: bytes) -> None:
     units = stored(log, record(b"sound"), record(stored_body))
     log.stored[log.stored.rindex(b"\x06orders") - 1] ^= 1  # the body's last byte, or its length
 
-    with pytest.raises(Reopen, match=f"log position {len(record(b'sound'))}: the body"):
+    with pytest.raises(Reopen, match=f"body .* position {len(record(b'sound'))} is corrupt"):
         MessageReader(log).read(units, 0, [0, 1])
 
 
@@ -262,7 +262,7 @@ def test_a_position_that_a_client_names_is_checked_with_the_index(tmp_path: Path
     assert find(inner) is None
     assert [None] * 4 == [find(position) for position in (-1, 1, len(log.stored) - 3, 2**62)]
     log.stored[log.stored.index(b"first")] ^= 1
-    with pytest.raises(Reopen, match="log position 0: the body"):
+    with pytest.raises(Reopen, match=r"body .* position 0 is corrupt"):
         find(0)
 
 

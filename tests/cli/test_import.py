@@ -78,7 +78,7 @@ def test_nothing_is_changed_if_a_topic_is_refused(run_import, dledger, monkeypat
     for topics, complaint in [
         ({"Refunds": {"topicName": "Invoices", "readQueueNums": 2}}, "topicName 'Invoices'"),
         ({"Refunds": {"perm": 1 << 40}}, "topic 'Refunds': perm: "),
-        ({"Refunds": {"perm": 66}}, "topic 'Refunds': perm 66"),
+        ({"Refunds": {"perm": 66}}, "topic 'Refunds' must be between 0 and 7, not 66"),
         ({"Re funds": {}}, "'Re funds'"),
         ({"Refunds": {"attributes": {"mesage.type": "FIFO"}}}, "'Refunds': attribute 'mesage"),
         ({"Refunds": {"attributes": {"queue.type": "BatchCQ"}}}, "'Refunds': not supported"),
@@ -116,7 +116,7 @@ def test_nothing_is_changed_if_a_group_is_refused(run_import, dledger):
     before = dledger("export").out
     for groups, complaint in [
         ({"ship ping": {}}, "'ship ping'"),
-        ({"shipping": {"retryQueueNums": -1}}, "group 'shipping': -1 retry queues"),
+        ({"shipping": {"retryQueueNums": -1}}, "'shipping' must be between 0 and 1024, not -1"),
         ({"shipping": {"groupRetryPolicy": {"type": "LINEAR"}}}, "'shipping': groupRetryPolicy"),
     ]:
         assert complaint in run_import(topics={"Alerts": {}}, groups=groups).err
