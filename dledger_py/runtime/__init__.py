@@ -1,4 +1,4 @@
-"""What every server process needs first: settings, logs, signals, clocks and sockets.
+"""The basic services that every server process needs: settings, logs, signals, clocks and sockets.
 
-It knows nothing of messages or Raft. The client never imports it.
+This package does not depend on messaging or Raft. The client never imports it.
 """

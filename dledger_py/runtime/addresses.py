@@ -1,9 +1,11 @@
-"""Host names and the IP addresses that a server uses for them.
+"""Resolves host names to the IP addresses that a server listens on and advertises.
 
-Invariant: all listeners of a process use the same address for one name. IPv4 is preferred, as
-Java's clients prefer it, and because ali-ons and C++ clients cannot read records of IPv6 hosts.
+Invariant: all listeners of a process use the same address for a given name. IPv4 is preferred,
+because Java clients prefer it, and because the ali-ons and C++ clients cannot read records that
+contain IPv6 hosts.
 
-See also: waiting for a name (`port_checks`), names of other servers (`resolver`).
+See also: `port_checks` waits for a name to resolve, and `resolver` resolves the names of other
+servers.
 """
 
 import errno
@@ -14,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 
 class Address(NamedTuple):
-    """One result of the resolver."""
+    """One address returned by the resolver."""
 
     family: int
     socket_address: tuple[Any, ...]
@@ -24,7 +26,7 @@ class Address(NamedTuple):
         return str(self.socket_address[0])
 
     def with_port(self, port: int) -> tuple[Any, ...]:
-        """The argument for `bind`."""
+        """Return the socket address with the given port, in the form that `bind` accepts."""
         return (self.ip, port, *self.socket_address[2:])
 
 
@@ -32,12 +34,12 @@ _pinned: Final[dict[str, list[Address]]] = {}
 
 
 def join_address(host: str, port: int) -> str:
-    """`host:port`, or `[host]:port` for an IPv6 address."""
+    """Format an address as `host:port`, or as `[host]:port` if the host is an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_ip(host: str) -> bool:
-    """Whether this is an IP address and not a name."""
+    """Check whether `host` is an IP address rather than a name."""
     try:
         ip_address(host)
     except ValueError:
@@ -46,26 +48,28 @@ def is_ip(host: str) -> bool:
 
 
 def own_address_of(host: str) -> Address:
-    """The address to listen at: the first that this machine has, if any.
+    """Return the host's address to listen on, preferring one that belongs to this machine.
 
-    **Blocks** for the resolver, unless the name is pinned. **Raises** OSError.
+    **Blocks** on the resolver unless the name is pinned. **Raises** OSError if the lookup fails.
     """
-    found = _pinned.get(host) or look_up(host)
-    return found[0] if len(found) == 1 else next(filter(is_local, found), found[0])
+    addresses = _pinned.get(host) or look_up(host)
+    return addresses[0] if len(addresses) == 1 else next(filter(is_local, addresses), addresses[0])
 
 
 def advertised_address_of(host: str) -> Address:
-    """The address for records and message ids; behind a NAT this machine does not have it.
+    """Return the host's address to put into records and message ids.
 
-    **Blocks** for the resolver, unless the name is pinned. **Raises** OSError.
+    Behind a NAT, this address does not belong to this machine.
+
+    **Blocks** on the resolver unless the name is pinned. **Raises** OSError if the lookup fails.
     """
     return (_pinned.get(host) or look_up(host))[0]
 
 
 def look_up(host: str) -> list[Address]:
-    """The addresses of a host: IPv4 first, and within a family those of this machine.
+    """Return the addresses of a host, with IPv4 first and local addresses first in each family.
 
-    **Blocks** for the resolver. **Raises** OSError.
+    **Blocks** on the resolver. **Raises** OSError if the lookup fails.
     """
     try:
         results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -80,14 +84,14 @@ def look_up(host: str) -> list[Address]:
 def pin(host: str, addresses: list[Address]) -> None:
     """Use these addresses for the name until the process exits.
 
-    DNS servers disagree for a while about a new name, and may be unreachable when a
-    listener is opened again.
+    DNS servers can disagree about a new name for a while, and they may be unreachable when a
+    listener is reopened.
     """
     _pinned[host] = addresses
 
 
 def is_local(address: Address) -> bool:
-    """Whether this machine has the address."""
+    """Check whether the address belongs to this machine."""
     with suppress(OSError), socket.socket(address.family, socket.SOCK_STREAM) as probe:
         probe.bind(address.with_port(0))
         return True

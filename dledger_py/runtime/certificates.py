@@ -1,9 +1,9 @@
-"""Certificates in files: when they expire, and reading them again when the files change.
+"""Checks when certificates expire, and reloads their files when they change.
 
 Invariants:
-- Files that cannot be used are reported once, and tried again at every look: a certificate may not
-  be valid yet. What was loaded before stays in use.
-- From WARNING_DAYS before the expiry on, there is one log line a day.
+- Unusable files are reported once and retried at every check, because a certificate may not be
+  valid yet. In the meantime, the previously loaded certificate stays in use.
+- Starting WARNING_DAYS before a certificate expires, one warning is logged per day.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 WARNING_DAYS: Final = 30
-LOOK_INTERVAL_S: Final = 2.0  # a look costs a `stat` of each file
+LOOK_INTERVAL_S: Final = 2.0  # Each check costs one `stat` call per file.
 DAY_S: Final = 24 * 60 * 60
 
 
 @frozen(kw_only=True)
 class Expiry:
-    """The certificate of a chain that expires first."""
+    """The expiry time, file and subject of the certificate that expires first in a chain."""
 
     at: datetime
     file: str
@@ -44,7 +44,7 @@ class Expiry:
 
 
 class Expiring(Protocol):
-    """What is made of the files."""
+    """An object that is loaded from certificate files and knows when they expire."""
 
     @property
     def expires(self) -> Expiry | None: ...
@@ -54,21 +54,21 @@ LoadedT = TypeVar("LoadedT", bound=Expiring)
 
 
 class WatchedFiles(Generic[LoadedT]):
-    """What `load` makes of some files, renewed when they change."""
+    """Holds the object that `load` builds from some files, and reloads it when they change."""
 
     def __init__(self, files: Sequence[str], load: Callable[[], LoadedT], *, used_for: str) -> None:
-        """`load` raises ValueError for files that cannot be used."""
+        """Create the watcher. `load` must raise ValueError if the files are unusable."""
         self.loaded: LoadedT | None = None
         self._files = tuple(files)
         self._load = load
         self._used_for = used_for
-        self._seen: list[tuple[int, int, int] | None] = []
+        self._versions: list[tuple[int, int, int] | None] = []
         self._failure = ""
-        self._warned: tuple[Expiry, int] | None = None  # with the days that were left
-        self._looking = Lock()
+        self._warned: tuple[Expiry, int] | None = None  # The last warning: expiry and days left.
+        self._check_lock = Lock()
 
     async def watch(self, host: Host) -> None:
-        """Follow the files and the date, until cancelled."""
+        """Reload changed files and warn about their expiry, until cancelled."""
         while True:
             self.warn_of_expiry(host.now_ns() / 1e9)
             with trio.move_on_after(LOOK_INTERVAL_S):
@@ -76,8 +76,8 @@ class WatchedFiles(Generic[LoadedT]):
             await host.run_in_thread(self.look, abandon_on_cancel=True)
 
     def look(self) -> None:
-        """As `load_if_changed`, but failures are logged. **Blocks**; any thread."""
-        with self._looking:
+        """Call `load_if_changed` and log any failure. **Blocks**. Any thread may call this."""
+        with self._check_lock:
             try:
                 self.load_if_changed()
             except ValueError as error:
@@ -86,20 +86,23 @@ class WatchedFiles(Generic[LoadedT]):
                 self._failure = str(error)
 
     def load_if_changed(self) -> None:
-        """**Blocks** on files. **Raises** ValueError."""
-        seen = [_version_of(file) for file in self._files]
-        if seen == self._seen:
+        """Reload the files if they have changed.
+
+        **Blocks** on file I/O. **Raises** ValueError if the files are unusable.
+        """
+        versions = [_version_of(file) for file in self._files]
+        if versions == self._versions:
             return
         try:
             self.loaded = self._load()
-        except OSError as error:  # a file was removed between two reads
+        except OSError as error:  # A file was removed between two reads.
             raise ValueError(f"{', '.join(self._files)}: {error.strerror}") from error
-        self._seen, self._failure = seen, ""
+        self._versions, self._failure = versions, ""
         expiry = self.loaded.expires
         log.info("tls.loaded", used_for=self._used_for, expires=expiry and expiry.at.isoformat())
 
     def warn_of_expiry(self, now_s: float) -> None:
-        """Log the line of this day, if one is due."""
+        """Log today's expiry warning, if one is due."""
         expiry = self.loaded.expires if self.loaded else None
         if expiry is None:
             return
@@ -107,7 +110,7 @@ class WatchedFiles(Generic[LoadedT]):
         if days_left >= WARNING_DAYS or self._warned == (expiry, days_left):
             return
         self._warned = (expiry, days_left)
-        which = {
+        details = {
             "used_for": self._used_for,
             "file": expiry.file,
             "subject": expiry.subject,
@@ -115,38 +118,48 @@ class WatchedFiles(Generic[LoadedT]):
             "advice": "replace the file; no restart is needed",
         }
         if days_left < 0:
-            log.error("tls.certificate_expired", **which)
+            log.error("tls.certificate_expired", **details)
         else:
-            log.error("tls.certificate_expiring", days_left=days_left, **which)
+            log.error("tls.certificate_expiring", days_left=days_left, **details)
 
 
 def first_expiry(certificate: str, ca: str) -> Expiry | None:
-    """Of the chain in the file `certificate`, and its issuer if the file `ca` has it.
+    """Return the earliest expiry in the certificate chain, or None if it cannot be parsed.
 
-    **Blocks** on files. **Raises** OSError.
+    The chain is read from the file `certificate`. Its issuer is included if the file `ca` contains
+    it.
+
+    **Blocks** on file I/O. **Raises** OSError if a file cannot be read.
     """
     chain = _read(certificate)
     if not chain:
         return None
-    found = [(each, certificate) for each in chain]
-    issuers = [each for each in (_read(ca) if ca else ()) if each.subject == chain[-1].issuer]
-    if issuers:  # a renewed CA may stand beside the old one
-        found.append((max(issuers, key=lambda each: each.not_valid_after_utc), ca))
-    first, file = min(found, key=lambda each: each[0].not_valid_after_utc)
+    candidates = [(cert, certificate) for cert in chain]
+    issuers = [cert for cert in (_read(ca) if ca else ()) if cert.subject == chain[-1].issuer]
+    if issuers:  # The file may contain both a renewed CA and the old one.
+        candidates.append((max(issuers, key=lambda cert: cert.not_valid_after_utc), ca))
+    first, file = min(candidates, key=lambda pair: pair[0].not_valid_after_utc)
     return Expiry(at=first.not_valid_after_utc, file=file, subject=first.subject.rfc4514_string())
 
 
 def check_dates(certificate: str) -> None:
-    """**Raises** ValueError unless the file's first certificate is valid now; OSError."""
-    for own in _read(certificate)[:1]:
-        begins, ends = own.not_valid_before_utc, own.not_valid_after_utc
+    """Check that the first certificate in the file is currently valid.
+
+    **Raises** ValueError if it is not, and OSError if the file cannot be read.
+    """
+    for leaf in _read(certificate)[:1]:
+        begins, ends = leaf.not_valid_before_utc, leaf.not_valid_after_utc
         if not begins <= datetime.now(UTC) <= ends:
             raise ValueError(f"certificate = {certificate!r} is valid only from {begins} to {ends}")
 
 
 def lacks_host(certificate: str, host: str) -> bool:
-    """Whether the subjectAltName of the file's first certificate is known not to cover this name or
-    IP address. **Blocks** on files. **Raises** OSError."""
+    """Check whether the file's first certificate is known not to cover this host.
+
+    The host name or IP address is compared with the certificate's subjectAltName.
+
+    **Blocks** on file I/O. **Raises** OSError if the file cannot be read.
+    """
     from cryptography import x509
 
     chain = _read(certificate)
@@ -163,19 +176,19 @@ def lacks_host(certificate: str, host: str) -> bool:
 
 
 def _read(file: str) -> list[Certificate]:
-    from cryptography import x509  # servers without TLS save its memory
+    from cryptography import x509  # Imported late to save memory in servers without TLS.
 
     try:
         return x509.load_pem_x509_certificates(Path(file).read_bytes())
     except (ValueError, x509.InvalidVersion) as error:
-        # OpenSSL, which has accepted the file, reads more forms.
+        # OpenSSL supports more formats than this parser, and has already accepted the file.
         log.warning("tls.expiry_unknown", file=file, reason=str(error))
         return []
 
 
 def _version_of(file: str) -> tuple[int, int, int] | None:
     try:
-        found = os.stat(file)
+        status = os.stat(file)
     except OSError:
         return None
-    return found.st_ino, found.st_size, found.st_ctime_ns
+    return status.st_ino, status.st_size, status.st_ctime_ns

@@ -1,9 +1,11 @@
-"""The settings and the certificate of the port that clients connect to.
+"""The TLS settings and contexts of the port that clients connect to.
 
-Invariants: TLS 1.2 or newer, with forward secrecy and authenticated encryption. No renegotiation.
-Sessions are not resumed, so that every connection is checked against the current CA.
+Invariants: connections use TLS 1.2 or newer, with forward secrecy and authenticated encryption.
+Renegotiation is disabled. Sessions are not resumed, so every connection is checked against the
+current CA.
 
-See also: `certificates` (renewal and expiry), `dledger_py.remoting.handshakes`.
+See also: `certificates` handles renewal and expiry, and `dledger_py.remoting.handshakes` runs the
+handshakes.
 """
 
 from __future__ import annotations
@@ -30,32 +32,40 @@ _VERIFY_MODES: Final = {
 
 @frozen(kw_only=True)
 class TlsSettings:
-    """The table `[tls]`. The files are read by `ClientTls`."""
+    """The settings in the `[tls]` table. `ClientTls` reads the files that they name."""
 
     mode: Literal["disabled", "permissive", "enforcing"] = setting(
-        "disabled", doc="TLS for clients: disabled, permissive (plain text too) or enforcing"
+        "disabled",
+        doc="TLS mode for clients: disabled, permissive (also accepts plain text) or enforcing",
     )
     certificate: str = setting(
-        "", doc="PEM file: this server's certificate, followed by intermediate ones"
+        "", doc="PEM file with this server's certificate, followed by any intermediate certificates"
     )
-    key: str = setting("", doc="PEM file: its key, not encrypted, closed to other users")
-    ca: str = setting("", doc="PEM file: the CAs that verify other servers and client certificates")
+    key: str = setting(
+        "", doc="PEM file with the unencrypted private key; other users must not have access to it"
+    )
+    ca: str = setting(
+        "", doc="PEM file with the CAs that verify other servers and client certificates"
+    )
     client_certificates: Literal["none", "optional", "required"] = setting(
-        "none", doc="whether clients that use TLS show a certificate: none, optional or required"
+        "none", doc="whether TLS clients must present a certificate: none, optional or required"
     )
     connect: bool = setting(
-        False, doc="whether a broker uses TLS to name servers and other brokers' client ports"
+        False,
+        doc="whether a broker uses TLS to connect to name servers and other brokers' client ports",
     )
 
     def __attrs_post_init__(self) -> None:
         if self.mode != "disabled" and not (self.certificate and self.key):
-            raise ValueError(f"mode = {self.mode!r} needs certificate and key")
+            raise ValueError(f"mode = {self.mode!r} requires both certificate and key to be set")
         if bool(self.certificate) != bool(self.key):
-            raise ValueError("certificate and key go together")
+            raise ValueError("certificate and key must be set together")
         if self.client_certificates != "none" and not self.ca:
-            raise ValueError(f"client_certificates = {self.client_certificates!r} needs ca")
+            raise ValueError(
+                f"client_certificates = {self.client_certificates!r} requires ca to be set"
+            )
         if self.connect and not self.ca:
-            raise ValueError("connect = true needs ca, which verifies the other servers")
+            raise ValueError("connect = true requires ca to be set, to verify the other servers")
 
 
 @frozen(kw_only=True)
@@ -66,10 +76,14 @@ class _Contexts:
 
 
 class ClientTls:
-    """The contexts for `TlsSettings`. A `Server` that has it renews them when the files change."""
+    """The SSL contexts built from `TlsSettings`. A `Server` reloads them when the files change."""
 
     def __init__(self, settings: TlsSettings) -> None:
-        """**Blocks** on files. **Raises** SettingsError, naming the setting and the file."""
+        """Load the files that the settings name.
+
+        **Blocks** on file I/O. **Raises** SettingsError, naming the setting and the file, if a file
+        is unusable.
+        """
         self.settings = settings
         files = (settings.certificate, settings.key, settings.ca)
         self.files = WatchedFiles(files, self._load, used_for="clients")
@@ -80,25 +94,28 @@ class ClientTls:
 
     @classmethod
     def of(cls, settings: TlsSettings) -> ClientTls | None:
-        """None if TLS is neither served nor used. **Blocks**. **Raises** SettingsError."""
+        """Load the contexts, or return None if neither incoming nor outgoing connections use TLS.
+
+        **Blocks** on file I/O. **Raises** SettingsError if a file is unusable.
+        """
         return cls(settings) if settings.mode != "disabled" or settings.connect else None
 
     @property
     def listening(self) -> ssl.SSLContext:
-        """For the next accepted connection."""
+        """The context to use for the next accepted connection."""
         assert self.files.loaded is not None
         return self.files.loaded.listening
 
     @property
     def outgoing(self) -> ssl.SSLContext | None:
-        """For the next connection to another server; None without `connect`."""
+        """The context for the next connection to a server, or None unless `connect` is set."""
         assert self.files.loaded is not None
         return self.files.loaded.outgoing if self.settings.connect else None
 
     def _load(self) -> _Contexts:
         settings = self.settings
         files = TlsFiles(settings.certificate, settings.key, settings.ca, prefix="")
-        # With a CA, OpenSSL verifies its own chain in every handshake.
+        # If a CA is loaded, OpenSSL verifies the server's own chain in every handshake.
         needed = evolve(files, ca="") if settings.client_certificates == "none" else files
         listening = make_context(needed, ssl.PROTOCOL_TLS_SERVER)
         listening.verify_mode = _VERIFY_MODES[settings.client_certificates]
@@ -110,12 +127,15 @@ class ClientTls:
             check_dates(settings.certificate)
             expires = first_expiry(settings.certificate, settings.ca)
         if settings.connect and settings.mode != "disabled":
-            files.shake_hands(outgoing, listening)  # as with a member that has these settings
+            files.shake_hands(outgoing, listening)  # Simulate a peer with the same settings.
         return _Contexts(listening=listening, outgoing=outgoing, expires=expires)
 
 
 def make_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
-    """With the versions and ciphers for clients. **Blocks**. **Raises** ValueError."""
+    """Create a context with the TLS versions and ciphers that are allowed on client ports.
+
+    **Blocks** on file I/O. **Raises** ValueError if a file is unusable.
+    """
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
@@ -125,11 +145,14 @@ def make_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
 
 
 def _check_mode(key: str) -> None:
-    """The group may read a file of root's: that is how Kubernetes mounts a secret."""
-    found = os.stat(key)
-    mode = stat.S_IMODE(found.st_mode)
-    if mode & (0o037 if found.st_uid == 0 else 0o077):
+    """Raise ValueError if other users have access to the key file.
+
+    A file that root owns may be group-readable, because Kubernetes mounts secrets that way.
+    """
+    status = os.stat(key)
+    mode = stat.S_IMODE(status.st_mode)
+    if mode & (0o037 if status.st_uid == 0 else 0o077):
         raise ValueError(
-            f"key = {key!r}: other users have access (mode {mode:o}): chmod 600 it, or mount a"
-            " Kubernetes secret with defaultMode 0440"
+            f"key = {key!r}: other users have access (mode {mode:o}); run chmod 600 on the file, "
+            "or mount the Kubernetes secret with defaultMode 0440"
         )

@@ -1,21 +1,26 @@
-"""Guesses in which legacy code page a text was saved.
+"""Guesses the legacy code page in which a text file was saved.
 
-The guess is only shown in error messages; no text is read by it. A page is a candidate if all bytes
-exist in it; the one whose characters look most like what its readers write is proposed.
+The guess is only shown in error messages and is never used to read the file. A code page is a
+candidate if it can decode all bytes. Candidates are ranked by how common the decoded characters are
+in the languages that use the code page.
 """
 
 from typing import Final
 
 SAMPLE_BYTES: Final = 64 << 10
-"""How much of a file is looked at."""
+"""The number of bytes at the start of a file that are examined."""
 
 NEAR_BEST: Final = 0.8
-"""A second page is named if it fits nearly as well: a few Chinese words are good Korean, too."""
+"""The fraction of the best score above which a second code page is also suggested. For example, a
+few Chinese words can also decode as plausible Korean.
+"""
 
 
 def likely_code_pages(data: bytes) -> tuple[str, ...]:
-    """One or two names that Python and iconv know, the likelier first; none if no page comes
-    close."""
+    """Return up to two likely code pages, most likely first, or an empty tuple if none fits.
+
+    Both Python and iconv accept the returned names.
+    """
     lines = (line for line in data[:SAMPLE_BYTES].splitlines() if not _is_utf8(line))
     sample = b"\n".join(lines)
     scores = {page: _plausible(sample, page) for page in _COMMON}
@@ -32,59 +37,68 @@ def _is_utf8(line: bytes) -> bool:
 
 
 def _plausible(sample: bytes, page: str) -> float:
-    """The share of its characters beyond ASCII that are common where the page is used."""
+    """Return the share of non-ASCII characters that are common where the code page is used."""
     try:
         text = sample.decode(page)
     except UnicodeDecodeError:
         return 0.0
-    beyond = [place for place, character in enumerate(text) if character > "\x7f"]
-    if not beyond:
+    non_ascii = [place for place, character in enumerate(text) if character > "\x7f"]
+    if not non_ascii:
         return 0.0
-    return sum(_COMMON[page](text, place) for place in beyond) / len(beyond)
+    return sum(_COMMON[page](text, place) for place in non_ascii) / len(non_ascii)
 
 
-def _western(text: str, place: int) -> float:
-    """An accented letter stands alone among plain ones, and so do signs."""
-    if not "\xa0" <= text[place] <= "\xff":
-        return 0.3  # typographic quotes, the euro sign
-    around = text[max(place - 1, 0) : place] + text[place + 1 : place + 2]
+def _western(text: str, position: int) -> float:
+    """Score a Western character.
+
+    Accented letters and symbols usually appear among ASCII letters.
+    """
+    if not "\xa0" <= text[position] <= "\xff":
+        return 0.3  # Typographic quotes or the euro sign.
+    around = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
     plain = any(character.isascii() and character.isalpha() for character in around)
-    return (0.9 if plain else 0.2) if text[place].isalpha() else 0.5
+    return (0.9 if plain else 0.2) if text[position].isalpha() else 0.5
 
 
-def _cyrillic(text: str, place: int) -> float:
-    """Cyrillic letters come in words, and capitals begin them."""
-    around = text[max(place - 1, 0) : place] + text[place + 1 : place + 2]
+def _cyrillic(text: str, position: int) -> float:
+    """Score a Cyrillic character. Letters appear in words, and capitals at the start of a word."""
+    around = text[max(position - 1, 0) : position] + text[position + 1 : position + 2]
     mixed = any(character.isascii() and character.isalpha() for character in around)
-    if mixed or not "\u0410" <= text[place] <= "\u0451":
+    if mixed or not "\u0410" <= text[position] <= "\u0451":
         return 0.1
-    before = text[place - 1] if place else " "
+    before = text[position - 1] if position else " "
     if not "\u0410" <= before <= "\u0451":
-        after = text[place + 1 : place + 2]
+        after = text[position + 1 : position + 2]
         return 0.8 if "\u0410" <= after <= "\u0451" else 0.2
-    return 0.8 if text[place].islower() or before.isupper() else 0.0
+    return 0.8 if text[position].islower() or before.isupper() else 0.0
 
 
-def _chinese(text: str, place: int) -> float:
-    """The first level of GB 2312 has the 3,755 characters that are in daily use."""
-    raw = text[place].encode("gbk")
+def _chinese(text: str, position: int) -> float:
+    """Score a Chinese character. Level 1 of GB 2312 contains the 3,755 most common ones."""
+    raw = text[position].encode("gbk")
     common = len(raw) == 2 and 0xB0 <= raw[0] <= 0xD7 and raw[1] >= 0xA1
-    return 0.85 if common else 0.3 if "\u4e00" <= text[place] <= "\u9fff" else 0.2
+    return 0.85 if common else 0.3 if "\u4e00" <= text[position] <= "\u9fff" else 0.2
 
 
-def _japanese(text: str, place: int) -> float:
-    """Kana, or the first level of JIS X 0208; half-width kana are rare."""
-    raw = text[place].encode("cp932")
-    if "\u3041" <= text[place] <= "\u30fe":
+def _japanese(text: str, position: int) -> float:
+    """Score a Japanese character.
+
+    Kana and JIS X 0208 level 1 are common; half-width kana are not.
+    """
+    raw = text[position].encode("cp932")
+    if "\u3041" <= text[position] <= "\u30fe":
         return 1.0
     return 0.8 if len(raw) == 2 and 0x88 <= raw[0] <= 0x97 else 0.2 if len(raw) == 2 else 0.0
 
 
-def _korean(text: str, place: int) -> float:
-    """Syllables of KS X 1001. A rare syllable beyond is possible, Chinese characters are rare."""
-    raw = text[place].encode("cp949")
+def _korean(text: str, position: int) -> float:
+    """Score a Korean character.
+
+    The syllables of KS X 1001 are common. Other syllables and Chinese characters are rare.
+    """
+    raw = text[position].encode("cp949")
     common = 0xB0 <= raw[0] <= 0xC8 and raw[1] >= 0xA1
-    return 0.95 if common else 0.2 if "\uac00" <= text[place] <= "\ud7a3" else 0.1
+    return 0.95 if common else 0.2 if "\uac00" <= text[position] <= "\ud7a3" else 0.1
 
 
 _COMMON: Final = {
@@ -94,4 +108,6 @@ _COMMON: Final = {
     "cp932": _japanese,
     "cp949": _korean,
 }
-"""The page -> how common the character at a place is among its readers, from 0 to 1."""
+"""For each code page, a function that scores how common the character at a position is, from 0 to
+1.
+"""

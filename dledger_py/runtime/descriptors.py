@@ -1,13 +1,13 @@
-"""Shares the file descriptors of a process between its clients and its own work.
+"""Divides a process's file descriptors between client connections and the server's own needs.
 
 Invariants:
-- The connections of all client ports together never use the descriptors that `reserve` has set
-  aside, so a server can always open its files, reach its peers and answer probes.
-- At the limit, a new connection replaces the oldest one that has not sent a request within
-  `FIRST_REQUEST_S`. If there is none, the new connection is refused.
+- Client connections, counted over all ports, never use the descriptors that `reserve` has set
+  aside. A server can therefore always open its files, connect to its peers and respond to probes.
+- At the limit, a new connection replaces the oldest connection that has not sent a request within
+  `FIRST_REQUEST_S`. If there is no such connection, the new one is rejected.
 
-There is one budget per event loop. It has no limit until a program calls `reserve`, because the
-descriptors of a process that only embeds a server belong to the application.
+There is one budget per event loop. It is unlimited until a program calls `reserve`, because in a
+process that only embeds a server, the descriptors belong to the application.
 
 See also: docs/decisions/descriptors-are-reserved.md.
 """
@@ -26,25 +26,28 @@ from attrs import define, field
 log = structlog.get_logger()
 
 PROCESS_DESCRIPTORS: Final = 96
-"""What every program needs: standard streams, listeners, pollers, 32 connections for probes, the
-resolver, modules that are imported late, and its own connections to other servers."""
+"""The number of descriptors that every program needs. They cover standard streams, listeners,
+pollers, 32 probe connections, the resolver, late imports, and connections to other servers.
+"""
 
-CLIENT_SHARE_MIN: Final = 4  # clients get at least a quarter, however low the limit is
-FIRST_REQUEST_S: Final = 1.0  # enough for a TLS handshake and a request across an ocean
-LOG_INTERVAL_S: Final = 10.0  # per port; clients that are refused try again immediately
+CLIENT_SHARE_MIN: Final = 4  # Clients get at least a quarter, however low the limit is.
+FIRST_REQUEST_S: Final = 1.0  # Enough for a TLS handshake and a request between continents.
+LOG_INTERVAL_S: Final = 10.0  # Per port. Rejected clients retry immediately.
 
 
 @define(eq=False)
 class ConnectionSlot:
-    """The right of one client connection to its descriptor."""
+    """One client connection's share of the descriptor budget."""
 
     port: str
     peer: str
     opened_s: float
     close: Callable[[], None]
-    """Closes the socket before it returns."""
+    """A callback that closes the socket synchronously."""
     used: bool = False
-    """The server sets this at the first request, which must be signed if signatures are needed."""
+    """Whether the connection has sent a request. If the server requires signatures, only a signed
+    request counts.
+    """
 
 
 @define(eq=False)
@@ -53,9 +56,10 @@ class ConnectionBudget:
 
     limit: int | None = None
     refused: Counter[str] = field(factory=Counter, init=False)
-    """By port: the connections that were refused or replaced."""
+    """The number of connections that were rejected or replaced, by port."""
     _slots: set[ConnectionSlot] = field(factory=set, init=False)
-    # The oldest is first. Slots that are in use by now are dropped when they reach the front.
+    # The oldest slot comes first. Slots that have since been used are dropped when they reach the
+    # front.
     _unused: OrderedDict[ConnectionSlot, None] = field(factory=OrderedDict, init=False)
     _logged_s: dict[str, float] = field(factory=dict, init=False)
 
@@ -64,7 +68,7 @@ class ConnectionBudget:
         return len(self._slots)
 
     def acquire(self, port: str, peer: str, close: Callable[[], None]) -> ConnectionSlot | None:
-        """A slot for a connection that was just accepted; None if the caller must close it."""
+        """Return a slot for a newly accepted connection, or None if the caller must close it."""
         if self.limit is not None and len(self._slots) >= self.limit and not self._close_unused():
             self._count_refusal(port, peer)
             return None
@@ -74,7 +78,7 @@ class ConnectionBudget:
         return slot
 
     def release(self, slot: ConnectionSlot) -> None:
-        """The connection is closed. A second call has no effect."""
+        """Free the slot of a closed connection. A second call has no effect."""
         self._slots.discard(slot)
         self._unused.pop(slot, None)
 
@@ -103,8 +107,9 @@ class ConnectionBudget:
             peer=peer,
             refused_total=self.refused[port],
             connections_max=self.limit,
-            advice="clients use all open files that are not reserved for the server: raise the"
-            " limit (LimitNOFILE, ulimit -n), or find the client that leaks connections",
+            advice="clients are using all file descriptors that are not reserved for the "
+            "server; raise the limit (LimitNOFILE, ulimit -n), or find the client that leaks "
+            "connections",
         )
 
 
@@ -112,7 +117,7 @@ _BUDGET: Final = trio.lowlevel.RunVar[ConnectionBudget]("connection budget")
 
 
 def connection_budget() -> ConnectionBudget:
-    """The budget of the running event loop."""
+    """Return the connection budget of the running event loop."""
     try:
         return _BUDGET.get()
     except LookupError:
@@ -121,13 +126,13 @@ def connection_budget() -> ConnectionBudget:
 
 
 def file_limit() -> int:
-    """How many descriptors this process may have."""
+    """Return the maximum number of descriptors that this process may have open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
 
 
 def reserve(descriptors: int = 0) -> None:
-    """Keep this many descriptors, and `PROCESS_DESCRIPTORS`, from clients."""
+    """Reserve this many descriptors, plus `PROCESS_DESCRIPTORS`, for the server's own use."""
     limit, reserved = file_limit(), PROCESS_DESCRIPTORS + descriptors
     budget = connection_budget()
     budget.limit = max(limit - reserved, limit // CLIENT_SHARE_MIN)
@@ -137,5 +142,5 @@ def reserve(descriptors: int = 0) -> None:
             open_files_max=limit,
             needed_without_clients=reserved,
             connections_max=budget.limit,
-            advice="the server may run out of open files: raise the limit (LimitNOFILE, ulimit -n)",
+            advice="the server may run out of open files; raise the limit (LimitNOFILE, ulimit -n)",
         )

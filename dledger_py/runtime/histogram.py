@@ -10,16 +10,16 @@ DURATIONS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25
 
 @frozen(kw_only=True)
 class Distribution:
-    """How many values were in each bucket, and their sum."""
+    """A snapshot of a histogram: the number of values in each bucket, and the sum of all values."""
 
     bounds: tuple[float, ...]
-    """The largest value of each bucket but the last, which has no bound."""
+    """The inclusive upper bound of each bucket except the last, which is unbounded."""
     counts: tuple[int, ...]
     total: float
 
 
 class Histogram:
-    """One thread at a time may add to it."""
+    """Counts values in buckets. Only one thread at a time may add values."""
 
     def __init__(self, bounds: tuple[float, ...] = DURATIONS_S) -> None:
         self._bounds = bounds

@@ -1,11 +1,12 @@
-"""What a server uses of the machine that it runs on: clocks, randomness, threads and sockets.
+"""The interface through which a server uses its machine: clocks, randomness, threads and sockets.
 
-Servers get a `Host` when they are made and use no other source. So a simulation can run whole
-members in one process, with a seed that decides the time and the order of events. `RealHost` is
-this machine, without wrappers: on Linux its sockets and poller are the standard library's own.
+A server receives a `Host` when it is created and uses no other source for these. A simulation can
+therefore run complete members in one process, with a seed that determines the time and the order of
+events. `RealHost` adds no wrappers: on Linux, its sockets and poller come directly from the
+standard library.
 
-See also: files (`dledger_py.storage.files`), the environment of clients
-(`dledger_py.client.environment`), which do not load this module.
+See also: `dledger_py.storage.files` abstracts files, and `dledger_py.client.environment` is the
+equivalent for clients, which do not import this module.
 """
 
 from __future__ import annotations
@@ -30,38 +31,47 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 Work = Generator[float | None, T | None, None]
-"""The work of a thread. It yields how long to wait for the next item (None: without limit), and is
-sent that item, or None if none came in time."""
+"""A generator that a worker thread runs. It yields how long to wait for the next item (None means
+no timeout). It is then sent that item, or None if the wait timed out.
+"""
 
 
 class Worker(Protocol[T]):
     """A thread with a queue of items to work on."""
 
     def put(self, item: T) -> None:
-        """Any thread; never blocks."""
+        """Queue an item. Any thread may call this, and it never blocks."""
         ...
 
     def put_and_wait(self, item: T, timeout_s: float) -> None:
-        """`put`, on the loop. If the work uses `call_soon` within this time, that call is made
-        here, which costs less than waking the loop."""
+        """Queue an item from the event loop, and wait up to `timeout_s` for a callback.
+
+        If the worker calls `call_soon` within that time, the callback runs here, which is cheaper
+        than waking the event loop.
+        """
         ...
 
     def start(self, work: Work[T]) -> None:
-        """On the loop, once. The thread ends with its work, which must not raise."""
+        """Start the thread. Call this once, from the event loop.
+
+        The thread exits when `work` finishes. `work` must not raise.
+        """
         ...
 
     def take_nowait(self) -> T | None:
-        """Another queued item, for use in the work itself; None if there is none."""
+        """Return the next queued item, or None if there is none. Only the worker may call this."""
         ...
 
     def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
-        """Have the event loop call this, in order. For use in the work itself. **Raises**
-        RunFinishedError."""
+        """Schedule a call on the event loop, preserving order. Only the worker may call this.
+
+        **Raises** RunFinishedError if the event loop has exited.
+        """
         ...
 
 
 class Socket(Protocol):
-    """The calls of a non-blocking stream socket that are used here, with the errors they have."""
+    """The subset of a non-blocking stream socket that servers use, with the same exceptions."""
 
     def fileno(self) -> int: ...
     def setblocking(self, flag: bool, /) -> None: ...
@@ -78,34 +88,40 @@ class Socket(Protocol):
 
 
 class Host(Protocol):
-    """The machine, as one process sees it."""
+    """The machine as seen by one process."""
 
     @property
     def random(self) -> random.Random:
-        """For jitter, randomised timeouts and names that must not repeat."""
+        """The random generator for jitter, randomised timeouts and unique names."""
         ...
 
     def now_ns(self) -> int:
-        """The wall clock, for timestamps. It can jump, so no deadline uses it."""
+        """Return the wall-clock time, for timestamps. It can jump, so deadlines must not use it."""
         ...
 
     def monotonic_s(self) -> float:
-        """For deadlines and durations that the loop's own clock does not measure. Any thread."""
+        """Return monotonic time, for deadlines and durations that do not use the loop's clock.
+
+        Any thread may call this.
+        """
         ...
 
     def monotonic_ns(self) -> int: ...
 
     def uptime_ns(self) -> int:
-        """A monotonic clock that keeps running while the machine is suspended."""
+        """Read a monotonic clock that keeps running while the machine is suspended."""
         ...
 
     def boot_id(self) -> str:
-        """Identifies the boot from which the uptime counts; empty if it is not known."""
+        """Return the id of the boot that the uptime refers to, or an empty string if unknown."""
         ...
 
     def cpu_ns(self) -> int:
-        """Processor time that the calling thread has used: the cost of work, whatever else the
-        machine does. Ten times as expensive as the clocks."""
+        """Return the CPU time that the calling thread has used.
+
+        This measures the cost of work independently of other load on the machine. A call is ten
+        times as expensive as reading the other clocks.
+        """
         ...
 
     async def run_in_thread(
@@ -114,51 +130,55 @@ class Host(Protocol):
         *args: *Ts,
         abandon_on_cancel: bool = False,
     ) -> T:
-        """Run what may block in a worker thread: `trio.to_thread.run_sync`."""
+        """Run a blocking function in a worker thread, like `trio.to_thread.run_sync`."""
         ...
 
     def disk_is_fast(self) -> bool:
-        """Whether the event loop may write, or wait for a write, if measurements allow it too."""
+        """Check whether the event loop may write to disk, or wait for a write.
+
+        The caller does so only if its latency measurements also allow it.
+        """
         ...
 
     def worker(self, name: str) -> Worker[Any]:
-        """A thread that is not started yet. It is a daemon: a process whose disk hangs must be able
-        to end."""
+        """Create a worker thread without starting it.
+
+        It is a daemon thread, so that the process can exit even if its disk hangs.
+        """
         ...
 
     def socket(self, family: int) -> Socket:
-        """A new stream socket. **Raises** OSError."""
+        """Create a stream socket. **Raises** OSError on failure."""
         ...
 
     async def resolve(self, host: str, port: int) -> tuple[int, Any]:
-        """Family and address to listen at. **Raises** OSError."""
+        """Return the family and address to listen on. **Raises** OSError if the lookup fails."""
         ...
 
     async def dial(self, host: str, port: int) -> Socket:
-        """A connected socket, non-blocking. **Raises** OSError."""
+        """Connect and return a non-blocking socket. **Raises** OSError if the connection fails."""
         ...
 
     def poller(self) -> Poller: ...
 
     async def wait_readable(self, what: Socket | int) -> None:
-        """`trio.lowlevel.wait_readable`, for a socket or a poller's descriptor."""
+        """Wait until a socket or a poller is readable, like `trio.lowlevel.wait_readable`."""
         ...
 
     async def wait_writable(self, what: Socket | int) -> None: ...
 
     def notify_closing(self, what: Socket | int) -> None:
-        """Wake the tasks that wait for this socket, with ClosedResourceError, before it is
-        closed."""
+        """Raise ClosedResourceError in the tasks that wait for a socket that is about to close."""
         ...
 
 
 class RealHost:
-    """This machine."""
+    """The `Host` implementation for the real machine."""
 
     def __init__(self, seeded: random.Random | None = None) -> None:
         self.random = seeded or random.Random()
 
-    # Not wrapped: hot paths pay for an attribute and nothing else.
+    # These are not wrapped, so that hot paths pay only for an attribute lookup.
     now_ns = staticmethod(time.time_ns)
     monotonic_s = staticmethod(time.monotonic)
     monotonic_ns = staticmethod(time.monotonic_ns)
@@ -196,13 +216,14 @@ class RealHost:
 
 
 class RealWorker(Generic[T]):
-    """A thread of the operating system with a queue."""
+    """The `Worker` implementation that uses an operating system thread."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._queue: SimpleQueue[T] = SimpleQueue()
         self._token: trio.lowlevel.TrioToken | None = None
-        # Free while the loop waits. If the thread acquires it first, the loop gets its call.
+        # This lock is free only while the loop waits in `put_and_wait`. If the worker thread
+        # acquires it before the wait times out, it passes its callback directly to the loop.
         self._awaited = threading.Lock()
         self._awaited.acquire()
         self._awaited_calls: SimpleQueue[Callable[[], object]] = SimpleQueue()

@@ -1,4 +1,4 @@
-"""Listening sockets that the parent process has opened for this one."""
+"""Adopts the listening sockets that the parent process opened for this process."""
 
 import os
 import socket
@@ -9,11 +9,14 @@ import structlog
 log = structlog.get_logger()
 
 LISTENER_FDS: Final = "DLEDGER_LISTENER_FDS"
-"""The environment variable that lists their descriptors, separated by commas."""
+"""The environment variable that lists the inherited descriptors, separated by commas."""
 
 
 def inherited_listeners() -> dict[int, socket.socket]:
-    """The sockets by port. The variable is removed, because children do not inherit them."""
+    """Return the inherited sockets by port.
+
+    The environment variable is removed, because child processes do not inherit the sockets.
+    """
     listeners = {}
     for descriptor in filter(None, os.environ.pop(LISTENER_FDS, "").split(",")):
         try:

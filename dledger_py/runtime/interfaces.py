@@ -1,4 +1,4 @@
-"""The address by which other machines are likely to reach this one."""
+"""Finds the address at which other machines can most likely reach this one."""
 
 import fcntl
 import socket
@@ -17,11 +17,11 @@ IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
 
 
 def own_address() -> str:
-    """The IPv4 address of the first network interface that leads to other machines; without one, a
-    global IPv6 address; 127.0.0.1 if there is neither.
+    """Return the IPv4 address of the first network interface that connects to other machines.
 
-    Bridges of containers and virtual machines on this host do not count. No packet is sent, and no
-    name is looked up.
+    If there is none, return a global IPv6 address, and failing that, 127.0.0.1. Bridges for local
+    containers and virtual machines are ignored. This function sends no packets and resolves no
+    names.
     """
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in sorted(socket.if_nameindex()):
@@ -29,19 +29,19 @@ def own_address() -> str:
                 continue
             request = struct.pack("256s", name.encode()[:15])
             try:
-                answer = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)
-            except OSError:  # an interface without such an address
+                response = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)
+            except OSError:  # The interface has no IPv4 address.
                 continue
-            address = socket.inet_ntoa(answer[20:24])
+            address = socket.inet_ntoa(response[20:24])
             if not address.startswith("127."):
                 return address
     return _global_ipv6_address() or LOOPBACK
 
 
 def any_address(own: str) -> str:
-    """The host to listen at for every address of a machine that is known by the address `own`.
+    """Return the wildcard address to listen on, given this machine's address `own`.
 
-    IPv6 is opened only where it is needed, since a firewall may have rules for IPv4 alone.
+    The IPv6 wildcard is used only if necessary, because a firewall may have rules only for IPv4.
     """
     return "[::]" if ":" in own else "0.0.0.0"
 

@@ -1,16 +1,16 @@
-"""Names the running interpreter, and says whether it was built for speed."""
+"""Describes the running interpreter, including whether it is an optimised build."""
 
 import platform
 import sysconfig
 
 
 def describe_interpreter() -> str:
-    """For a log line or a report, as `CPython 3.12.3 (optimised)`."""
+    """Return a description for logs and reports, such as `CPython 3.12.3 (optimised)`."""
     name = f"{platform.python_implementation()} {platform.python_version()}"
     build = f"{sysconfig.get_config_vars('CONFIG_ARGS', 'PY_CORE_CFLAGS')}"
     if "--enable-optimizations" in build or "-fprofile-use" in build:
         return f"{name} (optimised)"
-    # Debian and Ubuntu optimise the program, but record the flags of the shared library.
+    # Debian and Ubuntu optimise the executable, but record the flags of the shared library.
     if "deb_system" in sysconfig.get_scheme_names():
         return f"{name} (Debian's optimised build)"
     return f"{name} (built without --enable-optimizations)"

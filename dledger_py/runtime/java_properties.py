@@ -1,7 +1,8 @@
-"""Java property files: the form in which RocketMQ's servers keep their settings.
+"""Parses Java property files, the format of RocketMQ's server settings.
 
-**Source**: `java.util.Properties.load(Reader)`. An XML comment at the very beginning is passed over
-as well: one of RocketMQ's own samples has its licence in one, which Java reads as so many keys.
+**Source**: `java.util.Properties.load(Reader)`. In addition, an XML comment at the start of the
+file is skipped. One of RocketMQ's sample files has its licence in such a comment, and Java reads
+its lines as keys.
 """
 
 import re
@@ -19,7 +20,7 @@ _XML_COMMENT: Final = re.compile(r"\s*<!--.*?-->", re.DOTALL)
 
 @frozen
 class Property:
-    """One entry, with the line on which it begins."""
+    """One entry of a property file, with the number of the line on which it starts."""
 
     key: str
     value: str
@@ -27,9 +28,11 @@ class Property:
 
 
 def parse_properties(text: str) -> tuple[Property, ...]:
-    """The entries in their order; a key may stand more than once. `text` has `\\n` at line ends.
+    """Return the entries in file order. A key may appear more than once.
 
-    Raises: ValueError for a `\\u` without four hexadecimal digits.
+    The lines of `text` must end in a line feed.
+
+    **Raises** ValueError if a Unicode escape does not have four hexadecimal digits.
     """
     head = _XML_COMMENT.match(text)
     if head:
@@ -38,7 +41,7 @@ def parse_properties(text: str) -> tuple[Property, ...]:
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Lines with content, each with those that continue it after a backslash."""
+    """Yield each line that has content, joined with its backslash continuation lines."""
     lines = enumerate(text.split("\n"), 1)
     for number, line in lines:
         line = line.lstrip(BLANKS)
@@ -66,7 +69,7 @@ def _unescape(text: str, number: int) -> str:
     if "\\" not in text:
         return text
 
-    def meant(found: re.Match[str]) -> str:
+    def unescape_match(found: re.Match[str]) -> str:
         escaped = found[1]
         if escaped[0] != "u":
             return _ESCAPED.get(escaped, escaped)
@@ -76,6 +79,6 @@ def _unescape(text: str, number: int) -> str:
             )
         return chr(int(escaped[1:], 16))
 
-    text = re.sub(r"\\(u[0-9a-fA-F]{4}|.|$)", meant, text, flags=re.DOTALL)
-    # Java's characters are UTF-16: two escapes may be one character.
+    text = re.sub(r"\\(u[0-9a-fA-F]{4}|.|$)", unescape_match, text, flags=re.DOTALL)
+    # Java uses UTF-16, so two escapes may form one character.
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

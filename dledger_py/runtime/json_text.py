@@ -1,7 +1,7 @@
-"""Reads JSON that people have edited, and explains its faults by line. Pure.
+"""Parses hand-edited JSON and reports errors with line numbers. This module does no I/O.
 
-Comments, trailing commas and keys without quotes are accepted, since they have only one meaning. A
-key that appears twice in an object is refused, since either value may be the intended one.
+Comments, trailing commas and unquoted keys are accepted, because they are unambiguous. A key that
+appears twice in an object is rejected, because either value could be the intended one.
 """
 
 import json
@@ -13,7 +13,7 @@ from typing import Any, Final
 from dledger_py.runtime.toml_errors import FENCES, LOOKALIKES
 
 SHOWN_MAX: Final = 60
-"""Characters of a key or a value that a message repeats."""
+"""The maximum number of characters of a key or value that an error message quotes."""
 
 _TOKEN: Final = re.compile(
     r"""(?P<comment>//[^\n]*|\#[^\n]*|/\*(?:.*?\*/)?)
@@ -25,41 +25,44 @@ _TOKEN: Final = re.compile(
 )
 
 _ADVICE: Final = (
-    (r"'", "JSON has only double quotes"),
+    (r"'", "JSON allows only double quotes"),
     (r"(True|False|None|TRUE|FALSE|NULL)\b", "write true, false or null in lower case"),
-    (r"/\*", "this comment has no end; add */"),
-    (r"[A-Za-z]", "text needs double quotes"),
+    (r"/\*", "this comment is not closed; add */"),
+    (r"[A-Za-z]", "strings must be in double quotes"),
 )
-"""For the text at which the parser stopped."""
+"""Pairs of a pattern and the advice to give if the parser stopped at text that matches it."""
 
 
 class InvalidJson(ValueError):
-    """Refused: the text is not JSON. The message says where, and what to change."""
+    """Refused: the text is not valid JSON. The message gives the location and a suggested fix."""
 
 
 class JsonObject(dict[str, Any]):
-    """An object that knows the line of each key."""
+    """A JSON object that records the line number of each key."""
 
     lines: dict[str, int]
 
 
 def parse_json(text: str) -> Any:
-    """The value of the text, in which each object is a `JsonObject`. **Raises** InvalidJson."""
+    """Parse the text, returning objects as `JsonObject`.
+
+    **Raises** InvalidJson if it is invalid.
+    """
     if not text.strip():
         raise InvalidJson("it is empty")
     standard, key_lines = _standardise(text)
 
     def make_object(pairs: Sequence[tuple[str, Any]]) -> JsonObject:
-        made = JsonObject(pairs)
-        made.lines = {}
+        parsed = JsonObject(pairs)
+        parsed.lines = {}
         for (key, _value), line in zip(pairs, key_lines.popleft(), strict=True):
-            if key in made.lines:
+            if key in parsed.lines:
                 raise InvalidJson(
                     f"line {line}: the key {key[:SHOWN_MAX]!r} appears twice, first on line"
-                    f" {made.lines[key]}; remove or rename one of them"
+                    f" {parsed.lines[key]}; remove or rename one of them"
                 )
-            made.lines[key] = line
-        return made
+            parsed.lines[key] = line
+        return parsed
 
     try:
         return json.loads(standard, object_pairs_hook=make_object)
@@ -69,16 +72,19 @@ def parse_json(text: str) -> Any:
         raise InvalidJson(_explain(error)) from error
     except RecursionError as error:
         raise InvalidJson("it is nested too deeply") from error
-    except ValueError as error:  # Python limits the digits of an integer
+    except ValueError as error:  # Python limits the number of digits in an integer.
         raise InvalidJson("it has a number that is too long") from error
 
 
 def _standardise(text: str) -> tuple[str, deque[list[int]]]:
-    """The text as standard JSON with the same lines, and the lines of each object's keys, in the
-    order in which the objects end."""
+    """Convert the text to standard JSON without changing its line numbers.
+
+    Also return the line numbers of each object's keys, in the order in which the objects are
+    closed.
+    """
     parts: list[str] = []
     ended: deque[list[int]] = deque()
-    open_brackets: list[list[int] | None] = []  # None stands for an array
+    open_brackets: list[list[int] | None] = []  # None represents an array.
     line, previous, trailing_comma = 1, "", None
     for match in _TOKEN.finditer(text):
         token, kind = match[0], match.lastgroup
@@ -110,17 +116,17 @@ def _explain(error: json.JSONDecodeError) -> str:
     line = error.doc.split("\n")[error.lineno - 1]
     where = f"line {error.lineno}, column {error.colno}"
     if line.lstrip().startswith(FENCES):
-        return f"{where}: this is the fence of a code block; delete the line"
+        return f"{where}: this line is a Markdown code fence; delete the line"
     if rest[:1] in LOOKALIKES:
         return f"{where}: {rest[0]!r} (U+{ord(rest[0]):04X}) is {LOOKALIKES[rest[0]]}"
     if not rest.strip():
         advice = "the file ends too early, or a closing bracket is missing"
     elif error.msg == "Extra data":
-        advice = "the document ends before this; is there a closing bracket too many?"
+        advice = "the document has already ended here; check for an extra closing bracket"
     elif error.msg.startswith("Expecting ','") and rest[0] in '"{':
         advice = "a comma is missing before this"
     elif error.msg.startswith("Invalid control character"):
-        advice = "a closing quote is missing, or a line break is within quotes"
+        advice = "a closing quote is missing, or a string contains a line break"
     else:
         found = (advice for start, advice in _ADVICE if re.match(start, rest))
         advice = next(found, "this is not valid JSON")

@@ -1,11 +1,11 @@
-"""Calls of Linux through the C library, for a Python that was built without them.
+"""Makes Linux system calls through the C library, for a Python that was built without them.
 
-Python offers only the calls that the headers of its build machine declare. Portable builds, such as
-conda-forge's, use old headers, although the kernel on which they run has the calls. Each function
-here behaves like the one of the standard library, and raises OSError with ENOSYS if the C library
-or the kernel does not have the call.
+Python provides only the calls that the headers on its build machine declare. Portable builds, such
+as conda-forge's, use old headers even though the kernel they run on supports the calls. Each
+function here behaves like its standard library counterpart, and raises OSError with ENOSYS if the C
+library or the kernel does not support the call.
 
-See also: the choice between the two (`system`).
+See also: `system` chooses between the standard library and this module.
 """
 
 import ctypes
@@ -15,8 +15,9 @@ from typing import Final
 
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
 _SYS_PIDFD_OPEN: Final = 434
-"""These numbers are the same on all architectures except Alpha and MIPS. The GNU C library has
-functions for the two calls only since version 2.36."""
+"""These system call numbers are the same on all architectures except Alpha and MIPS. The GNU C
+library has had wrappers for the two calls only since version 2.36.
+"""
 
 _MFD_CLOEXEC: Final = 1
 _RWF_NOWAIT: Final = 8
@@ -41,10 +42,10 @@ def memfd_create(name: str) -> int:
 
 
 def read_nowait(fd: int, buffer: memoryview, offset: int) -> int:
-    """`os.preadv` with RWF_NOWAIT, for one buffer."""
+    """Read into one buffer, like `os.preadv` with RWF_NOWAIT."""
     memory = (ctypes.c_char * buffer.nbytes).from_buffer(buffer)
     vector = _IoVector(ctypes.addressof(memory), buffer.nbytes)
-    del memory  # it would keep the caller from releasing the buffer while an error is handled
+    del memory  # Otherwise the caller could not release the buffer while handling an error.
     return _call("preadv64v2", fd, ctypes.byref(vector), 1, ctypes.c_int64(offset), _RWF_NOWAIT)
 
 

@@ -1,8 +1,9 @@
 """Configures structlog for a process.
 
-Modules say `log = structlog.get_logger()` and `log.info("area.past_participle", key=value)`. Lines
-go to standard error: JSON by default, readable text on a terminal. What was bound with
-`structlog.contextvars` (`node`, `conn`, …) is inherited by Trio's tasks and joins every line.
+Modules create a logger with `log = structlog.get_logger()` and call
+`log.info("area.past_participle", key=value)`. Output goes to standard error, as JSON by default and
+as readable text on a terminal. Values bound with `structlog.contextvars` (such as `node` and
+`conn`) are inherited by Trio tasks and added to every line.
 """
 
 from __future__ import annotations
@@ -19,8 +20,10 @@ LEVELS = ("debug", "info", "warning", "error")
 
 
 class _Logger(structlog.WriteLogger):
-    """Drops lines that cannot be written: a full disk for logs, or a reader of the pipe that has
-    exited, must not stop a server."""
+    """A logger that drops the lines that it cannot write.
+
+    A full log disk or a broken pipe must not stop a server.
+    """
 
     def msg(self, message: str) -> None:
         with suppress(OSError):
@@ -32,11 +35,12 @@ class _Logger(structlog.WriteLogger):
 def configure(
     *, level: str = "info", json: bool | None = None, stream: TextIO | None = None
 ) -> None:
-    """Configure logging for this process. Call it first: loggers keep the configuration of their
-    first use.
+    """Configure logging for this process.
 
-    `json=None` means: unless both standard output and standard error are terminals. **Raises**
-    ValueError for an unknown level.
+    Call this before anything is logged, because loggers cache their configuration on first use. If
+    `json` is None, JSON is written unless both standard output and standard error are terminals.
+
+    **Raises** ValueError if the level is unknown.
     """
     check_level("log_level", level)
     stream = stream or sys.stderr
@@ -51,9 +55,9 @@ def configure(
 
 
 def check_level(setting: str, level: str) -> None:
-    """**Raises** ValueError if there is no such level."""
+    """Raise ValueError if `level` is not a known log level."""
     if level.lower() not in LEVELS:
-        raise ValueError(f"{setting} = {level!r}: one of {', '.join(LEVELS)} is expected")
+        raise ValueError(f"{setting} = {level!r}: expected one of {', '.join(LEVELS)}")
 
 
 def _processors(*, json: bool) -> list[Any]:
@@ -78,5 +82,5 @@ def _processors(*, json: bool) -> list[Any]:
 
 
 def _to_json(event: Any, **_: Any) -> str:
-    # Values without a JSON form are shown as text, so that the line is not lost.
+    # Values that JSON cannot represent are logged as strings, so that the line is not lost.
     return msgspec.json.encode(event, enc_hook=repr).decode()

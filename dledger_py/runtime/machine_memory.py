@@ -1,4 +1,4 @@
-"""How much memory this process may use: the machine's, its container's, or its own limit."""
+"""Determines how much memory this process may use, given the machine, cgroup and process limits."""
 
 import os
 import resource
@@ -11,22 +11,25 @@ from typing import Final
 ROOT: Final = Path("/")
 
 
-@cache  # each server of a process asks
+@cache  # Every server in the process calls this.
 def memory_bytes(root: Path = ROOT) -> int:
-    """The smallest of the machine's memory and the limits of this process."""
-    found = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    """Return the smallest of the machine's memory size and the limits of this process."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     address_space, _ = resource.getrlimit(resource.RLIMIT_AS)
     if address_space != resource.RLIM_INFINITY:
-        found.append(address_space)
+        limits.append(address_space)
     for file in _limit_files(root):
-        with suppress(OSError, ValueError):  # there is none, or it is "max"
-            found.append(int(file.read_text()))
-    return min(found)
+        with suppress(OSError, ValueError):  # The file is missing or contains "max".
+            limits.append(int(file.read_text()))
+    return min(limits)
 
 
 def _limit_files(root: Path) -> Iterator[Path]:
-    """Files with the limits of this process in control groups of both versions: its own group, as
-    systemd's `MemoryMax`, and each one above. A container sees its own as the topmost."""
+    """Yield the cgroup v1 and v2 files that may contain a memory limit for this process.
+
+    They cover the process's own cgroup (where systemd's `MemoryMax` applies) and all its ancestors.
+    A container sees its own cgroup as the root.
+    """
     top = root / "sys/fs/cgroup"
     yield top / "memory.max"
     yield top / "memory/memory.limit_in_bytes"
@@ -38,8 +41,8 @@ def _limit_files(root: Path) -> Iterator[Path]:
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         group = PurePosixPath(path.lstrip("/"))
-        for each in (group, *group.parents):
+        for cgroup in (group, *group.parents):
             if number == "0":
-                yield top / each / "memory.max"
+                yield top / cgroup / "memory.max"
             elif "memory" in controllers.split(","):
-                yield top / "memory" / each / "memory.limit_in_bytes"
+                yield top / "memory" / cgroup / "memory.limit_in_bytes"

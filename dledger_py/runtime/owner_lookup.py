@@ -1,7 +1,8 @@
 """Finds the process that listens on a port or has locked a file.
 
-Read from /proc. The result is None where that does not exist or shows nothing: processes of other
-users hide their descriptors, and those of other containers are not visible.
+The information comes from /proc. The result is None if /proc does not exist or does not show the
+process. The descriptors of other users' processes are hidden, and processes in other containers are
+not visible at all.
 """
 
 import os
@@ -10,24 +11,26 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-COMMAND_SHOWN_MAX: Final = 120  # enough for the name of a configuration file
+COMMAND_SHOWN_MAX: Final = 120  # Long enough to include the name of a configuration file.
 LISTENING: Final = "0A"  # TCP_LISTEN in /proc/net/tcp
 
 
 def holder_of(port: int) -> str | None:
-    """The process that listens on a port, as "pid 123 (python -m broker)"; None if it cannot be
-    seen."""
+    """Describe the process that listens on a port, or return None if it is not visible.
+
+    The description has the form "pid 123 (python -m broker)".
+    """
     inode = _listening_inode(port)
     if inode is None:
         return None
     for directory in Path("/proc").glob("[0-9]*"):
         if f"socket:[{inode}]" in _open_files(directory):
-            return _described(directory)
+            return _describe_process(directory)
     return None
 
 
 def holder_of_lock(path: Path) -> str | None:
-    """The process that has locked a file with flock, described in the same way."""
+    """Describe the process that holds an flock on the file, in the same form as `holder_of`."""
     try:
         inode = str(path.stat().st_ino)
         lines = Path("/proc/locks").read_text().splitlines()
@@ -36,25 +39,25 @@ def holder_of_lock(path: Path) -> str | None:
     for line in lines:  # "1: FLOCK  ADVISORY  WRITE 4711 fe:00:131 0 EOF"
         words = line.split()
         if len(words) > 5 and words[1] == "FLOCK" and words[5].rpartition(":")[2] == inode:
-            return _described(Path("/proc") / words[4])
+            return _describe_process(Path("/proc") / words[4])
     return None
 
 
-def _described(process: Path) -> str | None:
+def _describe_process(process: Path) -> str | None:
     try:
         command = (process / "cmdline").read_bytes().replace(b"\0", b" ")
-    except OSError:  # it has ended, or belongs to another container
+    except OSError:  # The process has exited or is in another container.
         return None
     return f"pid {process.name} ({command.decode(errors='replace').strip()[:COMMAND_SHOWN_MAX]})"
 
 
 def _open_files(process: Path) -> Iterator[str]:
-    """What the descriptors of a process point to, as far as they can be read."""
+    """Yield the targets of a process's descriptors, as far as they are readable."""
     try:
         for link in (process / "fd").iterdir():
             with suppress(FileNotFoundError):
                 yield os.readlink(link)
-    except OSError:  # the process has ended, or belongs to another user
+    except OSError:  # The process has exited or belongs to another user.
         return
 
 

@@ -1,4 +1,4 @@
-"""Readiness sets: what servers use of `select.epoll`, and the same on systems without it."""
+"""The subset of `select.epoll` that servers use, and a replacement for systems without epoll."""
 
 import selectors
 from itertools import count
@@ -16,7 +16,7 @@ _MASKS: Final = {events: mask for mask, events in _SELECTOR_EVENTS.items()}
 
 
 class Poller(Protocol):
-    """A readiness set, level-triggered. Its own descriptor is readable while a member is ready."""
+    """A level-triggered poller, whose descriptor is readable while any registered one is ready."""
 
     def fileno(self) -> int: ...
     def register(self, fd: int, eventmask: int) -> None: ...
@@ -27,9 +27,9 @@ class Poller(Protocol):
 
 
 class SelectorPoller:
-    """A `Poller` on the standard library's selector, which is kqueue on macOS.
+    """A `Poller` based on the standard library's default selector, which is kqueue on macOS.
 
-    Unlike epoll, it reports a broken connection only while its mask is not empty.
+    Unlike epoll, it reports a broken connection only if the descriptor's event mask is not empty.
     """
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class SelectorPoller:
         if eventmask:
             change = self._selector.modify if watched else self._selector.register
             change(fd, _SELECTOR_EVENTS[eventmask])
-        elif watched:  # a selector takes no empty mask
+        elif watched:  # A selector does not accept an empty mask.
             self._selector.unregister(fd)
 
     def unregister(self, fd: int) -> None:
@@ -57,9 +57,10 @@ class SelectorPoller:
         del self._last_turn[fd]
 
     def poll(self, timeout: float, maxevents: int) -> list[tuple[int, int]]:
-        """Each ready descriptor once; if there are too many, those that have waited longest."""
+        """Return each ready descriptor once, up to `maxevents`, longest-waiting first."""
         ready: dict[int, int] = {}
-        for key, events in self._selector.select(timeout):  # kqueue: one for each direction
+        # kqueue reports each direction separately.
+        for key, events in self._selector.select(timeout):
             ready[key.fd] = ready.get(key.fd, 0) | _MASKS.get(events, 0)
         chosen = sorted(ready, key=self._last_turn.__getitem__)[:maxevents]
         self._last_turn.update(zip(chosen, self._turns, strict=False))

@@ -1,7 +1,8 @@
-"""Checks whether a server can listen at its addresses, before it opens its data.
+"""Checks that a server can listen on its addresses, before the server opens its data.
 
-It waits for names that do not exist yet. Then it listens at all addresses for a moment and closes
-them again. If another process takes a port in between, the server finds out when it listens itself.
+The check waits for host names that do not resolve yet. It then briefly listens on all addresses and
+closes them again. If another process takes a port afterwards, the server gets the error when it
+opens its real listener.
 """
 
 import errno
@@ -23,15 +24,16 @@ from dledger_py.runtime.owner_lookup import holder_of
 log = structlog.get_logger()
 
 RESOLVE_PAUSE_S: Final = 0.5
-REMINDER_S: Final = 30.0  # between two log lines about the same wait
+REMINDER_S: Final = 30.0  # The interval between log lines about the same wait.
 STALE_S: Final = 60.0
-"""How long a name may point to another machine before that counts as a wrong setting. The name of
-a replaced pod keeps its old address for as long as the DNS caches it, which is usually 30 s."""
+"""How long a name may point to another machine before this is treated as a configuration error. The
+name of a replaced pod keeps its old address for as long as DNS caches it, usually 30 s.
+"""
 
 
 @frozen(kw_only=True)
 class ListenAddress:
-    """An address to listen at, and the setting that says so."""
+    """An address to listen on, and the name of the setting that specifies it."""
 
     setting: str
     host: str
@@ -39,30 +41,32 @@ class ListenAddress:
 
 
 class CannotListen(Exception):
-    """Refused: a server cannot listen at an address. Nothing was started. The message is one
-    sentence for an operator."""
+    """Refused: a server cannot listen on an address, and nothing was started.
+
+    The message is one sentence for an operator.
+    """
 
     def __init__(self, wanted: ListenAddress, reason: str, *, absent: bool = False) -> None:
         address = join_address(wanted.host, wanted.port)
-        super().__init__(f"cannot listen at {address} ({wanted.setting}): {reason}")
+        super().__init__(f"cannot listen on {address} ({wanted.setting}): {reason}")
         self.wanted = wanted
         self.absent = absent
-        """Whether this machine does not have the address."""
+        """True if the address does not belong to this machine."""
 
 
 @define(eq=False)
 class NameWaiter:
-    """Waits for the host names of a server, which may appear some time after its start."""
+    """Waits for a server's host names to resolve, which may happen some time after startup."""
 
     reason: str = ""
-    """What it waits for, as a sentence; empty until a name was missing."""
+    """A sentence that describes the wait. It is empty until a name fails to resolve."""
 
     async def wait_resolved(self, wanted: ListenAddress) -> None:
-        """Wait without a limit until the name has an address."""
+        """Wait, without a timeout, until the name resolves."""
         await self._wait(wanted, stale_s=0)
 
     async def wait_local(self, wanted: ListenAddress) -> None:
-        """Also wait, for `STALE_S` at most, until that is an address of this machine."""
+        """Wait until the name resolves, and for up to `STALE_S` until it points to this machine."""
         await self._wait(wanted, stale_s=STALE_S)
 
     async def _wait(self, wanted: ListenAddress, *, stale_s: float) -> None:
@@ -74,15 +78,17 @@ class NameWaiter:
             try:
                 found = await trio.to_thread.run_sync(look_up, host, abandon_on_cancel=True)
             except socket.gaierror as error:
-                problem = f"has no address ({error.strerror}); check the name and the DNS"
+                problem = f"does not resolve ({error.strerror}); check the name and the DNS"
             except OSError:
-                return  # waiting does not help, and `listen_at` reports it
+                return  # Waiting would not help, and `listen_at` reports the error.
             else:
                 stale_until_s = min(stale_until_s, trio.current_time() + stale_s)
                 if any(map(is_local, found)) or trio.current_time() >= stale_until_s:
                     break
-                problem = f"has the address {found[0].ip}, which this machine does not have"
-            reason = f"the server waits for the name {host!r} ({wanted.setting}), which {problem}"
+                problem = f"resolves to {found[0].ip}, which is not an address of this machine"
+            reason = (
+                f"the server is waiting for the name {host!r} ({wanted.setting}), which {problem}"
+            )
             if reason != self.reason or trio.current_time() >= logged_s + REMINDER_S:
                 self.reason, logged_s = reason, trio.current_time()
                 log.warning("address.waiting", host=host, reason=reason)
@@ -93,15 +99,20 @@ class NameWaiter:
 
 
 def check_listening(addresses: Sequence[ListenAddress]) -> None:
-    """**Blocks** for the resolver, if hosts are names. **Raises** CannotListen."""
+    """Check that all the addresses can be bound at the same time.
+
+    **Blocks** on the resolver if a host is a name. **Raises** CannotListen if one cannot be bound.
+    """
     with ExitStack() as sockets:
         for wanted in addresses:
             sockets.enter_context(listen_at(wanted))
 
 
 def is_here(host: str) -> bool:
-    """Whether this machine has the address. **Blocks** for the resolver. False if it has no
-    answer."""
+    """Check whether the host is this machine. Return False if the name does not resolve.
+
+    **Blocks** on the resolver.
+    """
     try:
         return is_local(own_address_of(host))
     except OSError:
@@ -109,7 +120,7 @@ def is_here(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether the address is reachable from this machine only. **Blocks** for the resolver."""
+    """Check whether the host is a loopback address. **Blocks** on the resolver."""
     try:
         return ip_address(own_address_of(host).ip).is_loopback
     except OSError:
@@ -117,21 +128,24 @@ def is_loopback(host: str) -> bool:
 
 
 def listen_at(wanted: ListenAddress) -> socket.socket:
-    """A listening socket. **Blocks** for the resolver. **Raises** CannotListen."""
+    """Open a listening socket. **Blocks** on the resolver. **Raises** CannotListen on failure."""
     try:
         address = own_address_of(wanted.host)
-        opened = socket.socket(address.family, socket.SOCK_STREAM)
+        listener = socket.socket(address.family, socket.SOCK_STREAM)
     except OSError as error:
-        raise CannotListen(wanted, f"the host has no address here: {error.strerror}") from error
+        raise CannotListen(wanted, f"the host has no usable address: {error.strerror}") from error
     try:
-        bind_and_listen(opened, address.family, address.with_port(wanted.port), socket.SOMAXCONN)
+        bind_and_listen(listener, address.family, address.with_port(wanted.port), socket.SOMAXCONN)
     except OSError as error:
-        raise _explained(wanted, error) from error
-    return opened
+        raise _listen_error(wanted, error) from error
+    return listener
 
 
 def bind_and_listen(listener: Socket, family: int, address: object, backlog: int) -> None:
-    """Listen, at `[::]` for both address families. **Raises** OSError, and closes the socket."""
+    """Bind the socket and listen. A socket bound to `[::]` accepts both IPv4 and IPv6.
+
+    **Raises** OSError on failure, after closing the socket.
+    """
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
@@ -144,15 +158,15 @@ def bind_and_listen(listener: Socket, family: int, address: object, backlog: int
         raise
 
 
-def _explained(wanted: ListenAddress, error: OSError) -> CannotListen:
+def _listen_error(wanted: ListenAddress, error: OSError) -> CannotListen:
     match error.errno:
         case errno.EADDRINUSE:
-            holder = holder_of(wanted.port) or "another process, which cannot be seen from here"
+            holder = holder_of(wanted.port) or "another process that cannot be identified"
             advice = "stop that process, or choose another port"
             return CannotListen(wanted, f"the port is in use by {holder}; {advice}")
         case errno.EADDRNOTAVAIL:
             return CannotListen(wanted, "this machine has no such address", absent=True)
         case errno.EACCES:
-            return CannotListen(wanted, "the port needs privileges; choose one above 1023")
+            return CannotListen(wanted, "the port requires privileges; choose a port above 1023")
         case _:
             return CannotListen(wanted, error.strerror or str(error))

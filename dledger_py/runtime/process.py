@@ -1,14 +1,13 @@
-"""Runs a server process: signals, readiness, limits, exit codes.
+"""Runs a server process and handles its signals, readiness, resource limits and exit code.
 
 Invariants:
-
-- SIGTERM and SIGINT cancel the main function once, which then stops in order. A second signal ends
-  the process immediately. For other signals, see `signals`.
-- Exit codes: 0 after a requested stop; the error's own `exit_code` for errors that have one (a
-  fail-stop, wrong settings), with a one-line message; 1 with a traceback for everything else, which
-  is a bug.
-- "Ready" is reported once, by a line on the descriptor that the parent process passed in
-  `DLEDGER_READY_FD`. So the parent need not poll a port.
+- The first SIGTERM or SIGINT cancels the main function, which then shuts down cleanly. A second
+  signal terminates the process immediately. See `signals` for the other signals.
+- The exit code is 0 after a requested shutdown. An error that has an `exit_code` (a fail-stop or
+  invalid settings) exits with that code and a one-line message. Any other error is a bug, and exits
+  with code 1 and a traceback.
+- Readiness is reported once, by writing a line to the descriptor that the parent process passed in
+  `DLEDGER_READY_FD`, so the parent does not have to poll a port.
 """
 
 from __future__ import annotations
@@ -34,44 +33,50 @@ Ts = TypeVarTuple("Ts")
 log = structlog.get_logger()
 
 GC_THRESHOLDS: Final = (10_000, 10, 10)
-"""Containers made and not freed before the youngest are looked at (Python: 700), and how many such
-rounds pass before older ones are."""
+"""The arguments for `gc.set_threshold`: the net number of container allocations that triggers a
+collection of the youngest generation (Python's default is 700), and the number of collections
+before the next older generation is collected.
+"""
 
 MALLOPT: Final = {-1: 4 << 20, -3: 768 << 10, -8: 1}
-"""glibc's `M_TRIM_THRESHOLD` and `M_MMAP_THRESHOLD`, in bytes, and `M_ARENA_MAX` (malloc.h). Log
-entries stay below both: a block from the kernel costs a page fault for every 4 KiB."""
+"""Values for glibc's `M_TRIM_THRESHOLD` and `M_MMAP_THRESHOLD`, in bytes, and for `M_ARENA_MAX`
+(see malloc.h). Log entries stay below both thresholds, because a fresh block from the kernel costs
+one page fault per 4 KiB.
+"""
 
 TRIM_S: Final = 10.0
-"""A busy broker fetches the returned pages again: so seldom, that costs nothing noticeable."""
+"""The interval at which freed memory is returned to the kernel. A busy broker has to fault those
+pages in again, but at this interval the cost is negligible.
+"""
 
 READY_FD = "DLEDGER_READY_FD"
 EXIT_BY_SIGNAL = 128
-"""What shells add to the number of the signal that ended a process."""
+"""The offset that shells add to the number of the signal that terminated a process."""
 
 
 def run(main: Callable[[Unpack[Ts]], Awaitable[object]], *args: *Ts) -> int:
-    """Run an async main function under Trio and return the exit code: `sys.exit(run(main,
-    config))`.
+    """Run an async main function under Trio and return the exit code.
 
-    **Raises** what is neither a stop nor an error with an `exit_code`.
+    Use it as `sys.exit(run(main, config))`.
+
+    **Raises** any exception from `main` that has no `exit_code`.
     """
     try:
         trio.run(_until_signalled, main, args)
     except BaseException as error:
-        named = _with_exit_code(error)
-        if named is None:
+        fatal_error = _with_exit_code(error)
+        if fatal_error is None:
             raise
-        print(f"stopped: {_one_line(named)}", file=sys.stderr, flush=True)
-        return int(named.exit_code)  # type: ignore[attr-defined]
+        print(f"stopped: {_one_line(fatal_error)}", file=sys.stderr, flush=True)
+        return int(fatal_error.exit_code)  # type: ignore[attr-defined]
     return 0
 
 
 def announce_ready(**facts: object) -> None:
-    """Tell the parent process, if it asked, that this one serves: one JSON line with `pid` and
-    `facts`.
+    """Notify the parent process that this process is ready, if the parent requested that.
 
-    The variable is removed from the environment, since the descriptor means something else in a
-    child process.
+    The notification is one JSON line with `pid` and `facts`. The environment variable is removed,
+    because the descriptor number would mean something else in a child process.
     """
     text = os.environ.pop(READY_FD, None)
     if text is None:
@@ -79,29 +84,29 @@ def announce_ready(**facts: object) -> None:
     line = msgspec.json.encode({"event": "ready", "pid": os.getpid(), **facts}) + b"\n"
     try:
         fd = int(text)
-        os.write(fd, line)  # shorter than a pipe's atomic write
+        os.write(fd, line)  # The line is short enough for an atomic pipe write.
         os.close(fd)
-    except (ValueError, OSError) as error:  # the parent has ended; serving goes on
+    except (ValueError, OSError) as error:  # The parent has exited. Continue serving.
         log.warning("process.ready_unheard", fd=text, error=str(error))
 
 
 def raise_file_limit() -> int:
-    """Allow this process as many open files as the hard limit permits; returns that number.
+    """Raise the limit on open files as far as the hard limit allows, and return the new limit.
 
-    The soft limit is often 1024 for the sake of select(2), which is not used here; every client
-    needs a descriptor.
+    Every client needs a descriptor. The soft limit is often 1024 for compatibility with select(2),
+    which the servers do not use.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     return hard if soft == hard else system.set_file_limit(hard)
 
 
 async def return_freed_memory() -> None:
-    """Have the C library reuse freed buffers, and return them to the kernel every `TRIM_S`. Runs
-    until it is cancelled.
+    """Make the C library reuse freed buffers and return them to the kernel every `TRIM_S`.
 
-    glibc keeps freed blocks in pieces between those in use: 25 MB of a broker that was busy once.
-    This affects the whole process for good, so only programs call it. Other C libraries are left as
-    they are.
+    This function runs until it is cancelled. Without it, glibc keeps freed blocks that lie between
+    blocks in use, which amounts to 25 MB in a broker after a period of load. The change is
+    permanent and affects the whole process, so only standalone programs call it. It does nothing
+    with other C libraries.
     """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "malloc_trim"):
@@ -114,13 +119,12 @@ async def return_freed_memory() -> None:
 
 
 def freeze_heap() -> None:
-    """Exempt what the start has built from garbage collection, since it lives as long as the
-    process.
+    """Exempt the objects created at startup from garbage collection, since they are never freed.
 
-    There is no collection first: it would block the event loop for a tenth of a second and free
-    little. From here on Python collects less often, since reference counts free nearly everything
-    that an event-loop iteration makes: this saves a tenth of a busy broker's processor time, for
-    some 6 MB.
+    No collection is run first, because it would block the event loop for a tenth of a second and
+    free little. This function also makes collections less frequent, because reference counting
+    frees nearly everything that an event loop iteration creates. That saves a tenth of a busy
+    broker's CPU time and costs about 6 MB.
     """
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
@@ -144,13 +148,13 @@ async def _watch(signals: Signals, scope: trio.CancelScope) -> None:
     log.info("process.stop_requested", signal=number.name)
     scope.cancel()
     while (number := await signals.wait_stop()) == signal.SIGHUP:
-        pass  # both the shell and the kernel report a terminal that has gone
+        pass  # Both the shell and the kernel send SIGHUP when a terminal closes.
     log.warning("process.killed", signal=number.name)
     os._exit(EXIT_BY_SIGNAL + number)
 
 
 def _with_exit_code(error: BaseException) -> BaseException | None:
-    """The first error with an exit code in `error`, which may be a group of errors."""
+    """Return the first error that has an exit code. `error` may be an exception group."""
     if isinstance(error, BaseExceptionGroup):
         found = (_with_exit_code(part) for part in error.exceptions)
         return next((part for part in found if part is not None), None)

@@ -1,4 +1,7 @@
-"""The command line that the servers share: options, settings and logs, then `process.run`."""
+"""The command line shared by all servers.
+
+It loads settings, sets up logging and runs the server.
+"""
 
 import argparse
 import os
@@ -18,7 +21,7 @@ log = structlog.get_logger()
 
 
 class ServerConfig(Protocol):
-    """What every server's settings have."""
+    """The settings that every server has."""
 
     @property
     def log_level(self) -> str: ...
@@ -35,9 +38,9 @@ def run_server(
     arguments: Sequence[str] | None = None,
     other_format: settings.FileFormat | None = None,
 ) -> int:
-    """Run `NAME [--config F] [--set key=value]… [--print-config]`; returns the process's exit code.
+    """Run `NAME [--config F] [--set key=value]… [--print-config]` and return the exit code.
 
-    The file is TOML, or of `other_format`.
+    The configuration file is in TOML or in `other_format`.
     """
     write_utf8()
     parser = argparse.ArgumentParser(prog=name, description=description)

@@ -1,7 +1,9 @@
-"""The course of long work: the work reports to a `ProgressReporter`, and its caller decides what is
-shown.
+"""Progress reporting for long operations.
 
-See also: log lines (`dledger_py.ledger.logged_progress`), terminals (`dledger_py.cli.progress`).
+An operation reports to a `ProgressReporter`, and the caller decides how progress is shown.
+
+See also: `dledger_py.ledger.logged_progress` logs progress, and `dledger_py.cli.progress` shows it
+on a terminal.
 """
 
 from abc import ABC, abstractmethod
@@ -14,19 +16,22 @@ BYTES: Final = "bytes"
 
 
 class ProgressReporter:
-    """Takes the reports of work that has one step after the other, and shows nothing."""
+    """Receives the progress of an operation with sequential steps.
+
+    This base class shows nothing.
+    """
 
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
-        """A step begins, and the one before has ended. `done`: by an earlier attempt."""
+        """Finish the previous step and start a new one, of which an earlier attempt did `done`."""
 
     def update(self, done: int, total: int | None = None) -> None:
-        """So much of the step is done; its total may change."""
+        """Set the completed amount of the current step, and optionally change its total."""
 
     def advance(self, amount: int) -> None:
-        """So much more is done."""
+        """Add to the completed amount of the current step."""
 
     def finish(self) -> None:
-        """The step has ended well."""
+        """Mark the current step as successfully completed."""
 
 
 SILENT: Final = ProgressReporter()
@@ -34,14 +39,16 @@ SILENT: Final = ProgressReporter()
 
 @frozen(kw_only=True)
 class StepState:
-    """How far a step is."""
+    """The progress of one step."""
 
     what: str
     unit: str
     done: int
     total: int
     left_s: int | None
-    """An estimate from the speed so far; None while the rest does not shrink."""
+    """The estimated time left, based on the speed so far. It is None if the remaining work has not
+    decreased.
+    """
 
     @property
     def percent(self) -> int:
@@ -49,8 +56,10 @@ class StepState:
 
 
 class TimedProgress(ProgressReporter, ABC):
-    """Shows a step once it has taken `after_s`, then every `every_s`, and at its end. Short steps
-    are never shown."""
+    """Shows a step's progress after `after_s`, then every `every_s`, and when the step completes.
+
+    Steps that are shorter than `after_s` are never shown.
+    """
 
     def __init__(self, clock: Callable[[], float], *, after_s: float, every_s: float) -> None:
         self._clock, self._after_s, self._every_s = clock, after_s, every_s
@@ -58,7 +67,7 @@ class TimedProgress(ProgressReporter, ABC):
 
     @abstractmethod
     def show(self, step: StepState) -> None:
-        """Report how far the step has come."""
+        """Display the progress of the step."""
 
     def begin(self, what: str, total: int, unit: str = BYTES, *, done: int = 0) -> None:
         self.finish()
@@ -69,12 +78,14 @@ class TimedProgress(ProgressReporter, ABC):
 
     def update(self, done: int, total: int | None = None) -> None:
         self._done, self._total = done, max(done, self._total if total is None else total)
-        now_s, rest = self._clock(), self._total - done
-        if now_s < self._due_s or not rest:
+        now_s, remaining = self._clock(), self._total - done
+        if now_s < self._due_s or not remaining:
             return
         self._due_s, self._shown = now_s + self._every_s, True
-        gained = self._first_rest - rest
-        self._show(done, round((now_s - self._began_s) * rest / gained) if gained > 0 else None)
+        gained = self._first_rest - remaining
+        self._show(
+            done, round((now_s - self._began_s) * remaining / gained) if gained > 0 else None
+        )
 
     def advance(self, amount: int) -> None:
         self.update(self._done + amount)

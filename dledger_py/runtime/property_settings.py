@@ -1,10 +1,10 @@
 """Reads settings from the property files of RocketMQ's servers.
 
-A server lists what each key means here (`Meaning`), what replaces the others (`Instead`), and
-derives the settings that depend on several keys. Every key of the file either takes effect or is
-named in a note.
+Each server lists the keys that map to one of its settings (`Meaning`) and the keys that have no
+effect (`Instead`), and derives the settings that depend on several keys. Every key in the file
+either takes effect or is mentioned in a note.
 
-A file counts as one of these if it has a key of RocketMQ's and nothing that only TOML has.
+A file is treated as a property file if it contains a RocketMQ key and no TOML-only syntax.
 """
 
 import difflib
@@ -22,12 +22,12 @@ from dledger_py.runtime.settings import Given, Key, Translated
 from dledger_py.runtime.text_files import NotText, decode_text
 
 TYPO_RATIO: Final = 0.8
-"""Similarity from which an unknown key counts as a misspelt known one."""
+"""The similarity above which an unknown key is treated as a misspelling of a known one."""
 
 UNKNOWN_SHOWN_MAX: Final = 20
 
 _ONLY_TOML: Final = re.compile(r"^\s*(\[|\w+_\w+\s*=)", re.MULTILINE)
-"""A section or a name with an underscore: keys of RocketMQ's have neither."""
+"""Matches a section header or a name with an underscore. RocketMQ's files contain neither."""
 
 _COMMENT: Final = re.compile(r"\s(#|//)")
 
@@ -36,42 +36,46 @@ _VARIABLE: Final = re.compile(r"\$\{([^}]*)\}")
 
 @frozen
 class Meaning:
-    """A key that corresponds to one setting."""
+    """The mapping from a RocketMQ key to one setting."""
 
     setting: str
     read: Callable[[str], Any] = str.strip
-    """Converts the value to what TOML would have. **Raises** ValueError, saying what is
-    expected."""
+    """Converts the string to the value that TOML would give. It raises ValueError, stating the
+    expected form, if the string is invalid.
+    """
 
 
 @frozen
 class Instead:
-    """Keys that have no effect here."""
+    """A set of RocketMQ keys that have no effect on this server."""
 
     pattern: str
     reason: str
-    """What replaces them, or why nothing does."""
+    """An explanation of what replaces these keys, or of why they are not needed."""
 
     @property
     def keys(self) -> re.Pattern[str]:
-        return re.compile(self.pattern)  # not at the import: most starts never need it
+        return re.compile(self.pattern)  # Compiled lazily, because it is rarely needed.
 
 
 @define(kw_only=True)
 class Properties:
-    """The entries of a file, for settings that depend on several of them."""
+    """The entries of a property file, used to derive settings that depend on several keys."""
 
     entries: Mapping[str, Property]
     given: list[Given] = Factory(list)
     notes: list[str] = Factory(list)
 
     def text(self, key: str, default: str = "") -> str:
-        """The value without blanks around it; an empty one is the default."""
-        found = self.entries.get(key)
-        return (found.value.strip() if found else "") or default
+        """Return the key's value without surrounding whitespace, or `default` if it is empty."""
+        entry = self.entries.get(key)
+        return (entry.value.strip() if entry else "") or default
 
     def read(self, key: str, read: Callable[[str], Any], default: Any) -> Any:
-        """**Raises** ValueError naming the key and its line."""
+        """Return the key's value converted with `read`, or `default` if it is missing or empty.
+
+        **Raises** ValueError, naming the key and its line, if the value is invalid.
+        """
         found = self.entries.get(key)
         if found is None or not found.value.strip():
             return default
@@ -81,7 +85,7 @@ class Properties:
             raise ValueError(f"line {found.line}: {key} = {found.value!r}: {error}") from error
 
     def give(self, setting: str, value: Any, *keys: str) -> None:
-        """Set `setting` because of these keys."""
+        """Set `setting` to `value`, and record `keys` as its source."""
         key: Key = tuple(setting.split("."))
         named = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
         self.given.append(Given(key=key, value=value, source=named))
@@ -89,19 +93,22 @@ class Properties:
 
 @frozen(kw_only=True)
 class PropertyFormat:
-    """The second format of a server's settings file (`settings.FileFormat`)."""
+    """The `settings.FileFormat` that reads a RocketMQ property file instead of TOML."""
 
     name: str
     """The name of the format in help and messages."""
     meanings: Mapping[str, Meaning]
     combined: Mapping[str, str]
-    """Keys that `combine` reads, each with the setting that replaces it in TOML."""
+    """The keys that `combine` reads, each mapped to the TOML setting that replaces it."""
     combine: Callable[[Properties], None]
-    """Gives the settings that depend on several keys. **Raises** ValueError."""
+    """Derives the settings that depend on several keys. It raises ValueError for invalid values."""
     instead: Sequence[Instead]
 
     def translate(self, data: bytes, path: Path) -> Translated | None:
-        """None if this is no property file. **Raises** ValueError."""
+        """Convert the file to settings, or return None if it is not a property file.
+
+        **Raises** ValueError if it is a property file but is invalid.
+        """
         text, not_text = _decode(data)
         if _ONLY_TOML.search(text):
             return None
@@ -111,27 +118,27 @@ class PropertyFormat:
             if path.suffix.lower() in (".conf", ".properties"):
                 raise
             return None
-        if not any(self._is_known(each.key) for each in entries):
+        if not any(self._is_known(entry.key) for entry in entries):
             return None
-        if not_text and not all(each.key.isascii() and each.value.isascii() for each in entries):
+        if not_text and not all(entry.key.isascii() and entry.value.isascii() for entry in entries):
             raise not_text
-        properties = Properties(entries={each.key: each for each in entries})
-        properties.notes += _repeated(entries)
+        properties = Properties(entries={entry.key: entry for entry in entries})
+        properties.notes += _duplicate_key_notes(entries)
         self._translate(properties)
         return Translated(given=tuple(properties.given), notes=tuple(properties.notes))
 
     def hint(self, name: str) -> str:
-        """The setting that corresponds to RocketMQ's name, for an error in a TOML file."""
+        """Return a hint that names the equivalent of a RocketMQ key used in a TOML file."""
         setting = self.combined.get(name)
         if name in self.meanings:
             setting = self.meanings[name].setting
-        return f"; RocketMQ's {name} is {setting} here" if setting else ""
+        return f"; the equivalent of RocketMQ's {name} is {setting}" if setting else ""
 
     def _is_known(self, key: str) -> bool:
         return (
             key in self.meanings
             or key in self.combined
-            or any(each.keys.fullmatch(key) for each in self.instead)
+            or any(unsupported.keys.fullmatch(key) for unsupported in self.instead)
         )
 
     def _translate(self, properties: Properties) -> None:
@@ -144,7 +151,14 @@ class PropertyFormat:
                 meaning = self.meanings[key]
                 properties.give(meaning.setting, properties.read(key, meaning.read, None), key)
             elif key not in self.combined:
-                found = next((each for each in self.instead if each.keys.fullmatch(key)), None)
+                found = next(
+                    (
+                        unsupported
+                        for unsupported in self.instead
+                        if unsupported.keys.fullmatch(key)
+                    ),
+                    None,
+                )
                 if found is None:
                     unknown.append(key)
                 else:
@@ -155,7 +169,7 @@ class PropertyFormat:
         properties.notes += [f"{', '.join(keys)}: {why}" for why, keys in reasons.items()]
         if unknown:
             shown = ", ".join(unknown[:UNKNOWN_SHOWN_MAX])
-            properties.notes.append(f"ignored, since RocketMQ's servers have no such key: {shown}")
+            properties.notes.append(f"ignored keys that are not RocketMQ server settings: {shown}")
 
     def _refuse_typo(self, entry: Property) -> None:
         known = [*self.meanings, *self.combined]
@@ -167,58 +181,61 @@ class PropertyFormat:
 
 
 def flag(text: str) -> bool:
-    """Stricter than Java, which takes everything but `true` as false."""
+    """Parse a boolean. This is stricter than Java, which treats anything but `true` as false."""
     if text.strip().lower() not in ("true", "false"):
-        raise ValueError("true or false is expected")
+        raise ValueError("expected true or false")
     return text.strip().lower() == "true"
 
 
 def number(text: str) -> int:
-    """Stricter than Java, which silently keeps the default where text follows a number."""
+    """Parse an integer. This is stricter than Java, which ignores a value with trailing text."""
     if not re.fullmatch(r"[+-]?[0-9]{1,18}", text.strip()):
-        raise ValueError("a whole number is expected")
+        raise ValueError("expected a whole number")
     return int(text)
 
 
 def path(text: str) -> str:
-    """`~` and `${user.home}` are the home of the user who starts the server."""
+    """Parse a path, expanding `~` and `${user.home}` to the current user's home directory."""
     text = _VARIABLE.sub(lambda found: "~" if found[1] == "user.home" else found[0], text.strip())
     if not text.isprintable():
-        raise ValueError("a backslash changes the character behind it; write \\\\ or / instead")
+        raise ValueError("a backslash escapes the next character; write \\\\ or / instead")
     if _VARIABLE.search(text):
-        raise ValueError("of all variables only ${user.home} is replaced; write the path in full")
+        raise ValueError("the only supported variable is ${user.home}; write the path in full")
     return os.path.expanduser(text)
 
 
 def words(text: str) -> list[str]:
-    """A list separated by semicolons."""
+    """Parse a semicolon-separated list."""
     return [word.strip() for word in text.split(";") if word.strip()]
 
 
 def instead(reason: str, *patterns: str) -> Instead:
-    """Keys that match one of the patterns as a whole."""
+    """Declare that keys which fully match one of the patterns have no effect, for this reason."""
     return Instead("|".join(patterns), reason)
 
 
 def _check_value(entry: Property) -> None:
-    """**Raises** ValueError for a likely mistake that Java would take literally."""
+    """Raise ValueError for a likely mistake that Java would interpret literally."""
     where = f"line {entry.line}: {entry.key}"
     if not entry.value.strip():
-        raise ValueError(f"{where} has no value; remove the line for the default")
+        raise ValueError(f"{where} has no value; remove the line to use the default")
     if _COMMENT.search(entry.value):
-        raise ValueError(f"{where} = {entry.value!r}: a comment needs a line of its own")
+        raise ValueError(f"{where} = {entry.value!r}: a comment must be on its own line")
 
 
 def _decode(data: bytes) -> tuple[str, NotText | None]:
-    """Java reads ISO 8859-1, in which every byte is a character. So comments may be in any code
-    page; keys and values only in that one."""
+    """Decode a property file, and also return the error to raise if its entries are not ASCII.
+
+    Java reads these files as ISO 8859-1, in which every byte is a character. Comments may therefore
+    be in any code page, but keys and values may not.
+    """
     try:
         return decode_text(data), None
     except NotText as not_text:
         if b"\0" in data:
             raise
         text = data.decode("iso-8859-1").replace("\r\n", "\n").replace("\r", "\n")
-        # a file with UTF-8 in it is damaged UTF-8
+        # A file that contains some valid UTF-8 is treated as corrupt UTF-8.
         is_western = (
             data.decode("utf-8", "ignore").isascii()
             and likely_code_pages(data) == ("cp1252",)
@@ -227,12 +244,12 @@ def _decode(data: bytes) -> tuple[str, NotText | None]:
         return text, None if is_western else not_text
 
 
-def _repeated(entries: Iterable[Property]) -> list[str]:
+def _duplicate_key_notes(entries: Iterable[Property]) -> list[str]:
     lines: dict[str, list[int]] = {}
-    for each in entries:
-        lines.setdefault(each.key, []).append(each.line)
+    for entry in entries:
+        lines.setdefault(entry.key, []).append(entry.line)
     return [
-        f"{key} stands on lines {', '.join(map(str, found))}; the last one counts"
+        f"{key} appears on lines {', '.join(map(str, found))}; the last value is used"
         for key, found in lines.items()
         if len(found) > 1
     ]

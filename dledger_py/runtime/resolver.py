@@ -1,11 +1,12 @@
-"""Resolves the names of other servers, so that a slow or failing DNS harms nothing else.
+"""Resolves the names of other servers, isolating the process from slow or failing DNS.
 
 Invariants:
-- One look-up per name is in progress at a time, in a thread that does not count against Trio's
-  limit. Otherwise dials that time out would leave so many threads behind that disk reads wait.
-- A look-up outlives a caller that times out, and the next caller gets its result. So a resolver
-  that is slower than the connect timeout delays a connection but does not prevent it.
-- While the DNS fails temporarily, a name keeps its last addresses.
+- At most one lookup per name is in progress, in a thread that does not count against Trio's thread
+  limit. Otherwise, connection attempts that time out would leave so many threads running that disk
+  reads would have to wait.
+- A lookup continues after its caller times out, and the next caller gets the result. A resolver
+  that is slower than the connect timeout therefore delays a connection but does not prevent it.
+- During a temporary DNS failure, a name keeps its last known addresses.
 """
 
 import socket
@@ -16,7 +17,7 @@ from typing import Any, Final
 import trio
 from attrs import define, field
 
-NAMES_MAX: Final = 1024  # that are remembered; a cluster has a few dozen
+NAMES_MAX: Final = 1024  # The cache size. A cluster has a few dozen names.
 
 _Query = tuple[bytes | None, bytes | str | int | None, int, int, int, int]
 """The arguments of `getaddrinfo`."""
@@ -26,14 +27,16 @@ _Query = tuple[bytes | None, bytes | str | int | None, int, int, int, int]
 class _Lookup:
     done: trio.Event = field(factory=trio.Event)
     found: list[Any] | None = None
-    """The last addresses of the name, until this look-up is done."""
+    """The addresses of the name. Until this lookup completes, they are the previous lookup's
+    result.
+    """
     error: OSError | None = None
     delivered: bool = False
 
 
 @define(eq=False)
 class SharedResolver(trio.abc.HostnameResolver):
-    """For `trio.socket.set_custom_hostname_resolver`; Trio does not pass IP addresses to it."""
+    """A resolver for `trio.socket.set_custom_hostname_resolver`. Trio passes it only host names."""
 
     _lookups: OrderedDict[_Query, _Lookup] = field(factory=OrderedDict)
 
@@ -58,7 +61,7 @@ class SharedResolver(trio.abc.HostnameResolver):
         if lookup.found is None:
             assert lookup.error is not None
             raise copy(lookup.error)
-        return list(lookup.found)  # Trio reorders the list
+        return list(lookup.found)  # Trio reorders the list, so return a copy.
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:
         return await trio.to_thread.run_sync(
@@ -71,7 +74,7 @@ async def _look_up(query: _Query, lookup: _Lookup) -> None:
         lookup.found = await trio.to_thread.run_sync(
             socket.getaddrinfo, *query, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
         )
-    except (OSError, RuntimeError) as error:  # the latter if no thread can be started
+    except (OSError, RuntimeError) as error:  # RuntimeError means that no thread could be started.
         lookup.error = error if isinstance(error, OSError) else OSError(str(error))
         if lookup.error.errno != socket.EAI_AGAIN:
             lookup.found = None

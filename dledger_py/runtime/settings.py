@@ -1,4 +1,4 @@
-"""Settings: a tree of frozen attrs classes, filled from four sources.
+"""Loads settings into a tree of frozen attrs classes from four sources, in order of precedence.
 
     defaults  <  file  <  environment  <  --set on the command line
 
@@ -6,21 +6,20 @@
     class LedgerSettings:
         tick_ms: int = setting(20, doc="length of one tick, in ms")
 
-The same setting is `tick_ms = 20` under `[ledger]`, `--set ledger.tick_ms=20`, and
+This setting can be written as `tick_ms = 20` under `[ledger]`, as `--set ledger.tick_ms=20`, or as
 `DLEDGER_LEDGER__TICK_MS=20` in the environment.
 
 Invariants:
-
-- An unknown key, or a value of another type, is an error that names its source. Types are not
-  converted: `1` is no boolean and `"20"` in a file is no number.
-- In the environment an unknown key is a note instead: other programs set variables with this
-  prefix, too, as Kubernetes does for every service whose name begins with `dledger`.
-- The file is TOML, or what a `FileFormat` reads; `text_files` decodes it.
-- The environment and the command line have only text. For a text setting it is used as it is, a
-  list may be separated by commas, everything else is read as a TOML value.
-- Rules between fields belong into `__attrs_post_init__` of their class. Its `ValueError` is
-  reported with the sources of the settings that it names, or of all settings of the class.
-- Components get their part of the tree, never the whole.
+- An unknown key or a value of the wrong type is an error, and the message names its source. Types
+  are not converted: `1` is not a boolean, and `"20"` in a file is not a number.
+- An unknown key in the environment only produces a note, because other programs also set variables
+  with this prefix. Kubernetes does so for every service whose name starts with `dledger`.
+- The file is TOML or is read by a `FileFormat`. `text_files` decodes it.
+- The environment and the command line provide only strings. A string setting uses the value as it
+  is, a list may be separated by commas, and any other value is parsed as TOML.
+- Constraints between fields belong in the `__attrs_post_init__` of their class. Its `ValueError` is
+  reported with the sources of the settings that it names, or else of all settings in the class.
+- Each component receives only its own part of the tree.
 """
 
 from __future__ import annotations
@@ -54,82 +53,90 @@ NOT_SETTINGS = frozenset(
         *("ACCESS_KEY", "SECRET_KEY", "CREDENTIALS_FILE", "TLS_CA", "TLS_CERTIFICATE", "TLS_KEY"),
     )
 )
-"""Variables with the same prefix that mean something else, to this process or to clients."""
+"""Variables that have the same prefix but are not server settings. This process or clients use them
+for other purposes.
+"""
 
 OF_KUBERNETES: Final = re.compile(
     r"DLEDGER_(\w*_)?"
     r"(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
-"""Variables that Kubernetes sets in every container, for a service whose name begins with
-`dledger`. They never set anything here, so no setting may have such a name."""
+"""Matches the variables that Kubernetes sets in every container for a service whose name starts
+with `dledger`. They are always ignored, so no setting may have such a name.
+"""
 
 NAMES_SHOWN_MAX: Final = 20
-"""Ignored variables that a note lists: a service with two ports has fifteen."""
+"""The maximum number of ignored variables that a note lists. Kubernetes sets fifteen for a service
+with two ports.
+"""
 
 EXIT_SETTINGS = 78
-"""Exit code for wrong settings; EX_CONFIG of sysexits.h."""
+"""The exit code for invalid settings (EX_CONFIG in sysexits.h)."""
 
 DEFAULT = "default"
-DERIVED = "follows from other settings"
+DERIVED = "derived from other settings"
 """The source of a value that was derived from other settings."""
 
 
 class SettingsError(ValueError):
-    """Refused: the settings are wrong, and nothing was started. The message names the source."""
+    """Refused: the settings are invalid, and nothing was started. The message names the source."""
 
     exit_code = EXIT_SETTINGS
 
 
 def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
-    """One setting of an attrs class. `doc` says what it is and in which unit.
+    """Declare one setting of an attrs class. `doc` describes the setting and its unit.
 
-    A `reloadable` one may change while the process runs (`reload`).
+    A `reloadable` setting can be changed with `reload` while the process runs.
     """
-    # attrs' own stubs do the same: what is assigned in the class body is the field's value.
+    # The return type follows attrs' stubs, which type the assignment as the field's value.
     return field(default=default, metadata={"doc": doc, "reloadable": reloadable})
 
 
 @frozen(kw_only=True)
 class Loaded(Generic[T]):
-    """Settings, and the source of each value that is not a default."""
+    """The loaded settings, and the source of each value that is not a default."""
 
     config: T
     origins: Mapping[Key, str]
     notes: tuple[str, ...] = ()
-    """What was given and has no effect, for people to read."""
+    """Human-readable notes about input that had no effect."""
 
 
 @frozen(kw_only=True)
 class Given:
-    """One setting from a file that is not TOML."""
+    """One setting read from a file that is not TOML."""
 
     key: Key
     value: Any
-    """As TOML would have it."""
+    """The value in the form that a TOML parser would return."""
     source: str
-    """Where in the file: its name there, and the line."""
+    """The location in the file: the key's name there, and its line."""
 
 
 @frozen(kw_only=True)
 class Translated:
-    """The settings in a file of another format."""
+    """The settings read from a file that is not TOML."""
 
     given: tuple[Given, ...]
     notes: tuple[str, ...] = ()
 
 
 class FileFormat(Protocol):
-    """A second format of settings files, recognised by its content."""
+    """An alternative format for settings files, which is recognised by the file's content."""
 
     @property
     def name(self) -> str:
         """The name of the format in help and messages."""
 
     def translate(self, data: bytes, path: Path) -> Translated | None:
-        """None if this is no such file. **Raises** ValueError."""
+        """Convert the file to settings, or return None if it is not in this format.
+
+        **Raises** ValueError if it is in this format but is invalid.
+        """
 
     def hint(self, name: str) -> str:
-        """The TOML setting that corresponds to a name of that format; empty if there is none."""
+        """Return a hint that names the TOML equivalent of a key, or an empty string."""
 
 
 def load(
@@ -139,9 +146,9 @@ def load(
     overrides: Sequence[str] = (),
     other_format: FileFormat | None = None,
 ) -> T:
-    """Merge the sources into a `cls`. `overrides` are the `key=value` of `--set`.
+    """Merge the sources into an instance of `cls`. `overrides` are the arguments of `--set`.
 
-    **Raises** SettingsError. **Blocks** to read the file.
+    **Raises** SettingsError if the settings are invalid. **Blocks** while reading the file.
     """
     return load_with_origins(cls, toml_path, environ, overrides, other_format).config
 
@@ -153,7 +160,7 @@ def load_with_origins(
     overrides: Sequence[str] = (),
     other_format: FileFormat | None = None,
 ) -> Loaded[T]:
-    """Like `load`, with the source of each value."""
+    """Load the settings like `load`, and also return the source of each value."""
     merge = _Merge(cls, other_format)
     notes: list[str] = []
     if toml_path is not None:
@@ -165,28 +172,28 @@ def load_with_origins(
 
 
 def reload(config: T, overrides: Sequence[str]) -> T:
-    """A new value of `config` with `key=value` overrides, which may change only reloadable
-    settings.
+    """Return a copy of `config` with the `key=value` overrides applied.
 
-    **Raises** SettingsError; then nothing has changed.
+    **Raises** SettingsError if an override is invalid or its setting is not reloadable. In that
+    case nothing is changed.
     """
     merge = _Merge(type(config))
     for override in overrides:
         key = merge.take_override(override)
         if not merge.fields[key].metadata.get("reloadable", False):
-            raise SettingsError(f"{'.'.join(key)}: it can be changed only by a restart")
+            raise SettingsError(f"{'.'.join(key)}: changing this setting requires a restart")
     return merge.build(config)
 
 
 def print_config(loaded: Loaded[Any]) -> str:
-    """The merged settings as TOML that `load` reads back, each with its doc and its origin."""
+    """Format the settings as TOML that `load` accepts, with the description and source of each."""
     config = loaded.config
     return "\n".join(_print_class(config, type(config)(), (), loaded.origins)).strip() + "\n"
 
 
 @define
 class _Merge(Generic[T]):
-    """The values from the sources, each checked; later sources replace earlier ones."""
+    """Collects and validates the values from all sources. Later sources override earlier ones."""
 
     cls: type[T]
     other_format: FileFormat | None = None
@@ -198,7 +205,7 @@ class _Merge(Generic[T]):
         self.fields = dict(_leaves(self.cls))
 
     def take_file(self, path: Path) -> tuple[str, ...]:
-        """Returns notes."""
+        """Apply the settings in a file, and return notes for the user."""
         source = text_of_path(path)
         try:
             data = read_file(path)
@@ -206,19 +213,19 @@ class _Merge(Generic[T]):
             if other is None:
                 table = _parse_toml(decode_text(data))
                 self.take_table(table, source)
-                return () if table else (f"{source}: it has no settings, so defaults apply",)
+                return () if table else (f"{source}: the file has no settings, so defaults apply",)
         except OSError as error:
             raise SettingsError(f"{source}: {error.strerror}") from error
         except SettingsError:
             raise
-        except ValueError as error:  # `NotText`, or no TOML
+        except ValueError as error:  # This covers `NotText` and invalid TOML.
             raise SettingsError(f"{source}: {error}") from error
-        for each in other.given:
-            self._put(each.key, each.value, f"{source}: {each.source}")
+        for given in other.given:
+            self._put(given.key, given.value, f"{source}: {given.source}")
         return tuple(f"{source}: {note}" for note in other.notes)
 
     def take_environment(self, environ: Mapping[str, str]) -> tuple[str, ...]:
-        """Returns notes."""
+        """Apply the settings in the environment, and return notes for the user."""
         ignored = []
         for name, text in sorted(environ.items()):
             if not name.startswith(PREFIX) or name in NOT_SETTINGS:
@@ -236,11 +243,11 @@ class _Merge(Generic[T]):
             return ()
         shown = ignored[:NAMES_SHOWN_MAX]
         more = f" and {len(ignored) - len(shown)} more" if len(ignored) > len(shown) else ""
-        return (f"ignored environment variables, which are no settings: {', '.join(shown)}{more}",)
+        return (f"ignored environment variables that are not settings: {', '.join(shown)}{more}",)
 
-    def take_table(self, table: Mapping[str, Any], source: str, above: Key = ()) -> None:
+    def take_table(self, table: Mapping[str, Any], source: str, prefix: Key = ()) -> None:
         for name, value in table.items():
-            key = (*above, name)
+            key = (*prefix, name)
             if key in self.fields:
                 self._put(key, value, source)
             elif isinstance(value, dict) and self._is_section(key):
@@ -249,18 +256,21 @@ class _Merge(Generic[T]):
                 raise self._unknown(key, source, section=isinstance(value, dict))
 
     def take_text(self, key: Key, text: str, source: str) -> Key:
-        """Returns the key of the setting; `key` may name one entry of a table setting."""
+        """Apply a value given as a string, and return the key of the setting that changed.
+
+        `key` may name a single entry of a table setting.
+        """
         text = text_of_os(text, source)
         if key in self.fields:
             self._put(key, _value_of_text(text, _type(self.fields[key]), source), source)
             return key
-        above, entry = key[:-1], key[-1]
+        parent, entry = key[:-1], key[-1]
         if self._is_entry(key):
-            entry_type = get_args(_type(self.fields[above]))[1]
-            table = dict(self.values.get(above, {}))
+            entry_type = get_args(_type(self.fields[parent]))[1]
+            table = dict(self.values.get(parent, {}))
             table[entry] = _value_of_text(text, entry_type, source)
-            self._put(above, table, source)
-            return above
+            self._put(parent, table, source)
+            return parent
         raise self._unknown(key, source)
 
     def take_override(self, override: str) -> Key:
@@ -275,7 +285,7 @@ class _Merge(Generic[T]):
         return built
 
     def _build(self, cls: type[Any], above: Key, base: Any) -> Any:
-        """A `cls` of the given values, with the rest from `base` or the defaults."""
+        """Build a `cls` from the collected values, taking the rest from `base` or the defaults."""
         arguments: dict[str, Any] = {}
         for attribute in attrs.fields(cls):
             key = (*above, attribute.name)
@@ -293,18 +303,18 @@ class _Merge(Generic[T]):
         except (ValueError, TypeError) as error:
             inside = {k: o for k, o in self.origins.items() if k[: len(above)] == above}
             named = {o for k, o in inside.items() if re.search(rf"\b{k[-1]}\b", str(error))}
-            took_part = named or set(inside.values())
+            involved = named or set(inside.values())
             section = f"[{'.'.join(above)}] " if above else ""
-            sources = ", ".join(sorted(took_part)) or DEFAULT
+            sources = ", ".join(sorted(involved)) or DEFAULT
             raise SettingsError(f"{section}{error} (from {sources})") from error
 
     def _put(self, key: Key, value: Any, source: str) -> None:
         wanted = _type(self.fields[key])
         try:
             if get_origin(wanted) is tuple and not isinstance(value, list | tuple):
-                raise TypeError(type(value).__name__)  # cattrs would take the letters of a text
+                raise TypeError(type(value).__name__)  # cattrs would split a string into letters.
             self.values[key] = _CONVERTER.structure(value, wanted)
-        except Exception as error:  # cattrs and its hooks raise many kinds
+        except Exception as error:  # cattrs and its hooks raise many exception types.
             reasons = ", ".join(_reasons(error)) if _is_tables(wanted) and _tables(value) else ""
             if isinstance(value, str) and _is_unquoted(value, wanted):
                 reasons = "write it without quotes"
@@ -322,9 +332,9 @@ class _Merge(Generic[T]):
         return any(known[: len(key)] == key for known in self.fields)
 
     def _is_entry(self, key: Key) -> bool:
-        """Whether it names one entry of a table setting."""
-        above = self.fields.get(key[:-1])
-        return above is not None and get_origin(_type(above)) is dict
+        """Check whether `key` names a single entry of a table setting."""
+        parent = self.fields.get(key[:-1])
+        return parent is not None and get_origin(_type(parent)) is dict
 
     def _closest(self, key: Key, *, section: bool = False) -> str:
         known = [".".join(known) for known in self.fields]
@@ -341,37 +351,37 @@ class _Merge(Generic[T]):
 
 
 def setting_names(cls: type[Any]) -> tuple[str, ...]:
-    """All settings of a class, as `--set` names them."""
+    """Return the names of all settings of a class, in the form that `--set` accepts."""
     return tuple(".".join(key) for key, _ in _leaves(cls))
 
 
 def variable_of(name: str) -> str:
-    """The environment variable of a setting."""
+    """Return the name of the environment variable for a setting."""
     return PREFIX + name.upper().replace(".", "__")
 
 
 def text_of_os(text: str, source: str) -> str:
-    """Text of the environment or a command line, which is read as UTF-8 in every locale.
+    """Decode an environment value or a command line argument as UTF-8, regardless of the locale.
 
-    **Raises** SettingsError.
+    **Raises** SettingsError if it is not valid UTF-8.
     """
     if text.isascii():
         return text
     try:
         return os.fsencode(text).decode("utf-8")
     except UnicodeError as error:
-        raise SettingsError(f"{source} = {text!r}: it is not UTF-8") from error
+        raise SettingsError(f"{source} = {text!r}: the value is not UTF-8") from error
 
 
 def text_of_path(path: Path) -> str:
-    """A path to show or to write to a file, the same in every locale."""
+    """Convert a path to a string for display or storage, regardless of the locale."""
     return os.fsencode(path).decode("utf-8", "replace")
 
 
-def _leaves(cls: type[Any], above: Key = ()) -> Iterator[tuple[Key, attrs.Attribute[Any]]]:
+def _leaves(cls: type[Any], prefix: Key = ()) -> Iterator[tuple[Key, attrs.Attribute[Any]]]:
     attrs.resolve_types(cls)
     for attribute in attrs.fields(cls):
-        key = (*above, attribute.name)
+        key = (*prefix, attribute.name)
         if _is_settings(_type(attribute)):
             yield from _leaves(_type(attribute), key)
         else:
@@ -387,7 +397,7 @@ def _is_settings(kind: Any) -> bool:
 
 
 def _parse_toml(text: str) -> dict[str, Any]:
-    """**Raises** ValueError."""
+    """Parse TOML, raising ValueError with an explanation if it is invalid."""
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
@@ -395,7 +405,7 @@ def _parse_toml(text: str) -> dict[str, Any]:
 
 
 def _value_of_text(text: str, kind: Any, source: str) -> Any:
-    """The value of a setting of type `kind` for a text from the environment or the command line."""
+    """Convert a string from the environment or the command line to a value of type `kind`."""
     if kind in (str, Path) or get_origin(kind) is Literal:
         return text
     if isinstance(kind, type) and issubclass(kind, enum.Enum):
@@ -406,7 +416,7 @@ def _value_of_text(text: str, kind: Any, source: str) -> Any:
         return [_value_of_text(part, item, source) for part in parts if part]
     try:
         (value,) = tomllib.loads(f"value = {text}").values()
-    except ValueError as error:  # no TOML, or more than one line of it
+    except ValueError as error:  # The value is not TOML, or has several lines.
         if get_origin(kind) in (Union, UnionType) and str in get_args(kind):
             return text
         raise SettingsError(f"{source} = {text!r}: expected {_describe(kind)}") from error
@@ -418,28 +428,28 @@ def _is_tables(kind: Any) -> bool:
 
 
 def _tables(value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(each, dict) for each in value)
+    return isinstance(value, list) and all(isinstance(item, dict) for item in value)
 
 
 def _reasons(error: Exception) -> list[str]:
-    """What cattrs found wrong in a list of tables, each with its place."""
+    """Return the errors that cattrs found in a list of tables, each with its location."""
     return [str(reason) for reason in cattrs.transform_error(error, path="")]
 
 
 def _is_unquoted(text: str, kind: Any) -> bool:
-    """Whether the text is what a number or a truth value looks like inside quotes."""
+    """Check whether the string would be a valid number or boolean without its quotes."""
     if kind not in (int, float, bool):
         return False
     try:
         _CONVERTER.structure(_value_of_text(text, kind, ""), kind)
-    except Exception:  # as in `_put`
+    except Exception:  # See `_put`.
         return False
     return True
 
 
 def _describe(kind: Any) -> str:
     names = {
-        str: "text",
+        str: "a string",
         bool: "true or false",
         int: "a whole number",
         float: "a number",
@@ -455,15 +465,15 @@ def _describe(kind: Any) -> str:
         known = ", ".join(attribute.name for attribute in attrs.fields(get_args(kind)[0]))
         return f"tables with {known}"
     if get_origin(kind) is tuple:
-        return f"a list, each {_describe(get_args(kind)[0])}"
+        return f"a list in which each item is {_describe(get_args(kind)[0])}"
     if get_origin(kind) is dict:
-        return f"a table, each entry {_describe(get_args(kind)[1])}"
+        return f"a table in which each value is {_describe(get_args(kind)[1])}"
     return str(kind)
 
 
 def _exactly(*accepted: type) -> Any:
     def structure(value: Any, wanted: Any) -> Any:
-        if type(value) not in accepted:  # not isinstance: True is an int
+        if type(value) not in accepted:  # `isinstance` would accept True as an int.
             raise TypeError(type(value).__name__)
         return wanted(value)
 
@@ -471,9 +481,9 @@ def _exactly(*accepted: type) -> Any:
 
 
 def _to_path(value: Any, _: Any) -> Path:
-    if type(value) is not str or not value.strip() or any(each < " " for each in value):
+    if type(value) is not str or not value.strip() or any(character < " " for character in value):
         raise TypeError(type(value).__name__)
-    return Path(os.fsdecode(value.encode()))  # the bytes of its UTF-8 in every locale
+    return Path(os.fsdecode(value.encode()))  # The path is UTF-8 regardless of the locale.
 
 
 def _converter() -> cattrs.Converter:
@@ -490,7 +500,7 @@ _CONVERTER = _converter()
 
 
 def _print_class(
-    config: Any, defaults: Any, above: Key, origins: Mapping[Key, str]
+    config: Any, defaults: Any, prefix: Key, origins: Mapping[Key, str]
 ) -> Iterator[str]:
     nested: list[tuple[str, Any]] = []
     for attribute in attrs.fields(type(config)):
@@ -498,7 +508,7 @@ def _print_class(
         if attrs.has(type(value)):
             nested.append((attribute.name, value))
             continue
-        doc, key = attribute.metadata.get("doc", ""), (*above, attribute.name)
+        doc, key = attribute.metadata.get("doc", ""), (*prefix, attribute.name)
         if attribute.metadata.get("reloadable", False):
             doc += " (reloadable)"
         same = value == getattr(defaults, attribute.name)
@@ -509,7 +519,7 @@ def _print_class(
         else:
             yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
     for name, value in nested:
-        key = (*above, name)
+        key = (*prefix, name)
         yield ""
         yield f"[{'.'.join(key)}]"
         yield from _print_class(value, getattr(defaults, name), key, origins)
@@ -535,4 +545,4 @@ def _to_toml(value: Any) -> str:
             entries = (f"{_to_toml(key)} = {_to_toml(item)}" for key, item in value.items())
             return f"{{{', '.join(entries)}}}"
         case _:
-            raise TypeError(f"a setting of type {type(value).__name__} has no TOML form")
+            raise TypeError(f"a setting of type {type(value).__name__} cannot be written as TOML")

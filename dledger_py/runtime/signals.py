@@ -1,11 +1,9 @@
-"""What signals mean to a server program.
+"""Signal handling for server programs.
 
-| signal           | effect                                                            |
-|------------------|-------------------------------------------------------------------|
-| SIGTERM, SIGINT  | stop                                                              |
-| SIGHUP           | reload certificates; stop only if the program's terminal has gone |
-| SIGUSR1, SIGUSR2 | none: tools that rotate logs send them                            |
-| SIGQUIT          | write the stacks of all threads to standard error, as a JVM does  |
+- SIGTERM and SIGINT shut the server down.
+- SIGHUP reloads the certificates. It shuts the server down only if its terminal has closed.
+- SIGUSR1 and SIGUSR2 are ignored, because log rotation tools send them.
+- SIGQUIT writes the stacks of all threads to standard error, as a JVM does.
 """
 
 import faulthandler
@@ -36,7 +34,7 @@ class Signals:
     _stops_with_terminal: bool
 
     async def wait_stop(self) -> signal.Signals:
-        """Handle signals until one requests a stop, and return that one."""
+        """Handle signals until one requests a shutdown, and return that signal."""
         while True:
             number = signal.Signals(await anext(self._received))
             if number in STOP_SIGNALS:
@@ -57,10 +55,11 @@ class Signals:
 
 @contextmanager
 def open_signals() -> Iterator[Signals]:
-    """Receive signals in the main thread's event loop for as long as the block lasts."""
+    """Receive signals in the main thread's event loop for the duration of the block."""
     under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     _RELOAD.set(trio.lowlevel.ParkingLot())
-    faulthandler.register(signal.SIGQUIT, file=STDERR)  # also works if the event loop is stuck
+    # This works even if the event loop is stuck.
+    faulthandler.register(signal.SIGQUIT, file=STDERR)
     try:
         with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as received:
             yield Signals(received, _has_terminal() and not under_nohup)
@@ -69,7 +68,7 @@ def open_signals() -> Iterator[Signals]:
 
 
 async def wait_reload() -> None:
-    """Wait for the next SIGHUP; forever in a process that is not a server program."""
+    """Wait for the next SIGHUP. In a process that is not a server program, wait forever."""
     await _RELOAD.get(trio.lowlevel.ParkingLot()).park()
 
 
@@ -82,8 +81,8 @@ def _has_terminal() -> bool:
 
 
 def _discard_output() -> None:
-    """Writing to a terminal that has gone fails, which would interrupt the stop."""
-    with open(os.devnull, "wb") as nowhere:
+    """Redirect output to /dev/null, because writing to a closed terminal aborts the shutdown."""
+    with open(os.devnull, "wb") as devnull:
         for descriptor in (1, STDERR):
             if not os.path.isfile(descriptor):
-                os.dup2(nowhere.fileno(), descriptor)
+                os.dup2(devnull.fileno(), descriptor)

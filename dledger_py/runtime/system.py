@@ -1,12 +1,14 @@
-"""The one place that chooses between a call of Linux and what other systems, such as macOS, have.
+"""Chooses between Linux system calls and their equivalents on other systems, such as macOS.
 
-Each choice asks whether the call exists, so a test on Linux takes the other path by removing it.
-On Linux, a call that this Python was built without is made through the C library (`linux_calls`).
+Each function checks whether the call exists, so a test on Linux can exercise the fallback by
+removing the call. On Linux, a call that this Python was built without is made through the C library
+(`linux_calls`).
 
-Invariant: outside this module only `dledger_py.cluster` needs Linux, and it says so. Modules that
-read /proc or /sys (`holders`, `interfaces`, `machine_memory`) go on without them.
+Invariant: outside this module, only `dledger_py.cluster` requires Linux, and it reports that
+requirement. The modules that read /proc or /sys (`owner_lookup`, `interfaces`, `machine_memory`)
+also work without them.
 
-See also: what differs for users (`docs/dev.md`).
+See also: `docs/dev.md` describes the differences for users.
 """
 
 import errno
@@ -25,18 +27,20 @@ from typing import Final
 from dledger_py.runtime.pollers import Poller, SelectorPoller
 
 IS_LINUX: Final = sys.platform == "linux" and os.access("/proc/self", os.F_OK)
-"""Whether this is Linux with /proc, which the users of pidfds and memfds need as well."""
+"""Whether this is Linux with /proc mounted. Code that uses pidfds and memfds needs both."""
 
 TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
 
 UPTIME_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The monotonic clock that includes the time in suspend. On macOS, CLOCK_MONOTONIC does."""
+"""The monotonic clock that includes time spent in suspend. On macOS, that is CLOCK_MONOTONIC."""
 
 SIOCGIFADDR: Final = 0x8915 if sys.platform == "linux" else 0xC0206921
-"""The ioctl for the IPv4 address of an interface: Linux's, or that of macOS and the BSDs."""
+"""The ioctl that returns the IPv4 address of an interface. macOS and the BSDs use a different
+number from Linux.
+"""
 
 OPEN_MAX: Final = 10_240
-"""The limit of open files that macOS accepts where its hard limit is "unlimited"."""
+"""The limit on open files that macOS accepts when its hard limit is "unlimited"."""
 
 
 def open_poller() -> Poller:
@@ -44,20 +48,23 @@ def open_poller() -> Poller:
 
 
 def boot_id() -> str:
-    """A text that differs after each boot of this machine; empty on systems without one."""
+    """Return an id that changes with each boot, or an empty string if the system has none."""
     with suppress(OSError), open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
         return file.read().strip()
     return ""
 
 
 def sync_data(fd: int) -> None:
-    """Write a file's content and size to its disk. On macOS they may stay in the disk's cache."""
+    """Flush a file's content and size to disk. On macOS, they may remain in the disk's cache."""
     getattr(os, "fdatasync", os.fsync)(fd)
 
 
 def read_cached(fd: int, buffer: memoryview, offset: int) -> int:
-    """Read what the page cache has. **Raises** BlockingIOError if that is nothing, or if the system
-    or the file system cannot tell."""
+    """Read from the page cache without waiting for the disk.
+
+    **Raises** BlockingIOError if the data is not cached, or if the system or the file system does
+    not support such reads.
+    """
     try:
         if hasattr(os, "RWF_NOWAIT"):
             return os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)
@@ -72,9 +79,10 @@ def read_cached(fd: int, buffer: memoryview, offset: int) -> int:
 
 
 def open_pidfd(pid: int) -> int:
-    """A descriptor of a process that becomes readable when the process exits; Linux only.
+    """Return a descriptor that becomes readable when the process exits. This requires Linux.
 
-    **Raises** ProcessLookupError, or another OSError if the kernel does not offer pidfds.
+    **Raises** ProcessLookupError if the process does not exist, or another OSError if the kernel
+    does not support pidfds.
     """
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
@@ -84,7 +92,7 @@ def open_pidfd(pid: int) -> int:
 
 
 def signal_pidfd(pidfd: int, number: int) -> None:
-    """Send a signal to the process of a pidfd. **Raises** ProcessLookupError."""
+    """Send a signal through a pidfd. **Raises** ProcessLookupError if the process has exited."""
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, number)
     else:
@@ -94,7 +102,7 @@ def signal_pidfd(pidfd: int, number: int) -> None:
 
 
 def set_file_limit(hard: int) -> int:
-    """Set the soft limit of open files as near to the hard one as is possible; returns it."""
+    """Set the soft limit on open files as close to the hard limit as possible, and return it."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     for wanted in (hard, max(soft, OPEN_MAX)):
         try:
@@ -107,7 +115,10 @@ def set_file_limit(hard: int) -> int:
 
 @contextmanager
 def as_private_file(content: bytes) -> Iterator[str]:
-    """A path with this content that only this user can read; on Linux it needs no disk."""
+    """Yield the path of a file with this content that only this user can read.
+
+    On Linux, the file exists only in memory.
+    """
     if (memfd := _open_memfd()) is not None:
         with open(memfd, "wb", buffering=0) as memory:
             memory.write(content)

@@ -1,8 +1,9 @@
 """Decodes the text files that a server reads.
 
-Such a file should be UTF-8. A byte-order mark, UTF-16 and UTF-32 (with a mark or without), and the
-line ends of any system are read as well, since they can be recognised with certainty. Text in a
-legacy code page cannot: it is refused, with its line and a proposal (`code_pages`).
+These files should be UTF-8. Byte-order marks, UTF-16 and UTF-32 (with or without a mark), and the
+line endings of any system are also accepted, because they can be detected reliably. A legacy code
+page cannot be detected reliably, so such a file is rejected. The error gives the line and suggests
+a likely code page (see `code_pages`).
 """
 
 import codecs
@@ -14,14 +15,14 @@ from typing import Final
 from dledger_py.runtime.code_pages import likely_code_pages
 
 FILE_BYTES_MAX: Final = 16 << 20
-"""Largest file that is read as text: a configuration has some kilobytes."""
+"""The size of the largest file that is read as text. A configuration file has a few kilobytes."""
 
 SHOWN_MAX: Final = 60
-"""Characters of a line that a message repeats."""
+"""The maximum number of characters of a line that an error message quotes."""
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark it begins with
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # This must precede UTF-16, whose mark is its prefix.
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -33,31 +34,40 @@ _UNMARKED: Final = (
     ((False, True, False, True), "utf-16-le"),
     ((True, False, True, False), "utf-16-be"),
 )
-"""Which of the first four bytes are 0 where a text begins with two ASCII characters."""
+"""For each encoding, which of the first four bytes are zero if the text starts with two ASCII
+characters.
+"""
 
 
 class NotText(ValueError):
-    """Refused: the file holds no text that can be read with certainty. The message says where and
-    what to do."""
+    """Refused: the file cannot be decoded reliably. The message gives the location and a fix."""
 
 
 def read_file(path: Path, bytes_max: int | None = None) -> bytes:
-    """The bytes of a text file, for `decode_text`. **Blocks.** **Raises** OSError, NotText."""
+    """Read the bytes of a text file, to be passed to `decode_text`.
+
+    **Blocks** on file I/O. **Raises** OSError if the file cannot be read, and NotText if it is too
+    large.
+    """
     bytes_max = bytes_max or FILE_BYTES_MAX
     with path.open("rb") as file:
         data = file.read(bytes_max + 1)
     if len(data) > bytes_max:
-        raise NotText(f"it is longer than {bytes_max >> 20} MiB, so it is no such file")
+        raise NotText(f"it is larger than {bytes_max >> 20} MiB; check that this is the right file")
     return data
 
 
 def read_text(path: Path) -> str:
-    """The text of a file, with `\n` for every line end. Blocks. Raises: OSError, NotText."""
+    """Read and decode a text file, converting all line endings to line feeds.
+
+    **Blocks** on file I/O. **Raises** OSError if the file cannot be read, and NotText if it cannot
+    be decoded.
+    """
     return decode_text(read_file(path))
 
 
 def decode_text(data: bytes) -> str:
-    """What the bytes of a text file say, with `\\n` for every line end. Raises: NotText."""
+    """Decode a text file, converting line endings to line feeds. **Raises** NotText on failure."""
     mark, encoding = marked_encoding(data)
     encoding = encoding or unmarked_encoding(data)
     content = data[len(mark) :]
@@ -68,32 +78,34 @@ def decode_text(data: bytes) -> str:
             text = content.decode(encoding)
         except UnicodeDecodeError as error:
             raise NotText(
-                f"it is {encoding.upper()}, but damaged at byte {len(mark) + error.start}"
-                f" ({error.reason}); save it again, as UTF-8"
+                f"it is encoded as {encoding.upper()} but is damaged at byte "
+                f"{len(mark) + error.start} ({error.reason}); save it again as UTF-8"
             ) from error
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     if "\0" in text:
-        raise NotText(_about_zeros(text))
+        raise NotText(_describe_nul_bytes(text))
     return text
 
 
 def write_utf8() -> None:
-    """Have this process write UTF-8 in every locale: it prints TOML and JSON, which are UTF-8 by
-    definition."""
+    """Make standard output and standard error use UTF-8, regardless of the locale.
+
+    The process prints TOML and JSON, which are UTF-8 by definition.
+    """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
             stream.reconfigure(encoding="utf-8")
 
 
 def marked_encoding(data: bytes) -> tuple[bytes, str]:
-    """The byte-order mark at the start and its encoding; both are empty if there is none."""
+    """Return the leading byte-order mark and its encoding. Both are empty if there is no mark."""
     return next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", ""))
 
 
 def unmarked_encoding(data: bytes) -> str:
-    """The encoding of a text without a byte-order mark that starts with two ASCII characters."""
+    """Detect the encoding of unmarked text, assuming that it starts with two ASCII characters."""
     zeros = tuple(byte == 0 for byte in data[:4])
-    return next((encoding for where, encoding in _UNMARKED if where == zeros), "utf-8")
+    return next((encoding for pattern, encoding in _UNMARKED if pattern == zeros), "utf-8")
 
 
 def _utf8(data: bytes) -> str:
@@ -113,20 +125,21 @@ def _utf8(data: bytes) -> str:
             for page in pages
         )
         raise NotText(
-            f"{where}. It was probably saved in the code page {reads}. Save it as UTF-8: in the"
-            f" editor's 'Save as', or with iconv -f {pages[0]} -t UTF-8"
+            f"{where}. The file was probably saved in the code page {reads}. Convert it to UTF-8 "
+            f"with the editor's 'Save as', or with iconv -f {pages[0]} -t UTF-8"
         ) from error
 
 
-def _about_zeros(text: str) -> str:
+def _describe_nul_bytes(text: str) -> str:
     line = text.count("\n", 0, text.index("\0")) + 1
     if not text.strip("\0"):
         return (
-            "it holds only NUL bytes: its content was lost (power failure, full disk); restore it"
+            "it contains only NUL bytes, so its content was lost (power failure or full disk); "
+            "restore the file"
         )
     if not text[text.index("\0") :].strip("\0\n"):
         return (
-            f"line {line}: NUL bytes from here to the end of the file; a part of it may be missing"
-            " (power failure, full disk): look at its end, and save it again"
+            f"line {line}: the rest of the file consists of NUL bytes, so part of it may be "
+            "missing (power failure or full disk); check the end of the file and save it again"
         )
-    return f"line {line}: it has a NUL byte, so this is no text file, or a damaged one"
+    return f"line {line}: found a NUL byte, so the file is damaged or is not a text file"

@@ -1,9 +1,9 @@
-"""Splits a stream of bytes into lines as they arrive. Pure.
+"""Splits a byte stream into lines as the data arrives. This module does no I/O.
 
-Lines of UTF-16 and UTF-32 are converted to UTF-8, and byte-order marks are removed. All other bytes
-stay as they are, because a log in a legacy code page has to pass unchanged.
+UTF-16 and UTF-32 input is converted to UTF-8, and byte-order marks are removed. All other bytes are
+left as they are, because a log in a legacy code page must pass through unchanged.
 
-See also: whole files, which have to be Unicode (`text_files`).
+See also: `text_files` decodes complete files, which must be Unicode.
 """
 
 import codecs
@@ -15,10 +15,14 @@ from attrs import define, field
 from dledger_py.runtime.text_files import NotText, marked_encoding, unmarked_encoding
 
 _HEAD_BYTES: Final = 4
-"""The longest byte-order mark, and two characters of UTF-16."""
+"""The number of bytes needed to detect the encoding: the longest byte-order mark, or two UTF-16
+characters.
+"""
 
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
-"""Characters that text does not have; the escape character of coloured logs is not among them."""
+"""Matches control characters that do not occur in text. The escape character is excluded, because
+coloured logs use it.
+"""
 
 
 @define(eq=False)
@@ -26,14 +30,17 @@ class LineSplitter:
     """Returns each line as soon as it is complete, without its line feed."""
 
     _encoding: str | None = field(default=None, init=False)
-    """None until enough bytes have arrived."""
+    """The detected encoding, or None until enough bytes have arrived."""
     _undecoded: bytes = field(default=b"", init=False)
     _line: bytearray = field(factory=bytearray, init=False)
     _count: int = field(default=0, init=False)
     _damage: str = field(default="", init=False)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The lines that these bytes complete; empty bytes end the stream. Call `check` next."""
+        """Add data and return the lines that it completes. Empty data marks the end of the stream.
+
+        Call `check` after each call.
+        """
         ended = not data
         self._undecoded += data
         if self._encoding is None:
@@ -50,11 +57,11 @@ class LineSplitter:
             # A carriage return ends a line only in a stream that has no line feed at all.
             lines += [bytes(self._line)] if self._count or lines else bytes(self._line).split(b"\r")
         self._count += len(lines)
-        # Files that were concatenated have a mark each.
+        # Concatenated files can each start with a byte-order mark.
         return [line.removeprefix(codecs.BOM_UTF8) for line in lines]
 
     def check(self) -> None:
-        """**Raises** NotText if the stream is damaged after the lines that were returned."""
+        """Raise NotText if the stream is corrupt after the lines that were returned so far."""
         if self._damage:
             raise NotText(
                 f"line {self._count + 1}: the input is {str(self._encoding).upper()}, but damaged"
@@ -75,12 +82,15 @@ class LineSplitter:
 
 
 def _is_too_short(head: bytes) -> bool:
-    """A short first line of UTF-8 is not held back: the next one may come much later."""
+    """Check whether more bytes are needed to detect the encoding.
+
+    A short first line in UTF-8 is not delayed, because the next line may arrive much later.
+    """
     return len(head) < _HEAD_BYTES and (b"\0" in head or b"\n" not in head[1:])
 
 
 def _encoding_of(head: bytes) -> str:
-    """UTF-8 stands for any bytes that are not UTF-16 or UTF-32."""
+    """Detect the encoding. Anything that is not UTF-16 or UTF-32 is reported as UTF-8."""
     _mark, encoding = marked_encoding(head)
     if encoding or b"\0" not in head:
         return encoding or "utf-8"
@@ -88,7 +98,8 @@ def _encoding_of(head: bytes) -> str:
         text = _text(head, encoding)
         is_text = text and ("\n" in text or "\r" in text or b"\n" not in head)
         return encoding if is_text else "utf-8"
-    if _text(head.replace(b"\0", b" "), "utf-8") is None:  # it may start with any script
+    # The text may start with non-ASCII characters.
+    if _text(head.replace(b"\0", b" "), "utf-8") is None:
         for encoding in ("utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"):
             if "\n" in (_text(head, encoding) or ""):
                 return encoding

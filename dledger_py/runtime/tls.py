@@ -1,23 +1,26 @@
-"""TLS on a non-blocking socket, with the calls and the errors of a plain one.
+"""TLS over a non-blocking socket, with the same methods and exceptions as a plain socket.
 
-The standard library's TLS works between two buffers in memory; this module moves their bytes over a
-socket.
+The standard library's TLS implementation reads and writes two memory buffers. This module moves
+their contents to and from a socket.
 
 Invariants:
-
-- A call never waits. What `send` counts as sent has left this process, as with a plain socket; the
-  caller must pass the rest again.
-- A read leaves nothing readable behind, so a task that waits for the socket afterwards waits for
-  new data. For this a reader's buffer must hold two records at least.
-- Between members (`TlsFiles.load`): TLS 1.3 or newer, with the library's choice of ciphers, since
-  both sides run this program. Sessions are not resumed, so that every connection is checked.
-- A member without a certificate of the given CA fails in the handshake. Names are DNS entries of
-  the certificate's subjectAltName, compared exactly: no wildcards, and no common name.
-- A connection may end without TLS's close_notify, since frames have a length. What follows a
+- No socket method blocks. As with a plain socket, the bytes that `send` reports as sent have left
+  this process, and the caller must pass the rest again.
+- A read leaves no readable data buffered, so a task can safely wait on the socket afterwards. This
+  requires a read buffer that is large enough for at least two records.
+- Connections between members (`TlsFiles.load`) use TLS 1.3 or newer with the library's default
+  ciphers, because both sides run this program. Sessions are not resumed, so every connection is
+  verified.
+- The handshake fails for a member that has no certificate from the given CA. Names are the DNS
+  entries of the certificate's subjectAltName and are compared exactly. Wildcards and the common
+  name are not used.
+- A connection may close without a TLS close_notify, because frames carry their length. Data after a
   close_notify is never read.
 
-See also: deadlines are the callers'; which name is expected, and when files are read again
-(`dledger_py.ledger.credentials`); the contexts for clients (`client_tls`).
+Callers are responsible for timeouts.
+
+See also: `dledger_py.ledger.credentials` decides which name is expected and when files are
+reloaded, and `client_tls` builds the contexts for client ports.
 """
 
 from __future__ import annotations
@@ -33,38 +36,45 @@ from dledger_py.runtime.certificates import Expiry, first_expiry
 from dledger_py.runtime.host import Host, Socket
 
 RECORD_MAX_BYTES: Final = (16 << 10) + 512
-"""Longer than any record: 16 KiB of content, a header of 5 bytes, and at most 256 around it."""
+"""An upper bound on the size of a record: 16 KiB of content, a 5-byte header, and at most 256 bytes
+of overhead.
+"""
 
 READ_MIN_BYTES: Final = 2 * RECORD_MAX_BYTES
-"""Smallest buffer of a reader."""
+"""The minimum size of a read buffer."""
 
 HANDSHAKE_READ_BYTES: Final = 4 << 10
-"""What may follow the handshake unread: less than a record."""
+"""The read size during the handshake. It keeps any data that is buffered after the handshake
+smaller than one record.
+"""
 
 ENCRYPT_BYTES: Final = 256 << 10
-"""Encrypted before it is sent: what is held twice if the socket does not take it."""
+"""The number of bytes that are encrypted before they are sent. This much data is in memory twice if
+the socket does not accept it.
+"""
 
 PIECE_BYTES: Final = 16 << 10
-"""Given to the library at a time. Its two buffers never shrink, so an idle connection keeps the
-memory of the largest piece."""
+"""The number of bytes passed to the library at a time. Its two buffers never shrink, so an idle
+connection retains the memory for the largest piece.
+"""
 
 _NOTHING: Final = memoryview(b"")
 
 _FIRST_BYTES: Final = b"\x15\x16"
-"""A TLS connection begins with an alert or a handshake."""
+"""The possible first bytes of a TLS connection, which starts with an alert or a handshake."""
 
 
 class TlsError(OSError):
-    """Refused: one side did not accept the other's certificate. The connection is of no use."""
+    """Refused: one side rejected the other's certificate. The connection is unusable."""
 
 
 class NotTls(TlsError):
-    """The other side does not speak TLS."""
+    """The peer does not use TLS."""
 
 
 @frozen
 class Contexts:
-    """One certificate, for the connections that are dialled and those that are accepted."""
+    """The contexts for outgoing and incoming connections, both using the same certificate."""
 
     dialling: ssl.SSLContext
     listening: ssl.SSLContext
@@ -73,31 +83,36 @@ class Contexts:
 
 @frozen
 class TlsFiles:
-    """The files of a process's certificate, its key, and the CA that signs all certificates."""
+    """The paths of a process's certificate, its key, and the CA that signs all certificates."""
 
     certificate: str
     key: str
     ca: str
     prefix: str = "tls_"
-    """What the names of the three settings begin with, for messages."""
+    """The common prefix of the three setting names, used in error messages."""
 
     @classmethod
     def of(cls, *, certificate: str, key: str, ca: str) -> TlsFiles | None:
-        """All of them, or none. **Raises** ValueError, naming what is missing."""
+        """Return the files if all three are set, or None if none is set.
+
+        **Raises** ValueError, naming the missing settings, if only some are set.
+        """
         given = {"tls_certificate": certificate, "tls_key": key, "tls_ca": ca}
         missing = [name for name, file in given.items() if not file]
         if len(missing) == len(given):
             return None
         if missing:
             raise ValueError(
-                f"{' and '.join(missing)} missing: tls_certificate, tls_key and tls_ca go together"
+                f"{' and '.join(missing)} missing: tls_certificate, tls_key and tls_ca must be "
+                "set together"
             )
         return cls(certificate=certificate, key=key, ca=ca)
 
     def load(self, name: str) -> Contexts:
-        """Read them, and check them with a handshake against themselves, for `name`.
+        """Load the files, and verify with a local handshake that they are valid for `name`.
 
-        **Blocks** on files. **Raises** ValueError, naming the setting and the file.
+        **Blocks** on file I/O. **Raises** ValueError, naming the setting and the file, if they are
+        not.
         """
         dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT)
         listening = self._member_context(ssl.PROTOCOL_TLS_SERVER)
@@ -113,13 +128,16 @@ class TlsFiles:
     def _member_context(self, protocol: int) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # names are member ids: see `TlsSocket.names`
+        context.check_hostname = False  # Names are member ids. See `TlsSocket.names`.
         context.verify_mode = ssl.CERT_REQUIRED
         self.load_into(context)
         return context
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Read the files that are set. **Blocks**. **Raises** ValueError."""
+        """Load the configured files into the context.
+
+        **Blocks** on file I/O. **Raises** ValueError if a file is unusable.
+        """
         for setting in ("certificate", "key", "ca"):
             try:
                 if file := getattr(self, setting):
@@ -131,38 +149,40 @@ class TlsFiles:
                 context.load_cert_chain(self.certificate, self.key, password=self._no_password)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('certificate')} and {self._shown('key')} are no"
-                f" certificate and its key in PEM: {_text(error)}"
+                f"{self._shown('certificate')} and {self._shown('key')} are not a matching "
+                f"certificate and key in PEM format: {_text(error)}"
             ) from error
         try:
             if self.ca:
                 context.load_verify_locations(cafile=self.ca)
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('ca')}: no certificates in PEM: {_text(error)}"
+                f"{self._shown('ca')}: the file has no certificates in PEM format: {_text(error)}"
             ) from error
 
     def shake_hands(self, dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[str, ...]:
-        """A handshake with itself: it fails wherever one with another member would. Returns the
-        names in the certificate. **Raises** ValueError."""
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        client = dialling.wrap_bio(back, there)
-        server = listening.wrap_bio(there, back, server_side=True)
+        """Run a handshake between the two contexts, and return the names in the certificate.
+
+        **Raises** ValueError if the handshake fails, as a handshake with another member would.
+        """
+        to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = dialling.wrap_bio(to_client, to_server)
+        server = listening.wrap_bio(to_server, to_client, server_side=True)
         try:
             for side in (client, server, client, server):
                 with suppress(ssl.SSLWantReadError):
                     side.do_handshake()
         except ssl.SSLError as error:
             raise ValueError(
-                f"{self._shown('certificate')} does not pass under {self._shown('ca')}:"
-                f" {_text(error)}"
+                f"{self._shown('certificate')} failed verification against {self._shown('ca')}: "
+                f"{_text(error)}"
             ) from error
         return _names(client)
 
     def _no_password(self) -> str:
-        # Without this OpenSSL would ask for it on the terminal.
+        # Without this callback, OpenSSL would prompt for the password on the terminal.
         raise ValueError(
-            f"{self._shown('key')}: it is encrypted; a key without a password is needed"
+            f"{self._shown('key')}: the key is encrypted; provide a key without a password"
         )
 
     def _shown(self, setting: str) -> str:
@@ -170,7 +190,7 @@ class TlsFiles:
 
 
 class TlsSocket:
-    """A connection with the interface of the socket below it. It is usable after `shake_hands`."""
+    """A TLS connection with the interface of a plain socket. Call `shake_hands` before using it."""
 
     def __init__(self, sock: Socket, context: ssl.SSLContext, *, server_side: bool) -> None:
         self._socket = sock
@@ -178,26 +198,26 @@ class TlsSocket:
         self._received = ssl.MemoryBIO()
         self._encrypted = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._encrypted, server_side=server_side)
-        self._read: Any = self._tls.read  # the stubs know only the form that returns bytes
+        self._read: Any = self._tls.read  # The stubs declare only the form that returns bytes.
         self._unsent = _NOTHING
-        self._ahead = 0  # encrypted, and not counted as sent yet
-        self._failure: OSError | None = None  # found behind data that was readable
-        self._close_notified = False  # the other side sent close_notify
+        self._ahead = 0  # Bytes that are encrypted but not yet reported as sent.
+        self._failure: OSError | None = None  # An error that followed readable data.
+        self._close_notified = False  # Whether the peer has sent close_notify.
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names in the other side's certificate."""
+        """The DNS names in the peer's certificate."""
         return _names(self._tls)
 
     async def shake_hands(self, host: Host) -> None:
-        """Has no deadline of its own. **Raises** TlsError, OSError."""
-        heard = False
+        """Perform the handshake, without a timeout. **Raises** TlsError or OSError if it fails."""
+        received_any = False
         while True:
             try:
                 done = self.try_handshake()
             except TlsError:
                 with suppress(OSError):
-                    self.push()  # tells the other side why
+                    self.push()  # Send the alert that gives the peer the reason.
                 raise
             await self._push_all(host)
             if done:
@@ -208,19 +228,27 @@ class TlsSocket:
             except BlockingIOError:
                 continue
             except OSError as error:
-                raise TlsError(f"broke off in the handshake: {error.strerror}") from error
-            if not content and self._server_side and not heard:
-                raise ConnectionAbortedError("came and left without a word")
+                raise TlsError(f"the peer aborted the handshake: {error.strerror}") from error
+            if not content and self._server_side and not received_any:
+                raise ConnectionAbortedError(
+                    "the peer closed the connection without sending any data"
+                )
             if not content:
-                raise TlsError("closed the connection in the handshake; does it speak TLS?")
-            if not heard and content[0] not in _FIRST_BYTES:
-                raise NotTls("does not speak TLS")
-            heard = True
+                raise TlsError(
+                    "the peer closed the connection during the handshake; check that it uses TLS"
+                )
+            if not received_any and content[0] not in _FIRST_BYTES:
+                raise NotTls("the peer does not speak TLS")
+            received_any = True
             self._received.write(content)
 
     def try_handshake(self) -> bool:
-        """Compute the next step; True after the last. It does not use the socket, so another
-        thread may do it. **Raises** TlsError."""
+        """Perform the next step of the handshake, and return True if it is complete.
+
+        This method does not use the socket, so it can run in another thread.
+
+        **Raises** TlsError if the handshake fails.
+        """
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -232,8 +260,8 @@ class TlsSocket:
     # ---- the interface of a socket
 
     def recv_into(self, buffer: memoryview, /) -> int:
-        """As a socket's; it also raises BlockingIOError while a record is incomplete."""
-        # Decrypted in place. The gap is for the record that an earlier read began.
+        """Receive like a socket, but also raise BlockingIOError while a record is incomplete."""
+        # Data is decrypted in place. The gap leaves room for a record that an earlier read started.
         arrived = buffer[RECORD_MAX_BYTES:]
         assert len(arrived) >= RECORD_MAX_BYTES, "the buffer must hold two records"
         if self._failure is not None:
@@ -243,7 +271,7 @@ class TlsSocket:
         try:
             size = self._socket.recv_into(arrived)
         except BlockingIOError:
-            if not self._received.pending:  # only directly after the handshake
+            if not self._received.pending:  # Data is pending only right after the handshake.
                 raise
             size = 0
         if not size and not self._received.pending:
@@ -266,19 +294,19 @@ class TlsSocket:
             except ssl.SSLWantReadError:
                 if self._encrypted.pending <= RECORD_MAX_BYTES:
                     continue
-                self._stop_reading(TlsError("asks for new handshakes again and again"))
+                self._stop_reading(TlsError("the peer repeatedly requested a new handshake"))
                 break
             except ssl.SSLError as error:
                 self._stop_reading(_as_tls_error(error))
                 break
-            if not count:  # as after every later read, whatever else has come
+            if not count:  # After close_notify, every read returns 0, even if more data arrives.
                 self._stop_reading(None)
                 break
             filled += count
         return filled
 
     def _stop_reading(self, failure: TlsError | None) -> None:
-        """The next read reports the failure, or else the end."""
+        """Make the next read raise `failure`, or report the end of the stream if it is None."""
         self._failure = failure
         self._close_notified = failure is None
 
@@ -312,19 +340,21 @@ class TlsSocket:
 
     def _encrypt(self, content: memoryview) -> bytes:
         if len(content) <= PIECE_BYTES:
-            self._tls.write(content)  # a buffer in memory takes everything
+            self._tls.write(content)  # A memory buffer always accepts all the data.
             return self._encrypted.read()
         starts = range(0, len(content), PIECE_BYTES)
         return b"".join([self._encrypt(content[at : at + PIECE_BYTES]) for at in starts])
 
     def push(self) -> None:
-        """Send all that is encrypted. **Raises** BlockingIOError if the socket does not take it
-        all."""
+        """Send all encrypted data.
+
+        **Raises** BlockingIOError if the socket cannot accept it all.
+        """
         while self._unsent or self._encrypted.pending:
             if not self._unsent:
                 self._unsent = memoryview(self._encrypted.read())
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        self._unsent = _NOTHING  # an empty slice would keep all the bytes
+        self._unsent = _NOTHING  # An empty slice would keep the whole buffer alive.
 
     async def _push_all(self, host: Host) -> None:
         while True:
@@ -351,36 +381,36 @@ class TlsSocket:
         self._socket.setsockopt(level, option, value)
 
     def bind(self, address: Any, /) -> None:
-        raise OSError("a connection is bound already")
+        raise OSError("a connected socket is already bound")
 
     def listen(self, backlog: int, /) -> None:
-        raise OSError("a connection cannot listen")
+        raise OSError("a connected socket cannot listen")
 
     def accept(self) -> tuple[Socket, Any]:
-        raise OSError("a connection cannot listen")
+        raise OSError("a connected socket cannot listen")
 
 
 def _names(tls: ssl.SSLObject) -> tuple[str, ...]:
-    certificate: Any = tls.getpeercert() or {}  # the standard library's own shape of a certificate
+    certificate: Any = tls.getpeercert() or {}  # The standard library returns a loosely typed dict.
     return tuple(name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS")
 
 
 def listed(names: Sequence[str]) -> str:
-    """For messages."""
+    """Format certificate names for an error message."""
     return ", ".join(map(repr, names)) or "no name"
 
 
 def _as_tls_error(error: ssl.SSLError) -> TlsError:
-    """OpenSSL's error as a sentence about the other side."""
+    """Convert an OpenSSL error to a TlsError that describes what the peer did."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return TlsError(f"its certificate does not pass: {error.verify_message}")
+        return TlsError(f"the peer's certificate failed verification: {error.verify_message}")
     reason = error.reason or ""
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-        return TlsError("shows no certificate")
+        return TlsError("the peer did not present a certificate")
     if "ALERT_" in reason:
         alert = reason.partition("ALERT_")[2].replace("_", " ").lower()
-        return TlsError(f"refuses us: {alert}")
-    return TlsError(f"breaks the rules of TLS: {_text(error)}")
+        return TlsError(f"the peer rejected the connection: {alert}")
+    return TlsError(f"the peer violated the TLS protocol: {_text(error)}")
 
 
 def _text(error: ssl.SSLError) -> str:

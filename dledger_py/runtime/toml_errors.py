@@ -1,7 +1,7 @@
-"""Explains why a text is no valid TOML, and what to change.
+"""Explains why a file is not valid TOML and how to fix it.
 
-A parser tells where it stopped. Text that was copied from documents, chats and web pages often has
-characters there that only look right: those are named.
+The parser reports only where it stopped. Text copied from documents, chats and web pages often
+contains lookalike characters at that position, and this module identifies them.
 """
 
 import re
@@ -18,12 +18,14 @@ LOOKALIKES: Final = {
         "\u00a0\u2007\u202f\u3000\u2009\u2003", "a special space; write an ordinary one"
     ),
     **dict.fromkeys("\u200b\u200c\u200d\u2060\ufeff\u00ad", "an invisible character; delete it"),
-    **dict.fromkeys("\uff1d", "a wide equals sign; write ="),
-    **dict.fromkeys("\uff0c\u3001", "a wide comma; write ,"),
+    **dict.fromkeys("\uff1d", "a full-width equals sign; write ="),
+    **dict.fromkeys("\uff0c\u3001", "a full-width comma; write ,"),
     **dict.fromkeys("\u2013\u2014\u2212\uff0d", "a dash; write -"),
-    **dict.fromkeys("\uff03", "a wide number sign; write #"),
+    **dict.fromkeys("\uff03", "a full-width number sign; write #"),
 }
-"""Characters that replace others in typeset text, or with an input method."""
+"""Characters that typesetting or an input method substitutes for ASCII ones, each with a
+description and a fix.
+"""
 
 FENCES: Final = ("```", "~~~")
 
@@ -31,13 +33,13 @@ _PLACE: Final = re.compile(r"\(at line (\d+), column \d+\)")
 
 
 def toml_error(text: str, error: Exception) -> str:
-    """One sentence on the error that `tomllib` found."""
+    """Return a one-sentence explanation of an error that `tomllib` raised."""
     found = _PLACE.search(str(error))
     lines = text.split("\n")
     number = int(found[1]) if found else len(lines)
     line = lines[number - 1] if number <= len(lines) else ""
     if line.lstrip().startswith(FENCES):
-        return f"line {number}: {line.strip()!r} is the fence of a code block; delete the line"
+        return f"line {number}: {line.strip()!r} is a Markdown code fence; delete the line"
     for column, character in enumerate(line, 1):
         if character in LOOKALIKES:
             return (
@@ -45,4 +47,4 @@ def toml_error(text: str, error: Exception) -> str:
                 f" {LOOKALIKES[character]}"
             )
     shown = f": {line.strip()[:80]}" if line.strip() else ""
-    return f"no valid TOML: {error or type(error).__name__}{shown}"
+    return f"invalid TOML: {error or type(error).__name__}{shown}"

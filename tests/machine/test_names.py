@@ -80,7 +80,7 @@ async def test_a_server_waits_for_its_name_and_answers_probes_meanwhile(
 
     assert " 200 " in live
     assert " 503 " in ready
-    assert "waits for the name 'late.test'" in ready
+    assert "is waiting for the name 'late.test'" in ready
     assert 1 == len(logged(logs, "address.waiting"))
 
 

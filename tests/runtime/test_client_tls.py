@@ -27,15 +27,15 @@ def settings_in(folder, *, issuer=CA, not_after=None, **settings):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"key": ""}, "mode = 'enforcing' needs certificate and key"),
-        ({"key": "", "mode": "disabled"}, "go together"),
-        ({"ca": "", "client_certificates": "optional"}, "needs ca"),
-        ({"ca": "", "connect": True}, "needs ca"),
+        ({"key": ""}, "mode = 'enforcing' requires both certificate and key"),
+        ({"key": "", "mode": "disabled"}, "must be set together"),
+        ({"ca": "", "client_certificates": "optional"}, "requires ca"),
+        ({"ca": "", "connect": True}, "requires ca"),
         ({"key": "absent.key"}, r"\[tls\] key = 'absent.key': No such file"),
-        ({"certificate": __file__}, "are no certificate and its key"),
+        ({"certificate": __file__}, "are not a matching certificate and key"),
         ({"ca": __file__}, "no certificates in PEM"),
         ({"not_after": NOW - timedelta(days=1)}, "is valid only from"),
-        ({"issuer": trustme.CA(), "connect": True}, "does not pass under ca"),
+        ({"issuer": trustme.CA(), "connect": True}, "failed verification against ca"),
     ],
 )
 def test_wrong_settings_are_named_at_the_start(tmp_path, changes, message):

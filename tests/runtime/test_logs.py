@@ -67,5 +67,5 @@ def test_people_get_plain_lines() -> None:
 
 
 def test_an_unknown_level_is_refused() -> None:
-    with pytest.raises(ValueError, match="log_level = 'loud': one of debug, info"):
+    with pytest.raises(ValueError, match="log_level = 'loud': expected one of debug, info"):
         logs.configure(level="loud")

@@ -132,33 +132,36 @@ def test_entries_of_a_table_add_up(toml: Any) -> None:
     [
         ("nmae = 1", "there is no setting nmae; did you mean name?"),
         ("[ledger]\ntick = 1", "there is no setting ledger.tick"),
-        ("[name]\nx = 1", "name = {'x': 1}: expected text"),
+        ("[name]\nx = 1", "name = {'x': 1}: expected a string"),
         ("ledger = 1", "there is no setting ledger"),
-        ("name = 1", "name = 1: expected text"),
+        ("name = 1", "name = 1: expected a string"),
         ("vip = 1", "vip = 1: expected true or false"),
         ("limit = true", "limit = True: expected int | None"),
         ('[ledger]\nheartbeat_ms = "20"', "ledger.heartbeat_ms = '20': expected a whole number"),
         ("[ledger]\nheartbeat_ms = 1.5", "ledger.heartbeat_ms = 1.5: expected a whole number"),
-        ("namesrv = [1]", "namesrv = [1]: expected a list, each text"),
+        ("namesrv = [1]", "namesrv = [1]: expected a list in which each item is a string"),
         (
             "namesrv = 'a:1,b:1'",
-            "namesrv = 'a:1,b:1': expected a list, each text (write [\"a:1\", ",
+            "namesrv = 'a:1,b:1': expected a list in which each item is a string (write [\"a:1\", ",
         ),
-        ("namesrv = {a = 1}", "namesrv = {'a': 1}: expected a list, each text"),
+        ("namesrv = {a = 1}", "namesrv = {'a': 1}: expected a list in which each item is a string"),
         ("[ledgr]\nheartbeat_ms = 1", "there is no setting ledgr; did you mean ledger?"),
         (
             "[sheds]\ngates = {}",
             "sheds = {'gates': {}}: expected tables with colour, gates (write [[",
         ),
-        ("members = {n0 = 1}", "members = {'n0': 1}: expected a table, each entry text"),
+        (
+            "members = {n0 = 1}",
+            "members = {'n0': 1}: expected a table in which each value is a string",
+        ),
         ("flush = 'never'", "flush = 'never': expected one of 'sync', 'async'"),
         ("colour = 'green'", "colour = 'green': expected one of 'red', 'blue'"),
-        ("name = ", "no valid TOML"),
+        ("name = ", "invalid TOML"),
         ("vip = true\nname = “a”", "line 2, column 8: '“' (U+201C) is a typographic quote"),
         ('name\u00a0= "a"', "line 1, column 5: '\\xa0' (U+00A0) is a special space"),
-        ("```toml\nvip = true\n```", "line 1: '```toml' is the fence of a code block"),
-        ("limit = " + "9" * 5000, "no valid TOML: Exceeds the limit"),
-        ("limit = " + "[" * 9999, "no valid TOML"),
+        ("```toml\nvip = true\n```", "line 1: '```toml' is a Markdown code fence"),
+        ("limit = " + "9" * 5000, "invalid TOML: Exceeds the limit"),
+        ("limit = " + "[" * 9999, "invalid TOML"),
         ("ratio = '0.5'", "ratio = '0.5': expected a number (write it without quotes)"),
         ("data_dir = ''", "data_dir = '': expected a path"),
         ('data_dir = "a\\u0000"', "data_dir = 'a\\x00': expected a path"),
@@ -182,7 +185,7 @@ def test_a_mistake_in_the_file_names_the_file(toml: Any, text: str, complaint: s
         ({}, ["limit=1\nname='x'"], "--set limit = \"1\\nname='x'\": expected int | None"),
         ({}, ["ledger.heartbeat_ms.x=1"], "--set ledger.heartbeat_ms.x: there is no setting"),
         ({"DLEDGER_DATA_DIR": ""}, [], "environment DLEDGER_DATA_DIR: data_dir = '': expected a"),
-        ({}, ["name=Caf\udce9"], "--set name = 'Caf\\udce9': it is not UTF-8"),
+        ({}, ["name=Caf\udce9"], "--set name = 'Caf\\udce9': the value is not UTF-8"),
     ],
 )
 def test_a_mistake_elsewhere_names_its_source(
@@ -207,7 +210,7 @@ def test_an_empty_file_is_noted(toml: Any) -> None:
     loaded = load_with_origins(Config, path)
 
     assert Config() == loaded.config
-    assert (f"{path}: it has no settings, so defaults apply",) == loaded.notes
+    assert (f"{path}: the file has no settings, so defaults apply",) == loaded.notes
 
 
 KUBERNETES = {
@@ -299,7 +302,7 @@ def test_only_reloadable_settings_may_change() -> None:
     config = load(Config, overrides=["ratio=0.1"])
 
     assert Config(name="new", ratio=0.1) == reload(config, ["name=new"])
-    with pytest.raises(SettingsError, match="vip: it can be changed only by a restart"):
+    with pytest.raises(SettingsError, match="vip: changing this setting requires a restart"):
         reload(config, ["name=new", "vip=false"])
 
 

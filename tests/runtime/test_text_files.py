@@ -66,10 +66,10 @@ def test_short_texts_that_fit_two_code_pages_are_shown_in_both() -> None:
 @pytest.mark.parametrize(
     "data, reason",
     [
-        (b"a = 1\nb = 2\n\0\0\0\0", "line 3: NUL bytes from here to the end"),
-        (b"\0" * 512, "only NUL bytes: its content was lost"),
-        (b"a = 1\nb\0 = 2\n", "line 2: it has a NUL byte"),
-        ("a = 1\n".encode("utf-16")[:-1], "UTF-16-LE, but damaged at byte 12"),
+        (b"a = 1\nb = 2\n\0\0\0\0", "line 3: the rest of the file consists of NUL bytes"),
+        (b"\0" * 512, "only NUL bytes, so its content was lost"),
+        (b"a = 1\nb\0 = 2\n", "line 2: found a NUL byte"),
+        ("a = 1\n".encode("utf-16")[:-1], "UTF-16-LE but is damaged at byte 12"),
         (b"a = \x81\n", "line 1: byte 0x81 is not UTF-8"),
     ],
 )
@@ -85,5 +85,5 @@ def test_a_file_too_large_for_text_is_not_read(tmp_path, monkeypatch) -> None:
     path = tmp_path / "log"
     path.write_bytes(b"a" * ((1 << 20) + 1))
 
-    with pytest.raises(NotText, match="longer than 1 MiB"):
+    with pytest.raises(NotText, match="larger than 1 MiB"):
         read_text(path)

@@ -196,7 +196,9 @@ async def test_a_changed_byte_ends_the_connection_behind_what_was_whole(tmp_path
     other.arrived[-1] ^= 1
 
     assert b"whole" == listener.recv(READ_MIN_BYTES)
-    with pytest.raises(TlsError, match="breaks the rules of TLS: decryption failed or bad record"):
+    with pytest.raises(
+        TlsError, match="the peer violated the TLS protocol: decryption failed or bad record"
+    ):
         listener.recv(READ_MIN_BYTES)
 
 
@@ -251,7 +253,7 @@ async def test_a_peer_without_tls_is_recognised(tmp_path, content):
     _one, other = wires(1)
     files = TlsFiles(**write_files(tmp_path, "n0")).load("n0")
     other.arrived += content
-    with pytest.raises(NotTls, match="does not speak TLS"):
+    with pytest.raises(NotTls, match="the peer does not speak TLS"):
         await TlsSocket(other, files.listening, server_side=True).shake_hands(YieldingEnvironment())
 
 
@@ -273,9 +275,10 @@ async def test_older_versions_are_refused(tmp_path):
             nursery.start_soon(shake, TlsSocket(one, files.dialling, server_side=False))
             nursery.start_soon(shake, TlsSocket(other, files.listening, server_side=True))
 
-    assert ["breaks the rules of TLS: unsupported protocol", "refuses us: protocol version"] == (
-        sorted(reasons)
-    )
+    assert [
+        "the peer rejected the connection: protocol version",
+        "the peer violated the TLS protocol: unsupported protocol",
+    ] == sorted(reasons)
 
 
 # ---- files
@@ -336,15 +339,21 @@ def encrypted(folder):
         (without("key"), "tls_key = .*n0.key': No such file"),
         (without("ca"), "tls_ca = .*n0.ca': No such file"),
         (folder_instead, "tls_ca = .*: Is a directory"),
-        (rubbish("certificate"), "n0.certificate' and tls_key = .* are no certificate and its key"),
-        (rubbish("key"), "tls_key = .*n0.key' are no certificate and its key"),
-        (rubbish("ca"), "tls_ca = .*n0.ca': no certificates in PEM"),
-        (anothers_key, "n1.key' are no certificate and its key in PEM: key values mismatch"),
-        (encrypted, "tls_key = .*n0.key': it is encrypted"),
-        (expired, "does not pass under tls_ca = .*: certificate has expired"),
+        (
+            rubbish("certificate"),
+            "n0.certificate' and tls_key = .* are not a matching certificate and key",
+        ),
+        (rubbish("key"), "tls_key = .*n0.key' are not a matching certificate and key"),
+        (rubbish("ca"), "tls_ca = .*n0.ca': the file has no certificates in PEM"),
+        (
+            anothers_key,
+            "n1.key' are not a matching certificate and key in PEM format: key values mismatch",
+        ),
+        (encrypted, "tls_key = .*n0.key': the key is encrypted"),
+        (expired, "failed verification against tls_ca = .*: certificate has expired"),
         (
             lambda folder: write_files(folder, "n0", believed=trustme.CA()),
-            "does not pass under tls_ca = .*: unable to get local issuer certificate",
+            "failed verification against tls_ca = .*: unable to get local issuer certificate",
         ),
         (
             lambda folder: write_files(folder, "n1"),
