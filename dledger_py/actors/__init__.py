@@ -1,8 +1,8 @@
-"""Supervised actors and tasks: what a server process is built from.
+"""Supervised actors and tasks, the building blocks of a server process.
 
-- `actors`: mailboxes, addresses and calls that are answered.
-- `tasks`: work without a mailbox.
-- `supervision`: the trees that start, restart and stop both.
+- `actors` provides mailboxes, addresses and request-reply calls.
+- `tasks` provides supervised work that has no mailbox.
+- `supervision` provides the trees that start, restart and stop actors and tasks.
 """
 
 from dledger_py.actors.actors import Actor, ActorDown, Call, Inbox, Ref

@@ -1,26 +1,26 @@
-"""Mailboxes, addresses and typed calls: what an actor is made of.
+"""The parts of an actor: mailboxes, addresses and typed calls.
 
-An actor is an object with `run(inbox)` that owns state which no other task may touch. Work without
-messages is a task (`tasks`), a table is an object, a codec is a function. One round trip through a
-mailbox costs tens of microseconds, so hot paths send batches, never single messages.
+An actor is an object with a `run(inbox)` method that owns state which no other task may touch. Use
+a task (`tasks`) for work that receives no messages, a plain object for a table, and a function for
+a codec. A round trip through a mailbox costs tens of microseconds, so hot paths always send
+batches.
 
 Invariants:
-
-- A mailbox is bounded. `tell` waits for space, `tell_nowait` raises `trio.WouldBlock`; no message
-  is dropped silently.
-- The mailbox belongs to the *child*, not to one incarnation of it, so a `Ref` exists before its
-  actor and survives its restarts. Queued messages do not survive: they are dropped with the
-  incarnation that they were sent to, and their callers get `ActorDown`.
-- A call never waits for a dead actor. When an incarnation ends, a call that is still queued fails
-  with `ActorDown(definite=True)` (it was not started), one that was taken with
-  `ActorDown(definite=False)` (it may have happened).
-- There are no deadlines here: the caller writes `with trio.fail_after(seconds)`. A cancelled `ask`
+- A mailbox is bounded. When it is full, `tell` waits for space and `tell_nowait` raises
+  `trio.WouldBlock`. No message is dropped silently.
+- The mailbox belongs to the *child* rather than to one incarnation (one run of the actor), so a
+  `Ref` exists before its actor starts and survives restarts. Queued messages do not survive. They
+  are dropped when their incarnation exits, and their callers get `ActorDown`.
+- A call never waits for a dead actor. When an incarnation exits, a call that is still queued fails
+  with `ActorDown(definite=True)`, because it was never started. A call that the actor has received
+  fails with `ActorDown(definite=False)`, because it may have taken effect.
+- There are no built-in timeouts, so callers use `with trio.fail_after(seconds)`. A cancelled `ask`
   leaves its call in the mailbox.
 
-Everything runs on one Trio loop; a worker thread answers through
+Everything runs on one Trio event loop. A worker thread replies with
 `trio.from_thread.run_sync(call.reply, value)`.
 
-See also: starting, restarting and stopping (`supervision`).
+See also: `supervision` starts, restarts and stops actors.
 """
 
 from __future__ import annotations
@@ -38,43 +38,50 @@ M_contra = TypeVar("M_contra", contravariant=True)
 T = TypeVar("T")
 
 MAILBOX_LENGTH_MAX = 256
-"""Default length of a mailbox: enough for one slow event-loop iteration, short enough that a stuck
-actor is noticed within a burst. Actors that receive batches need less, those with many senders
-more."""
+"""The default capacity of a mailbox. It is large enough for one slow event loop iteration, and
+small enough that a stuck actor is noticed within one burst. Actors that receive batches need less,
+and actors with many senders need more.
+"""
 
 
 class ActorDown(Exception):
-    """The incarnation that should have answered has ended.
+    """The incarnation that should have replied has exited.
 
-    Refused if `definite` (the call was never taken up), else indefinite (it may have happened).
+    The error is refused if `definite` is true, because the actor never received the call. Otherwise
+    it is indefinite, because the call may have taken effect.
     """
 
     def __init__(self, actor: str, *, definite: bool) -> None:
-        fate = "the call was not taken up" if definite else "the call may have been acted on"
+        fate = "the call was not received" if definite else "the call may have taken effect"
         super().__init__(f"actor {actor!r} is down: {fate}")
         self.actor = actor
         self.definite = definite
 
 
 class Actor(Protocol[M]):
-    """An object that a supervisor runs with an inbox. The instance holds the state; a restart makes
-    a new one."""
+    """An object that a supervisor runs with an inbox.
+
+    The instance holds the actor's state, and a restart creates a new instance.
+    """
 
     async def run(self, inbox: Inbox[M]) -> None:
-        """Handle messages until the inbox ends. Returning is a normal end, raising is a crash."""
+        """Handle messages until the inbox is closed.
+
+        Returning is a normal exit, and raising is a crash.
+        """
 
 
 @define(eq=False)
 class Call(Generic[T]):
-    """A message that is answered with a `T`. Subclass it with the fields of the request.
+    """A message that expects a reply of type `T`. Subclass it to add the fields of the request.
 
-    The first `reply` or `refuse` counts, later ones are ignored: the actor may answer a call whose
-    sender already got `ActorDown`.
+    Only the first `reply` or `refuse` takes effect. An actor may therefore reply to a call whose
+    sender has already received `ActorDown`.
     """
 
     _outcome: outcome.Outcome[T] | None = field(default=None, init=False, repr=False)
     _completed: trio.Event | None = field(default=None, init=False, repr=False)
-    _taken_in: set[Call[Any]] | None = field(default=None, init=False, repr=False)
+    _tracked_in: set[Call[Any]] | None = field(default=None, init=False, repr=False)
 
     def reply(self, value: T) -> None:
         self._complete(outcome.Value(value))
@@ -91,8 +98,8 @@ class Call(Generic[T]):
         if self._outcome is not None:
             return
         self._outcome = result
-        if self._taken_in is not None:
-            self._taken_in.discard(self)
+        if self._tracked_in is not None:
+            self._tracked_in.discard(self)
         if self._completed is not None:
             self._completed.set()
 
@@ -106,10 +113,10 @@ class Call(Generic[T]):
 
 @define(eq=False)
 class Ref(Generic[M_contra]):
-    """The address of an actor, valid before it starts and across its restarts. It allows sending
-    and nothing else.
+    """The address of an actor, which can only be used to send messages.
 
-    `Ref` is contravariant: a `Ref[Write | Read]` fits where a `Ref[Write]` is expected.
+    It is valid before the actor starts and across restarts. `Ref` is contravariant, so a
+    `Ref[Write | Read]` can be used where a `Ref[Write]` is expected.
     """
 
     _mailbox: Mailbox[M_contra]
@@ -119,35 +126,41 @@ class Ref(Generic[M_contra]):
         return self._mailbox.name
 
     async def tell(self, message: M_contra) -> None:
-        """Put `message` into the mailbox. **Blocks** while it is full. **Raises** `ActorDown`
-        (definite)."""
+        """Put `message` into the mailbox.
+
+        **Blocks** while the mailbox is full. **Raises** a definite `ActorDown` if it is closed.
+        """
         await trio.lowlevel.checkpoint()
         await self._mailbox.put(message)
 
     def tell_nowait(self, message: M_contra) -> None:
-        """Put `message` into the mailbox. **Raises** `trio.WouldBlock` if it is full, `ActorDown`
-        (definite)."""
+        """Put `message` into the mailbox without waiting.
+
+        **Raises** `trio.WouldBlock` if the mailbox is full, and a definite `ActorDown` if it is
+        closed.
+        """
         self._mailbox.put_nowait(message)
 
     async def ask(self, call: Call[T]) -> T:
-        """Send `call` and wait for its answer. **Raises** what the actor refused with, or
-        `ActorDown`.
+        """Send `call` and wait for the reply.
 
-        A call can be sent once: make a new one for a retry.
+        A call can be sent only once, so create a new one for a retry.
+
+        **Raises** the error that the actor passed to `refuse`, or `ActorDown` if the actor exits.
         """
-        assert not call.answered, f"{call!r} was asked before"
-        # Python cannot say "a message of this actor that is also a Call[T]"; the answer's type is
-        # worth more than the check.
+        assert not call.answered, f"{call!r} was already sent"
+        # Python's types cannot express "a message of this actor that is also a Call[T]". Typing the
+        # reply is more useful than checking the message type.
         await self._mailbox.put(cast("M_contra", call))
         return await call._wait_completed()
 
 
 @define(eq=False)
 class Inbox(Generic[M]):
-    """The receiving end of one incarnation. Only its actor iterates it.
+    """The receiving end of the mailbox for one incarnation. Only its actor iterates over it.
 
-    `async for message in inbox` and `async for batch in inbox.batches(limit)` end when a stop was
-    requested and everything queued before it has been taken. The first iteration tells the
+    `async for message in inbox` and `async for batch in inbox.batches(limit)` finish once a stop
+    has been requested and all earlier messages have been received. The first iteration notifies the
     supervisor that the actor is ready.
     """
 
@@ -156,17 +169,19 @@ class Inbox(Generic[M]):
     _on_ready: Callable[[], None]
 
     def ready(self) -> None:
-        """Tell the supervisor that the actor is ready, for actors that do not iterate, or are ready
-        at another moment. Further calls have no effect."""
+        """Notify the supervisor that the actor is ready. Further calls have no effect.
+
+        Use this in actors that do not iterate over the inbox, or that become ready at another time.
+        """
         self._on_ready()
 
     @property
     def closed(self) -> bool:
-        """True once a stop was requested; messages may still be queued."""
+        """Whether a stop has been requested. Messages may still be queued."""
         return self._mailbox.closed
 
     async def wait_closed(self) -> None:
-        """Wait until a stop is requested, in an actor that does not iterate."""
+        """Wait until a stop is requested. Use this in actors that do not iterate over the inbox."""
         await self._mailbox.wait_closed()
 
     def __aiter__(self) -> Inbox[M]:
@@ -177,15 +192,15 @@ class Inbox(Generic[M]):
         return (await self._mailbox.take(self, 1))[0]
 
     def batches(self, limit: int) -> Batches[M]:
-        """All waiting messages in order, at least one and at most `limit` at a time."""
+        """Iterate over the messages in order, in batches of between one and `limit` messages."""
         if limit < 1:
-            raise ValueError(f"limit {limit}: a batch has at least one message")
+            raise ValueError(f"the batch limit must be at least 1, not {limit}")
         return Batches(self, limit)
 
 
 @define(eq=False)
 class Batches(Generic[M]):
-    """What `Inbox.batches` iterates; a class, because an async generator would need closing."""
+    """The iterator returned by `Inbox.batches`. Unlike an async generator, it needs no closing."""
 
     _inbox: Inbox[M]
     _limit: int
@@ -200,15 +215,17 @@ class Batches(Generic[M]):
 
 @define(eq=False)
 class Mailbox(Generic[M]):
-    """The bounded queue behind a `Ref`. Only supervisors open, close and end it; actors and senders
-    use `Inbox` and `Ref`."""
+    """The bounded queue behind a `Ref`.
+
+    Only supervisors call `open`, `close` and `end`. Actors and senders use `Inbox` and `Ref`.
+    """
 
     name: str
     length_max: int = MAILBOX_LENGTH_MAX
     closed: bool = field(default=False, init=False)
     taken_total: int = field(default=0, init=False)
     _queue: deque[M] = field(factory=deque, init=False)
-    _in_hand: set[Call[Any]] = field(factory=set, init=False)
+    _in_progress: set[Call[Any]] = field(factory=set, init=False)
     _reader: Inbox[M] | None = field(default=None, init=False)
     _arrival: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
     _space: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
@@ -218,34 +235,36 @@ class Mailbox(Generic[M]):
     def __attrs_post_init__(self) -> None:
         if self.length_max < 1:
             raise ValueError(
-                f"mailbox of {self.name!r}: {self.length_max} messages; at least 1 is needed"
+                f"the mailbox of {self.name!r} must hold at least 1 message, not {self.length_max}"
             )
 
     def __len__(self) -> int:
         return len(self._queue)
 
     def open(self, on_ready: Callable[[], None]) -> Inbox[M]:
-        """Begin an incarnation. It receives what was sent while none was running."""
+        """Start an incarnation. It receives the messages that were sent while none was running."""
         assert self._reader is None, f"two incarnations of {self.name!r}"
         self.closed = False
         self._reader = Inbox(Ref(self), self, on_ready)
         return self._reader
 
     def close(self) -> None:
-        """Accept no more messages; the reader drains the queue and then sees the end."""
+        """Stop accepting messages. The reader drains the queue, and then its iteration ends."""
         self.closed = True
         self._arrival.unpark_all()
         self._space.unpark_all()
         self._closing.unpark_all()
 
     def end(self, *, closed: bool) -> None:
-        """End the incarnation: fail its calls and drop its messages. `closed`: no other incarnation
-        follows soon."""
+        """Finish the incarnation by failing its calls and dropping its messages.
+
+        Pass `closed=True` if no other incarnation is about to start.
+        """
         self._reader = None
-        in_hand, queued = list(self._in_hand), list(self._queue)
-        self._in_hand.clear()
+        in_progress, queued = list(self._in_progress), list(self._queue)
+        self._in_progress.clear()
         self._queue.clear()
-        for call in in_hand:
+        for call in in_progress:
             call.refuse(ActorDown(self.name, definite=False))
         for message in queued:
             if isinstance(message, Call):
@@ -265,15 +284,17 @@ class Mailbox(Generic[M]):
         if not self._senders.locked() and len(self._queue) < self.length_max:
             self.put_nowait(message)
             return
-        # First come, first served: Trio runs tasks that are woken together in any order.
+        # The lock keeps senders in order, because Trio runs tasks that wake together in any order.
         async with self._senders:
             while not self.closed and len(self._queue) >= self.length_max:
                 await self._space.park()
             self.put_nowait(message)
 
     async def take(self, reader: Inbox[M], limit: int) -> list[M]:
-        """Up to `limit` messages, at least one. Always a checkpoint. **Raises**
-        `StopAsyncIteration` at the end."""
+        """Wait for messages and return up to `limit` of them. This is always a checkpoint.
+
+        **Raises** `StopAsyncIteration` if the mailbox is closed and empty.
+        """
         await trio.lowlevel.checkpoint()
         assert reader is self._reader, f"an earlier incarnation of {self.name!r} reads its inbox"
         while not self._queue:
@@ -283,8 +304,8 @@ class Mailbox(Generic[M]):
         messages = [self._queue.popleft() for _ in range(min(limit, len(self._queue)))]
         for message in messages:
             if isinstance(message, Call) and not message.answered:
-                self._in_hand.add(message)
-                message._taken_in = self._in_hand
+                self._in_progress.add(message)
+                message._tracked_in = self._in_progress
         self.taken_total += len(messages)
         self._space.unpark()
         return messages

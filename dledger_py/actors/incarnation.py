@@ -1,13 +1,13 @@
-"""One child of a supervisor: the record that describes it, and the slot in which its incarnations
-run.
+"""One child of a supervisor: its specification, and the slot in which its incarnations run.
+
+An incarnation is one run of the child's actor, from its start until it exits.
 
 Invariants:
-
-- Every incarnation runs in a shielded cancel scope of its own. Cancelling a tree from outside
-  therefore reaches its supervisor only, which stops the children in order.
-- A stop is graceful first: the mailbox closes, the actor drains it and returns; after `grace_s` its
-  scope is cancelled.
-- A crash is logged here, once, with its traceback. `supervision` decides what follows from it.
+- Every incarnation runs in its own shielded cancel scope. Cancelling a tree from outside therefore
+  reaches only the supervisor, which stops the children in order.
+- A stop is first attempted gracefully: the mailbox is closed, and the actor drains it and returns.
+  After `grace_s`, the actor's scope is cancelled.
+- A crash is logged here, once, with its traceback. `supervision` decides how to react to it.
 """
 
 from __future__ import annotations
@@ -27,28 +27,29 @@ M = TypeVar("M")
 log = structlog.get_logger()
 
 GRACE_S = 5.0
-"""Long enough for a last batch and its fdatasync on a busy disk, short enough that an operator does
-not reach for SIGKILL (init systems wait tens of seconds)."""
+"""The default grace period. It is long enough for a final batch and its fdatasync on a busy disk,
+and short enough that an operator does not resort to SIGKILL (init systems wait tens of seconds).
+"""
 
 EXIT_FAIL_STOP = 70
-"""Exit code of a process that stopped itself; EX_SOFTWARE of sysexits.h, which neither Python nor a
-shell uses.
+"""The exit code of a process that stopped itself. It is EX_SOFTWARE from sysexits.h, which neither
+Python nor shells use.
 """
 
 
 class FailStop(Exception):
-    """Fatal: this process cannot go on without breaking a guarantee. No supervisor restarts it or
-    keeps it from the process.
+    """Fatal: this process cannot continue without breaking a guarantee.
 
-    The message is shown to an operator in one line: name the file or command, and what was wrong
-    with it.
+    Supervisors never restart a child that raises this error, and always propagate it to the
+    process. The message is shown to an operator on one line, so it should name the file or command
+    and say what was wrong with it.
     """
 
     exit_code = EXIT_FAIL_STOP
 
 
 def fail_stop_in(error: BaseException) -> FailStop | None:
-    """The first `FailStop` in `error`, which may be an exception group of any depth."""
+    """Return the first `FailStop` in `error`, which may be an exception group of any depth."""
     if isinstance(error, FailStop):
         return error
     if isinstance(error, BaseExceptionGroup):
@@ -59,7 +60,7 @@ def fail_stop_in(error: BaseException) -> FailStop | None:
 
 
 class Restart(enum.Enum):
-    """When a supervisor restarts a child that ended by itself."""
+    """The policy for restarting a child that exited without being asked to."""
 
     ALWAYS = "always"
     ON_FAILURE = "on failure"
@@ -68,13 +69,13 @@ class Restart(enum.Enum):
 
 @define(eq=False)
 class Child(Generic[M]):
-    """How a supervisor makes an actor for each incarnation. `ref` is valid at once and across
-    restarts.
+    """The specification from which a supervisor creates an actor for each incarnation.
 
-    `make` runs in the incarnation's task, so an exception in it is a crash. For nested supervisors
-    make the grandchildren's records once, outside `make`: then their refs survive too. `grace_s` is
-    the time between the request to stop and the cancellation; a supervisor has no such limit, its
-    children do.
+    `ref` is valid immediately and across restarts. `make` runs in the incarnation's task, so an
+    exception in it counts as a crash. For nested supervisors, create the grandchildren's `Child`
+    objects once, outside `make`, so that their refs also survive restarts. `grace_s` is the time
+    between the stop request and cancellation. It does not apply to a supervisor, whose children
+    have their own grace periods.
     """
 
     name: str
@@ -109,8 +110,10 @@ ALIVE = frozenset({State.STARTING, State.RUNNING, State.STOPPING})
 
 @frozen(kw_only=True)
 class TreeNode:
-    """One child as metrics and tests see it. `statistics` is the actor's own record, if it has
-    one."""
+    """The state of one child, for metrics and tests.
+
+    `statistics` is the actor's own statistics record, if it has one.
+    """
 
     name: str
     state: State
@@ -125,15 +128,18 @@ class TreeNode:
 
 @runtime_checkable
 class Parent(Protocol):
-    """An actor with children. It gets all the time that they need to stop, and their ends are
-    logged already."""
+    """An actor that has children.
+
+    It is given as much time as its children need to stop. Their failures are not logged again when
+    it propagates them.
+    """
 
     def tree(self) -> TreeNode: ...
 
 
 @define(eq=False)
 class Slot:
-    """The place of one child under its supervisor. At most one incarnation runs in it."""
+    """The runtime state of one child under its supervisor. It runs at most one incarnation."""
 
     child: Child[Any]
     supervisor: str
@@ -145,15 +151,15 @@ class Slot:
     actor: Actor[Any] | None = field(default=None, init=False)
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
     _started: trio.Event = field(factory=trio.Event, init=False)
-    _over: trio.Event = field(factory=trio.Event, init=False)
+    _exited: trio.Event = field(factory=trio.Event, init=False)
 
     def spawn(self, nursery: trio.Nursery) -> None:
-        """Begin an incarnation without waiting for it."""
+        """Start an incarnation without waiting for it."""
         assert self.state not in ALIVE, f"{self.child.name!r} is {self.state.value}"
         self.state = State.STARTING
         self.incarnations += 1
         self.error = None
-        self._scope, self._started, self._over = (
+        self._scope, self._started, self._exited = (
             trio.CancelScope(shield=True),
             trio.Event(),
             trio.Event(),
@@ -163,25 +169,27 @@ class Slot:
         )
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Begin an incarnation and wait until it is ready, or has ended before it was."""
+        """Start an incarnation and wait until it is ready or has exited."""
         self.spawn(nursery)
         await self.wait_started()
 
     async def wait_started(self) -> None:
-        """Wait until the incarnation is ready or has ended; `state` tells which."""
+        """Wait until the incarnation is ready or has exited. Check `state` to find out which."""
         await self._started.wait()
 
     async def stop(self) -> None:
-        """Request a stop, and cancel the incarnation after its grace period. If this call is
-        cancelled, the incarnation goes on stopping."""
+        """Request a stop, and cancel the incarnation after its grace period.
+
+        If this call is cancelled, the incarnation continues to stop.
+        """
         if self.state not in ALIVE:
             return
         self.state = State.STOPPING
         self.child._mailbox.close()
         grace_s = math.inf if isinstance(self.actor, Parent) else self.child.grace_s
         with trio.move_on_after(grace_s):
-            await self._over.wait()
-        if not self._over.is_set():
+            await self._exited.wait()
+        if not self._exited.is_set():
             log.warning(
                 "actor.overstayed",
                 actor=self.child.name,
@@ -189,10 +197,10 @@ class Slot:
                 grace_s=grace_s,
             )
             self._scope.cancel()
-            await self._over.wait()
+            await self._exited.wait()
 
     def cancel(self) -> None:
-        """Cancel the incarnation; it has ended when the nursery around it has."""
+        """Cancel the incarnation. It is guaranteed to have exited once its nursery has closed."""
         if self.state in ALIVE:
             self.state = State.STOPPING
             self.child._mailbox.close()
@@ -215,14 +223,14 @@ class Slot:
 
     async def _run(self) -> None:
         inbox = self.child._mailbox.open(self._set_running)
-        if self.state is State.STOPPING:  # stopped before its task ran
+        if self.state is State.STOPPING:  # The child was stopped before its task ran.
             self.child._mailbox.close()
         error: BaseException | None = None
         try:
             with self._scope:
                 self.actor = self.child.make()
                 await self.actor.run(inbox)
-        except BaseException as raised:  # on_end passes on what is not an Exception
+        except BaseException as raised:  # `on_end` propagates errors that are not an Exception.
             error = raised
         self._end(error)
 
@@ -242,23 +250,25 @@ class Slot:
         self.child._mailbox.end(closed=self.asked_to_end)
         self.actor = None
         self._started.set()
-        self._over.set()
+        self._exited.set()
         self.on_end(self)
 
     def _log_crash(self, error: BaseException) -> None:
-        where = {
+        context = {
             "actor": self.child.name,
             "supervisor": self.supervisor,
             "incarnation": self.incarnations,
         }
         stop = fail_stop_in(error)
         if stop is None:
-            log.error("actor.crashed", **where, exc_info=error)
-        elif not isinstance(self.actor, Parent):  # supervisors pass on what is logged
-            alone = isinstance(error, FailStop)  # else show the errors beside it
+            log.error("actor.crashed", **context, exc_info=error)
+        elif not isinstance(self.actor, Parent):
+            # A supervisor only propagates an error that is already logged.
+            # Otherwise, also log the other errors in the group.
+            alone = isinstance(error, FailStop)
             log.error(
                 "actor.stopped_the_process",
-                **where,
+                **context,
                 reason=str(stop),
                 exc_info=None if alone else error,
             )

@@ -1,22 +1,22 @@
-"""Supervisors: start children in order, restart what crashes, stop in reverse order.
+"""Supervisors, which start children in order, restart crashed ones, and stop them in reverse order.
 
 Invariants:
+- Each child starts only after the previous one is ready. This has to be enforced, because Trio
+  starts tasks in random order.
+- A crash during startup is treated like any other: the strategy applies, and the restart is
+  counted.
+- After more than `max_restarts` restarts in `period_s` seconds, the supervisor stops its children
+  and raises `RestartsExhausted` to its own supervisor. The limits of nested supervisors multiply,
+  so deep trees need small limits.
+- Restarts have no backoff. Code that opens connections has its own, and a delay would hide a fault.
+- A child that raises `FailStop` is never restarted, even if the error is inside an exception group.
+  Its siblings are cancelled immediately, because draining them would hit the same failure. The
+  error is then re-raised without a group at each level, up to the process.
 
-- The next child starts once the previous one is ready. Trio starts tasks in random order, so this
-  is needed.
-- A crash during the start is a crash like any other: the strategy applies to it and it counts.
-- After more than `max_restarts` in `period_s` seconds the supervisor stops its children and raises
-  `RestartsExhausted` to its own supervisor. The limits of nested supervisors multiply, so deep
-  trees need small ones.
-- Restarts have no back-off: code that dials has its own, and a delay would hide a fault.
-- `FailStop` is never restarted. It is looked for inside exception groups, cancels the siblings at
-  once (draining them would meet the same failure) and is raised bare, level by level, to the
-  process.
+A supervisor is itself an actor, so trees can be nested. `serve` runs the outermost supervisor, and
+cancelling it stops the tree gracefully.
 
-A supervisor is itself an actor, so trees nest. `serve` runs the outermost one; cancelling it stops
-the tree gracefully.
-
-See also: the incarnations of one child (`incarnation`).
+See also: `incarnation` runs the incarnations of one child.
 """
 
 from __future__ import annotations
@@ -36,26 +36,29 @@ from dledger_py.actors.incarnation import ALIVE, Child, Restart, Slot, State, Tr
 log = structlog.get_logger()
 
 RESTARTS_MAX = 3
-"""Restarts allowed per period: enough for a transient fault, too few for one that returns at
-once."""
+"""The number of restarts allowed per period. It tolerates a transient fault, but not one that
+recurs immediately.
+"""
 
 PERIOD_S = 60.0
 
 
 class Strategy(enum.Enum):
-    """Which children are restarted when one has ended."""
+    """The strategy that determines which children are restarted when one exits."""
 
     ONE_FOR_ONE = "one for one"
-    """Only that child."""
+    """Restart only that child."""
     REST_FOR_ONE = "rest for one"
-    """That child and those started after it, which depend on it."""
+    """Restart that child and the children that were started after it, which depend on it."""
     ONE_FOR_ALL = "one for all"
-    """All children."""
+    """Restart all children."""
 
 
 class RestartsExhausted(Exception):
-    """A child crashed more often than its supervisor may restart it. To the parent this is a crash
-    like any other."""
+    """A child crashed more often than its supervisor's restart limit allows.
+
+    The parent supervisor treats this like any other crash.
+    """
 
     def __init__(self, supervisor: str, child: str, *, max_restarts: int, period_s: float) -> None:
         super().__init__(
@@ -68,7 +71,7 @@ class RestartsExhausted(Exception):
 
 @frozen(kw_only=True)
 class SupervisorStatistics:
-    """`restarts` counts since this incarnation of the supervisor began."""
+    """A supervisor's counters. `restarts` covers only the supervisor's current incarnation."""
 
     children: int
     running: int
@@ -77,8 +80,7 @@ class SupervisorStatistics:
 
 @define(eq=False)
 class _Children:
-    """What both kinds of supervisors share: the children's nursery, the restart limit and the
-    shutdown."""
+    """The nursery, restart limit and shutdown logic that both kinds of supervisor share."""
 
     name: str
     max_restarts: int
@@ -93,8 +95,10 @@ class _Children:
     _scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
 
     async def run(self, inbox: Inbox[Any], supervise: Callable[[], Awaitable[None]]) -> None:
-        """Run `supervise` until it returns, a stop is requested or a child fails for good; then
-        stop all children."""
+        """Run `supervise`, and then stop all children.
+
+        `supervise` runs until it returns, a stop is requested, or a child fails permanently.
+        """
         try:
             async with trio.open_nursery() as self.nursery:
                 self.nursery.start_soon(self._cancel_when_closed, inbox)
@@ -104,9 +108,9 @@ class _Children:
                 finally:
                     self.stopping = True
                     try:
-                        # An open inbox means that the whole tree was cancelled from outside: stop
-                        # gracefully all the same. A closed one means that a graceful stop is under
-                        # way, and the cancellation ends it early.
+                        # If the inbox is open, the whole tree was cancelled from outside, and it
+                        # should still stop gracefully. If it is closed, a graceful stop is already
+                        # in progress, and the cancellation cuts it short.
                         with trio.CancelScope(shield=not inbox.closed):
                             await self._stop_all()
                     finally:
@@ -119,8 +123,7 @@ class _Children:
             raise self._exhausted
 
     def is_fatal(self, slot: Slot) -> bool:
-        """True if `slot` ended with an error that ends the process; then all children are being
-        cancelled."""
+        """Check whether `slot` failed with a fatal error, and if so, cancel all children."""
         if slot.error is None:
             return False
         fatal = fail_stop_in(slot.error)
@@ -134,7 +137,7 @@ class _Children:
         return True
 
     def may_restart(self, slot: Slot) -> bool:
-        """Count one restart. False if it exceeds the limit; then the supervision ends."""
+        """Count one restart. If it exceeds the limit, stop supervising and return False."""
         now = trio.current_time()
         while self._recent and self._recent[0] <= now - self.period_s:
             self._recent.popleft()
@@ -201,7 +204,7 @@ async def _serve(
 
 
 class Supervisor:
-    """A fixed list of children, in the order of their dependencies."""
+    """Supervises a fixed list of children, given in dependency order."""
 
     def __init__(
         self,
@@ -217,17 +220,18 @@ class Supervisor:
         self._children = _Children(name, max_restarts, period_s)
         self._due: set[Slot] = set()
         self._ended: deque[Slot] = deque()
-        self._news = trio.Event()
+        self._child_exited = trio.Event()
         for child in children:
             if child.name in self._children.slots:
-                raise ValueError(f"supervisor {name!r}: two children named {child.name!r}")
+                raise ValueError(f"supervisor {name!r} has two children named {child.name!r}")
             self._children.slots[child.name] = Slot(child, name, self._on_end)
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run as the outermost supervisor; `started` once every child is ready.
+        """Run as the outermost supervisor, and report `started` once every child is ready.
 
-        Cancelling it stops the tree in reverse order within the children's grace periods.
-        **Raises** `FailStop`, `RestartsExhausted`.
+        Cancelling this task stops the tree in reverse order, within the children's grace periods.
+
+        **Raises** `FailStop` if a child does, and `RestartsExhausted` if a child crashes too often.
         """
         await _serve(self, Mailbox[Never](self.name, 1), task_status)
 
@@ -239,11 +243,11 @@ class Supervisor:
         return self._children.statistics()
 
     def tree(self) -> TreeNode:
-        """This supervisor and everything below it, as it is now."""
+        """Return the current state of this supervisor and all its descendants."""
         return self._children.tree()
 
     async def _supervise(self, inbox: Inbox[Never]) -> None:
-        """React to children that ended, then start the first child that is due, in order."""
+        """Handle children that have exited, and start the children that are due, in order."""
         while True:
             if self._ended:
                 await self._react(self._ended.popleft())
@@ -254,20 +258,20 @@ class Supervisor:
                 await due.start(self._children.nursery)
                 continue
             inbox.ready()
-            self._news = trio.Event()
-            await self._news.wait()
+            self._child_exited = trio.Event()
+            await self._child_exited.wait()
 
     def _on_end(self, slot: Slot) -> None:
         if self._children.is_fatal(slot) or self._children.stopping or slot.asked_to_end:
             return
         self._ended.append(slot)
-        self._news.set()
+        self._child_exited.set()
 
     async def _react(self, ended: Slot) -> None:
         if ended.state in ALIVE or ended in self._due or not _wants_restart(ended):
             return
         if not self._children.may_restart(ended):
-            await trio.sleep_forever()  # the scope around us is cancelled
+            await trio.sleep_forever()  # The enclosing scope has been cancelled.
         log.info(
             "actor.restart_decided",
             supervisor=self.name,
@@ -281,7 +285,7 @@ class Supervisor:
                 self._due.add(slot)
 
     def _restarted_with(self, ended: Slot) -> list[Slot]:
-        """The children that are restarted with `ended`, in the order of starting."""
+        """Return the other children that must be restarted with `ended`, in start order."""
         slots = list(self._children.slots.values())
         match self.strategy:
             case Strategy.ONE_FOR_ONE:
@@ -294,10 +298,10 @@ class Supervisor:
 
 @define(eq=False)
 class StartChild(Call[None]):
-    """Ask a `DynamicSupervisor` for one more child; answered when it is ready.
+    """A request that a `DynamicSupervisor` add a child. The reply comes when the child is ready.
 
-    Refused with `ValueError` if the name is taken, with `ActorDown` (indefinite) if it ended before
-    it was ready; then it is restarted as its record says.
+    The call fails with `ValueError` if the name is taken. It fails with an indefinite `ActorDown`
+    if the child exits before it is ready, in which case the child's restart policy applies.
     """
 
     child: Child[Any]
@@ -305,15 +309,20 @@ class StartChild(Call[None]):
 
 @define(eq=False)
 class StopChild(Call[None]):
-    """Ask a `DynamicSupervisor` to stop and remove a child; answered when it has ended. Refused
-    with `ValueError` if there is none of this name."""
+    """A request that a `DynamicSupervisor` stop and remove a child.
+
+    The reply comes when the child has exited. The call fails with `ValueError` if no child has this
+    name.
+    """
 
     name: str
 
 
 class DynamicSupervisor:
-    """Children that are added and removed by message, each restarted on its own. It starts empty,
-    also after its own restart."""
+    """Supervises children that are added and removed by message, and restarts each independently.
+
+    It always starts with no children, including after its own restart.
+    """
 
     def __init__(
         self, name: str, *, max_restarts: int = RESTARTS_MAX, period_s: float = PERIOD_S
@@ -328,7 +337,7 @@ class DynamicSupervisor:
         return self._children.statistics()
 
     def tree(self) -> TreeNode:
-        """This supervisor and everything below it, as it is now."""
+        """Return the current state of this supervisor and all its descendants."""
         return self._children.tree()
 
     async def _supervise(self, inbox: Inbox[StartChild | StopChild]) -> None:
@@ -341,7 +350,9 @@ class DynamicSupervisor:
 
     async def _start(self, child: Child[Any], call: StartChild) -> None:
         if child.name in self._children.slots:
-            call.refuse(ValueError(f"supervisor {self.name!r}: {child.name!r} is there already"))
+            call.refuse(
+                ValueError(f"supervisor {self.name!r} already has a child named {child.name!r}")
+            )
             return
         slot = self._children.slots[child.name] = Slot(child, self.name, self._on_end)
         await slot.start(self._children.nursery)

@@ -1,4 +1,4 @@
-"""Supervised tasks: work that needs no mailbox, restarted and stopped like an actor."""
+"""Supervised tasks, which have no mailbox but are restarted and stopped like actors."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from dledger_py.actors.actors import Inbox
 
 
 class SupervisedTask:
-    """Runs `work` until a stop is requested, and cancels it then. Ready as soon as it runs.
+    """A task that runs `work` and cancels it when a stop is requested.
 
-    `work` may return early; the task then waits for the stop.
+    The task is ready as soon as it runs. If `work` returns early, the task waits for the stop
+    request.
     """
 
     __slots__ = ()
 
     async def work(self) -> None:
-        """What the task does. What it raises is a crash."""
+        """Do the task's work. An exception counts as a crash."""
         raise NotImplementedError
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """Called by the supervisor."""
+        """Run the task. The supervisor calls this method."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.work)
             inbox.ready()

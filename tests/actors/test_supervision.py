@@ -360,7 +360,7 @@ async def test_a_dynamic_supervisor_starts_restarts_and_stops_children(autojump_
         await nursery.start(tree.serve)
         await peers.ref.ask(StartChild(a))
         await peers.ref.ask(StartChild(b))
-        with pytest.raises(ValueError, match="there already"):
+        with pytest.raises(ValueError, match="already has a child named"):
             await peers.ref.ask(StartChild(a))
         await crash_and_complete(a)
         await peers.ref.ask(StopChild("b"))
