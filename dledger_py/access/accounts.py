@@ -1,4 +1,4 @@
-"""Users in the form in which requests are checked: secrets decrypted, policies indexed."""
+"""Accounts: users prepared for request checks, with decrypted secrets and indexed policies."""
 
 import hmac
 from collections.abc import Iterator, Sequence
@@ -14,8 +14,8 @@ from dledger_py.access.users import User, Users
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.signatures import SIGNATURE, signature_of
 
-DECISIONS_CACHED_MAX: Final = 256  # of one user
-RESOURCE_CHARS_MAX: Final = 270  # no topic or group has a longer name
+DECISIONS_CACHED_MAX: Final = 256  # per user
+RESOURCE_CHARS_MAX: Final = 270  # No topic or group has a longer name.
 
 _UNSIGNED: Final = forwarding.FIELDS | {SIGNATURE}
 _VERSION_4_9_3: Final = 399
@@ -23,12 +23,12 @@ _VERSION_4_9_3: Final = 399
 
 @frozen(eq=False)
 class Account:
-    """A user of a cluster; a change of the user makes a new account."""
+    """A user of one cluster. A new account is created whenever the user changes."""
 
     user: User
     cluster: str
     secret: bytes | None = field(repr=False)
-    """None if this server's key does not decrypt it."""
+    """The user's secret, or None if this server's key cannot decrypt it."""
     policies: Policies
     _allowed: set[tuple[Need, str]] = field(factory=set, init=False)
 
@@ -45,46 +45,49 @@ class Account:
 
 
 def is_signed_with(secret: bytes, frame: Frame) -> bool:
-    """Whether the request has the right signature; compares in constant time."""
+    """Check the request's signature, using a constant-time comparison."""
     given = frame.fields.get(SIGNATURE, "").encode()
     for unsigned in _unsigned_fields(frame):
-        right = signature_of(secret, frame.fields, frame.body, unsigned)
-        if hmac.compare_digest(right.encode(), given):
+        expected = signature_of(secret, frame.fields, frame.body, unsigned)
+        if hmac.compare_digest(expected.encode(), given):
             return True
     return False
 
 
 def _unsigned_fields(frame: Frame) -> Iterator[frozenset[str]]:
     yield _UNSIGNED
-    if "SecurityToken" in frame.fields:  # Go's client adds it after signing
+    if "SecurityToken" in frame.fields:  # The Go client adds this field after signing.
         yield _UNSIGNED | {"SecurityToken"}
-    if frame.version <= _VERSION_4_9_3 and "_UNIQUE_KEY_QUERY" in frame.fields:  # so did Java's
+    # Older Java clients add this field after signing.
+    if frame.version <= _VERSION_4_9_3 and "_UNIQUE_KEY_QUERY" in frame.fields:
         yield _UNSIGNED | {"_UNIQUE_KEY_QUERY"}
 
 
 class Directory(Protocol):
-    """Where a server looks users up."""
+    """The source from which a server looks up users."""
 
     def find(self, name: str) -> Sequence[Account]:
-        """One account for each broker group that has this user."""
+        """Return one account for each broker group that has this user."""
 
 
 @define(eq=False)
 class Accounts:
-    """The `Directory` of one group. It follows the changes of `users`."""
+    """The `Directory` of one broker group. It reflects changes to `users` automatically."""
 
     users: Users
     cluster: str
     keys: ClusterKeys | None
-    _made: dict[str, Account] = field(factory=dict, init=False)
+    _accounts: dict[str, Account] = field(factory=dict, init=False)
 
     def find(self, name: str) -> Sequence[Account]:
         user = self.users.get(name)
         if user is None or self.keys is None:
-            self._made.pop(name, None)
+            self._accounts.pop(name, None)
             return ()
-        account = self._made.get(name)
+        account = self._accounts.get(name)
         if account is None or account.user is not user:
             secret = self.keys.decrypt(name, user.encrypted_secret)
-            account = self._made[name] = Account(user, self.cluster, secret, Policies(user.entries))
+            account = self._accounts[name] = Account(
+                user, self.cluster, secret, Policies(user.entries)
+            )
         return (account,)

@@ -1,4 +1,4 @@
-"""Remembers which users have announced a producer's client id.
+"""Tracks which users have announced a producer's client id.
 
 Replies are addressed to a client id, which each client chooses for itself. A user that announces
 the id of another user's producer must not receive that producer's replies.
@@ -12,17 +12,19 @@ from attrs import define, field
 from dledger_py.remoting.router import Connection
 
 IDS_MAX: Final = 64
-"""The limit for one connection. A client has one id, and further ids are not protected."""
+"""The maximum number of ids per connection. A client has one id, and ids beyond the limit are not
+protected.
+"""
 
 _ANNOUNCED: Final = "announced client ids"
 
 
 @define(eq=False)
 class ClientIds:
-    """The announcements of the connections that are open."""
+    """The client ids that were announced on open connections."""
 
     _users: dict[str, dict[int, str]] = field(factory=dict)
-    """By client id and connection id."""
+    """The user names, keyed by client id and then by connection id."""
 
     def announce(self, client_id: str, connection: Connection, user: str) -> None:
         announced: set[str] = connection.attributes.setdefault(_ANNOUNCED, set())

@@ -1,7 +1,7 @@
-"""The fields that a member or a proxy adds to a request which it makes for a client.
+"""The fields that a member or a proxy adds to a request that it sends on behalf of a client.
 
-The client's signature stays as it is, so the receiver checks the client itself. It believes the
-client's address only if the member has signed that with the cluster key.
+The client's signature is left unchanged, so the receiver authenticates the client itself. The
+receiver trusts the client's address only if the member has signed it with the cluster key.
 """
 
 import hmac
@@ -11,8 +11,8 @@ from typing import Final
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.remoting.wire.signatures import SIGNATURE
 
-FORWARDED_BY: Final = "__forwardedBy"  # the member that forwarded the request
-BORN_HOST: Final = "__bornHost"  # host:port of the client that sent it there
+FORWARDED_BY: Final = "__forwardedBy"  # The member that forwarded the request.
+BORN_HOST: Final = "__bornHost"  # The host:port of the original client.
 MEMBER_SIGNATURE: Final = "__memberSignature"
 
 FIELDS: Final = frozenset({FORWARDED_BY, BORN_HOST, MEMBER_SIGNATURE})
@@ -21,7 +21,7 @@ FIELDS: Final = frozenset({FORWARDED_BY, BORN_HOST, MEMBER_SIGNATURE})
 def forwarded_fields(
     fields: dict[str, str], *, member: str, client: str, keys: ClusterKeys | None
 ) -> dict[str, str]:
-    """The fields of a request as the member sends them on. A proxy's client stays the client."""
+    """Return a request's fields for forwarding. A proxied request keeps its client address."""
     if keys is not None and BORN_HOST in fields and confirmed_source(fields, keys) is not None:
         client = fields[BORN_HOST]
     return proxied_fields(fields | {FORWARDED_BY: member}, client=client, keys=keys)
@@ -30,7 +30,7 @@ def forwarded_fields(
 def proxied_fields(
     fields: dict[str, str], *, client: str, keys: ClusterKeys | None
 ) -> dict[str, str]:
-    """The fields of a request as a proxy sends them; a follower may still forward it."""
+    """Return a request's fields as a proxy sends them. A follower may still forward the request."""
     fields = fields | {BORN_HOST: client}
     if keys is not None:
         fields[MEMBER_SIGNATURE] = _signature(keys.forwarding_secrets[0], fields).decode()
@@ -38,7 +38,7 @@ def proxied_fields(
 
 
 def confirmed_source(fields: Mapping[str, str], keys: ClusterKeys) -> str | None:
-    """The client's address, if a member has signed it."""
+    """Return the client's address if a member has signed it, or else None."""
     given = fields.get(MEMBER_SIGNATURE, "").encode()
     for secret in keys.forwarding_secrets:
         if hmac.compare_digest(_signature(secret, fields), given):

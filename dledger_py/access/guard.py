@@ -1,11 +1,12 @@
-"""Checks each request before its handler sees it: who signed it, and whether that user may.
+"""Authenticates and authorises each request before its handler runs.
 
 Invariants:
-- A refused request reaches no handler, so it changes nothing.
-- Each request is checked against the users as they are now; a connection earns no permission.
-- Only the log says why a client was not recognised, and whether its address was the reason.
-- Requests about users are checked in every mode, so that no client of an open cluster can create
-  a user that outlasts the switch to enforcing.
+- A rejected request never reaches a handler, so it changes nothing.
+- Each request is checked against the current users. A connection does not retain permissions.
+- The reason for an authentication failure, and whether the client's address caused a denial, appear
+  only in the log.
+- User management requests are checked in every mode. Otherwise a client of an open cluster could
+  create a user that still exists after the switch to enforcing mode.
 """
 
 from collections.abc import Callable, Container, Sequence
@@ -33,11 +34,15 @@ NOT_RECOGNISED: Final = (
     " reason"
 )
 
-_SIGNERS: Final = "signers"  # of a connection: user -> the secret with which it has signed there
+# A connection attribute that maps each user to the secret that it signed with.
+_SIGNERS: Final = "signers"
 
 
 class AccessDenied(Refused):
-    """The client was not recognised, or lacks a permission. Only the log gets `reason`."""
+    """The client failed authentication or does not have a permission.
+
+    `reason` is logged but is not sent to the client.
+    """
 
     code = ResponseCode.NO_PERMISSION
 
@@ -48,7 +53,7 @@ class AccessDenied(Refused):
 
 @frozen
 class RequestIdentity:
-    """The user that signed a request, with the policies of that moment, and its address."""
+    """The user that signed a request, with its policies at that time, and the client's address."""
 
     account: Account
     source: str
@@ -70,7 +75,10 @@ class Guard:
         monotonic_ns: Callable[[], int],
         public_codes: Container[int] = (),
     ) -> None:
-        """Until the directory `is_current`, refused clients are told to try again."""
+        """Create the guard.
+
+        Until `is_current` returns True, rejected clients are asked to retry.
+        """
         self._is_current = is_current
         self._public_codes = public_codes
         self.checks = settings.mode != "disabled"
@@ -81,15 +89,17 @@ class Guard:
         self._client_ids = ClientIds()
         server = User(name=SERVER_USER, encrypted_secret="", is_super=True)
         secrets = keys.server_secrets if keys else ()
-        self._servers = [Account(server, "", each.encode(), Policies(())) for each in secrets]
+        self._servers = [Account(server, "", secret.encode(), Policies(())) for secret in secrets]
 
     def protect(self, routes: Routes) -> Routes:
-        """The routes behind this guard."""
+        """Return the routes with this guard's checks applied."""
         return evolve(routes, admit=self.admit) if self.checks else routes
 
     def admit(self, connection: Connection, frame: Frame, need: Need | None = None) -> None:
-        """Check what the request needs, or else `need`. **Raises** Refused or Malformed, if access
-        control is enforced."""
+        """Check the permissions that the request requires, or `need` if it is given.
+
+        **Raises** Refused or Malformed if the check fails and access control is enforced.
+        """
         if frame.code in self._public_codes:
             return
         try:
@@ -99,13 +109,15 @@ class Guard:
                 raise
 
     def require(self, context: RequestContext, need: Need) -> None:
-        """Check what only the handler can know. **Raises** as `admit`."""
+        """Check a permission that only the handler can determine. **Raises** like `admit`."""
         if self.checks:
             self.admit(context.connection, context.frame, need)
 
     def restricted_requester(self, context: RequestContext) -> RequestIdentity | None:
-        """Check the request again, and return who signed it; None if policies do not restrict that
-        client. **Raises** as `admit`."""
+        """Check the request again and return its signer, or None if the client is unrestricted.
+
+        **Raises** the same errors as `admit`.
+        """
         if not self.checks:
             return None
         try:
@@ -119,20 +131,27 @@ class Guard:
         return None if account.user.is_super else RequestIdentity(account, source)
 
     def caller(self, context: RequestContext) -> User:
-        """Check the request in every mode, and return who signed it. **Raises** Refused."""
+        """Check the request regardless of the mode, and return the user that signed it.
+
+        **Raises** Refused if the check fails or the server has no cluster key.
+        """
         if self.keys is None:
-            raise Refused("this server has no users: it runs without access.key_file")
+            raise Refused("this server has no users, because access.key_file is not set")
         account, _source = self._check(context.connection, context.frame, None, enforced=True)
         return account.user
 
     def publisher_secret(self, connection: Connection, access_key: str, topic: str) -> bytes | None:
-        """The secret of a user that has signed on this connection before, and may send to the
-        topic. With None the caller leaves the request to `admit`."""
+        """Return the secret of a user that has signed on this connection and may send to the topic.
+
+        If the result is None, the caller must check the request with `admit`.
+        """
         return self._secret_for(connection, access_key, on_topic(topic, PUB))
 
     def connection_may(self, connection: Connection, need: Need) -> bool:
-        """Whether a user that has signed on this connection has the permission. It decides what the
-        server may send to a client that has not asked for it."""
+        """Check whether any user that has signed on this connection has the permission.
+
+        This determines what the server may send to a client unsolicited.
+        """
         signers = connection.attributes.get(_SIGNERS, ())
         return not self.enforces or any(
             self._secret_for(connection, user, need) for user in signers
@@ -146,22 +165,25 @@ class Guard:
         return None
 
     def may_publish(self, connection: Connection, topic: str) -> bool:
-        """Whether the connection may be shown what producers have sent to the topic."""
+        """Check whether the connection may see the messages that producers sent to the topic."""
         return self.connection_may(connection, on_topic(topic, PUB))
 
     def producer_user(self, context: RequestContext) -> str:
-        """The user that a producer's request counts for; empty if replies are not restricted, and
-        for proxies, which receive none."""
+        """Return the user to which a producer's request is attributed.
+
+        The result is empty if replies are not restricted, and for proxies, which receive no
+        replies.
+        """
         user = context.frame.fields.get(ACCESS_KEY, "")
         return user if self.enforces and user != SERVER_USER else ""
 
     def note_producer(self, connection: Connection, client_id: str, user: str) -> None:
-        """Remember the `producer_user` of a heartbeat."""
+        """Record the `producer_user` of a heartbeat."""
         if user:
             self._client_ids.announce(client_id, connection, user)
 
     def signers_of(self, connection: Connection) -> tuple[str, ...]:
-        """The users that have signed on this connection with the secrets that they still have."""
+        """Return the users that have signed on this connection with their current secrets."""
         signers: dict[str, bytes] = connection.attributes.get(_SIGNERS, {})
         return tuple(
             user
@@ -170,13 +192,13 @@ class Guard:
         )
 
     def adopt(self, connection: Connection, users: Sequence[str]) -> None:
-        """Give the stand-in for a connection to another member the `signers_of` the real one."""
+        """Copy the signers of a connection on another member to its local stand-in."""
         connection.attributes[_SIGNERS] = {
             user: account.secret for user in users for account in self._accounts(user)[:1]
         }
 
     def may_receive_replies(self, connection: Connection, client_id: str) -> bool:
-        """False while a producer of another user is connected with the same client id."""
+        """Return False while another user's producer is connected with the same client id."""
         return self._client_ids.users_of(client_id).issubset(
             connection.attributes.get(_SIGNERS, ())
         )
@@ -184,7 +206,7 @@ class Guard:
     def _check(
         self, connection: Connection, frame: Frame, need: Need | None, *, enforced: bool
     ) -> tuple[Account, str]:
-        """The account that has the permissions, and the address of the client."""
+        """Return the account that has the required permissions, and the client's address."""
         name, source = frame.fields.get(ACCESS_KEY, ""), connection.remote[0]
         try:
             if not forwarding.FIELDS.isdisjoint(frame.fields):
@@ -217,19 +239,26 @@ class Guard:
             raise AccessDenied("no access key")
         accounts = self._accounts(name)
         if not accounts:
-            is_signed_with(b"", frame)  # takes about as long as a wrong signature
+            is_signed_with(b"", frame)  # This takes about as long as rejecting a wrong signature.
             raise AccessDenied("unknown access key")
-        signed = [each for each in accounts if each.secret and is_signed_with(each.secret, frame)]
+        signed = [
+            account
+            for account in accounts
+            if account.secret and is_signed_with(account.secret, frame)
+        ]
         if not signed:
             self._refusals.count_failure(name, source)
-            if not any(each.secret for each in accounts):
-                raise AccessDenied("access.key_file lacks the key that encrypted the user's secret")
+            if not any(account.secret for account in accounts):
+                raise AccessDenied(
+                    "access.key_file does not contain the key that encrypted the user's secret"
+                )
             raise AccessDenied("wrong signature")
-        if not any(each.user.enabled for each in signed):
+        if not any(account.user.enabled for account in signed):
             raise AccessDenied("the user is disabled")
         signers = connection.attributes.setdefault(_SIGNERS, {})
         if signers.get(name) != signed[0].secret:
-            # Random cluster keys cannot be guessed, and no client may lock the servers out.
+            # Servers are exempt, because random cluster keys cannot be guessed and a client must
+            # not be able to lock the servers out.
             if name != SERVER_USER and self._refusals.is_locked(name, source):
                 raise AccessDenied("too many wrong signatures in this minute")
             signers[name] = signed[0].secret
@@ -243,7 +272,10 @@ class Guard:
 def _authorize(
     accounts: Sequence[Account], frame: Frame, need: Need | None, source: str
 ) -> Account:
-    """The first of the accounts that has all permissions. **Raises** AccessDenied, Malformed."""
+    """Return the first account that has all the required permissions.
+
+    **Raises** AccessDenied if there is none, and Malformed if the request cannot be decoded.
+    """
     for account in accounts:
         if account.user.is_super and account.user.enabled:
             return account
@@ -253,6 +285,6 @@ def _authorize(
         else:
             return account
     resource, actions = needed
-    lack = f"no permission for {' or '.join(actions)} on {resource[:RESOURCE_CHARS_MAX]!r}"
+    missing = f"no permission for {' or '.join(actions)} on {resource[:RESOURCE_CHARS_MAX]!r}"
     where = " from this address" if account.policies.allows_any(resource, actions, None) else ""
-    raise AccessDenied(lack + where, f"user {account.user.name} has {lack}")
+    raise AccessDenied(missing + where, f"user {account.user.name} has {missing}")

@@ -1,10 +1,10 @@
-"""The permissions that each request needs.
+"""The permissions that each request requires. To regenerate the manual page, run:
 
     python -m dledger_py.access.permissions > docs/operations/permissions.md
 
-Invariants: every `RequestCode` has a rule; other codes need Update on the cluster. A rule reads the
-same field, or decodes the same body, as the handler. The handlers of `MESSAGE_RULES` also check the
-own topic of each message (`broker.message_access`).
+Invariants: every `RequestCode` has a rule, and any other code requires Update on the cluster. A
+rule reads the same field, or decodes the same body, as the handler does. The handlers of the
+requests in `MESSAGE_RULES` also check each message's own topic (see `broker.message_access`).
 
 Source: RocketMQ's DefaultAuthorizationContextBuilder and the annotations of its request headers.
 """
@@ -26,10 +26,10 @@ from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
 
 Actions = tuple[str, ...]
-"""One of them suffices."""
+"""Alternative actions. Permission for any one of them is sufficient."""
 
 Need = tuple[str, Actions]
-"""A resource, such as `Topic:orders`, and what has to be allowed on it."""
+"""A resource, such as `Topic:orders`, and the actions of which one must be allowed on it."""
 
 PUB: Final = ("Pub",)
 SUB: Final = ("Sub",)
@@ -40,20 +40,26 @@ UPDATE: Final = ("Update",)
 DELETE: Final = ("Delete",)
 
 LOOK_UP: Final = ("Sub", Substitute("Get", instead_of="Sub"))
-"""To see a message without consuming it. Denying Sub closes a topic's messages to a user."""
+"""The actions that allow viewing a message without consuming it. Denying Sub hides a topic's
+messages from a user.
+"""
 
 CREATE_GROUP: Final = ("Create", Substitute("Update", instead_of="Create"))
 UPDATE_GROUP: Final = ("Update", Substitute("Create", instead_of="Update"))
 
-BODY_BYTES_MAX: Final = 2 << 20  # decoded before a normal user is known to be allowed anything
+# The limit for a body that is decoded before a normal user is authorised.
+BODY_BYTES_MAX: Final = 2 << 20
 _RETRY: Final = "%RETRY%"
 _HANDOVER: Final = (
-    "%HANDOVER%"  # `client.consume.handover` locks queues under this name and the group's
+    "%HANDOVER%"  # `client.consume.handover` locks queues under this prefix plus the group name.
 )
 
 
 def needs_of(frame: Frame, cluster: str) -> list[Need]:
-    """All that the request needs. **Raises** MalformedBody."""
+    """Return all permissions that the request requires.
+
+    **Raises** MalformedBody if the body is too large or cannot be decoded.
+    """
     needs: list[Need] = []
     for clause in RULES.get(frame.code, _UPDATES_CLUSTER):
         needs += clause.needs(frame, cluster)
@@ -61,7 +67,10 @@ def needs_of(frame: Frame, cluster: str) -> list[Need]:
 
 
 def on_topic(topic: str, actions: Actions) -> Need:
-    """A retry topic counts as its group, whose consumers also write to it."""
+    """Return the permission for a topic.
+
+    A retry topic is treated as its consumer group, whose consumers also write to it.
+    """
     if not topic.startswith(_RETRY):
         return f"Topic:{topic}", actions
     without_pub = tuple(action for action in actions if action != "Pub")
@@ -70,7 +79,7 @@ def on_topic(topic: str, actions: Actions) -> Need:
 
 
 def on_consumed_topic(topic: str, group: str) -> Need:
-    """The topic in which a group's popped messages are retried counts as the one it popped."""
+    """Return the permission to consume a topic. A pop retry topic counts as the original topic."""
     prefix = f"{_RETRY}{group}"
     is_pop_retry = topic.startswith((f"{prefix}+", f"{prefix}_"))
     return on_topic(topic[len(prefix) + 1 :] if is_pop_retry else topic, SUB)
@@ -84,14 +93,14 @@ def on_group(group: str, actions: Actions) -> Need:
 
 
 class Clause(Protocol):
-    """One part of a rule; `str` describes it for the manual."""
+    """One part of a rule. `str()` returns its description for the manual."""
 
     def needs(self, frame: Frame, cluster: str) -> Iterable[Need]: ...
 
 
 @frozen
 class _Named:
-    """Actions on the topic or group that a header field names."""
+    """A clause that requires actions on the topic or group that a header field names."""
 
     on: Callable[[str, Actions], Need]
     actions: Actions
@@ -112,7 +121,7 @@ class _Named:
 
 @frozen
 class _Cluster:
-    """Actions on the cluster."""
+    """A clause that requires actions on the cluster."""
 
     actions: Actions
 
@@ -125,13 +134,18 @@ class _Cluster:
 
 @frozen
 class _Computed:
-    """What a function finds in the request; its docstring describes that."""
+    """A clause that a function computes from the request.
+
+    The function's docstring is the clause's description in the manual.
+    """
 
     function: Callable[[Frame], Iterable[Need]]
 
     def needs(self, frame: Frame, cluster: str) -> Iterable[Need]:
         if len(frame.body) > BODY_BYTES_MAX:
-            raise MalformedBody(f"a body of {len(frame.body)} bytes: at most {BODY_BYTES_MAX}")
+            raise MalformedBody(
+                f"the request body has {len(frame.body)} bytes, but the limit is {BODY_BYTES_MAX}"
+            )
         return self.function(frame)
 
     def __str__(self) -> str:
@@ -150,7 +164,8 @@ def _group(actions: Actions, field: str = "consumerGroup", *, optional: bool = F
 def _route(frame: Frame) -> Iterator[Need]:
     """Pub, Sub or Get on the topic; nothing for `TBW102` and `…_REPLY_TOPIC`."""
     topic = frame.fields.get("topic", "")
-    if topic != "TBW102" and not topic.endswith("_REPLY_TOPIC"):  # clients ask by themselves
+    # Clients query these automatically.
+    if topic != "TBW102" and not topic.endswith("_REPLY_TOPIC"):
         yield on_topic(topic, PUB + SUB + GET)
 
 
@@ -159,15 +174,17 @@ def _heartbeat(frame: Frame) -> Iterator[Need]:
     """Sub on each consumer group and each topic."""
     for consumer in decode_body(HeartbeatData, frame.body).consumer_data_set:
         yield on_group(consumer.group_name, SUB)
-        yield from (on_topic(each.topic, SUB) for each in consumer.subscription_data_set)
+        yield from (
+            on_topic(subscription.topic, SUB) for subscription in consumer.subscription_data_set
+        )
 
 
 @_Computed
 def _locks(frame: Frame) -> Iterator[Need]:
     """Sub on the group and each topic."""
-    asked = decode_body(QueuesOfClient, frame.body)
-    yield on_group(asked.consumer_group.removeprefix(_HANDOVER), SUB)
-    yield from (on_topic(queue.topic, SUB) for queue in asked.mq_set)
+    request = decode_body(QueuesOfClient, frame.body)
+    yield on_group(request.consumer_group.removeprefix(_HANDOVER), SUB)
+    yield from (on_topic(queue.topic, SUB) for queue in request.mq_set)
 
 
 @_Computed
@@ -186,8 +203,8 @@ def _batch_ack(frame: Frame) -> Iterator[Need]:
 @_Computed
 def _assignment(frame: Frame) -> Iterable[Need]:
     """Sub on the topic, and Sub on the group."""
-    asked = decode_body(AssignmentQuestion, frame.body)
-    return on_topic(asked.topic, SUB), on_group(asked.consumer_group, SUB)
+    request = decode_body(AssignmentQuestion, frame.body)
+    return on_topic(request.topic, SUB), on_group(request.consumer_group, SUB)
 
 
 @_Computed
@@ -366,7 +383,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.GET_SHARED_CLIENTS: _UPDATES_CLUSTER,
     Code.CALL_SHARED_CLIENT: _UPDATES_CLUSTER,
     Code.PREPARE_TO_LEAD: _UPDATES_CLUSTER,
-    # Servers send these to clients, and answer none
+    # Servers send these requests to clients and do not handle them.
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,
     Code.RESET_CONSUMER_CLIENT_OFFSET: _UPDATES_CLUSTER,
@@ -375,14 +392,14 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
 }
 
 _LOOKS_UP: Final = " or ".join(LOOK_UP)
-_PULLS: Final = ("Sub", "it is skipped; in the group's own retry topic the pull stops before it")
+_PULLS: Final = ("Sub", "it is skipped; in the group's own retry topic, the pull stops before it")
 
 MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.PULL_MESSAGE: _PULLS,
     Code.LITE_PULL_MESSAGE: _PULLS,
-    Code.POP_MESSAGE: ("Sub", "it is skipped; a pop that meets it as a retry is refused"),
-    Code.PEEK_MESSAGE: ("Sub", "it is left out"),
-    Code.QUERY_MESSAGE: (_LOOKS_UP, "it is left out"),
+    Code.POP_MESSAGE: ("Sub", "it is skipped; if it is due for a retry, the pop is refused"),
+    Code.PEEK_MESSAGE: ("Sub", "it is omitted"),
+    Code.QUERY_MESSAGE: (_LOOKS_UP, "it is omitted"),
     Code.VIEW_MESSAGE_BY_ID: (_LOOKS_UP, "the request is refused"),
     Code.QUERY_CONSUME_QUEUE: ("Get", "the hash of its tag is reported as 0"),
     Code.CONSUME_MESSAGE_DIRECTLY: (
@@ -395,14 +412,17 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.RESUME_CHECK_HALF_MESSAGE: ("Update", "the request is refused"),
     Code.RECALL_MESSAGE: ("Pub", "the request is refused"),
 }
-"""The requests that return, copy or move stored messages: the actions that they need on a message's
-own topic, and what happens without them. This table is for the manual and the tests."""
+"""The requests that return, copy or move stored messages. Each maps to the actions that it requires
+on a message's own topic, and to what happens without them. Only the manual and the tests use this
+table.
+"""
 
 _PREAMBLE: Final = """\
 # Permissions
 
-What each request needs under [access control](access-control.md). A retry topic counts as its
-group, and sending to it needs Sub. Printed by `python -m dledger_py.access.permissions`.
+This page lists the permissions that each request needs under [access control](access-control.md).
+A retry topic is treated as its consumer group, and sending to it requires Sub. The page is
+generated with `python -m dledger_py.access.permissions`.
 
 | code | request | needs |
 |---:|---|---|
@@ -414,13 +434,13 @@ _MESSAGES_PREAMBLE: Final = """
 These requests also need a permission on each message's
 [own topic](access-control.md#a-message-keeps-the-permissions-of-its-own-topic).
 
-| code | request | needs on the own topic | without it |
+| code | request | needs on the message's topic | without the permission |
 |---:|---|---|---|
 """
 
 
 def permissions_page() -> str:
-    """The page of the manual."""
+    """Return the permissions page of the manual."""
     rows = (
         f"| {code} | {Code(code).name} | {', and '.join(map(str, rule)) or 'a valid signature'} |\n"
         for code, rule in sorted(RULES.items())

@@ -1,11 +1,11 @@
 """Decides whether a user's entries allow an action on a resource, as RocketMQ's ACL 2.0 does.
 
-Of the entries that match resource, action and source address, the most specific one decides: the
-name itself, then the longest prefix, then `*`. Default entries count only if no Custom entry
-matches. Without a match the action is denied. Unlike RocketMQ, `allows_any` decides each of several
-alternative actions separately, so that denying one of them does not deny the others.
+Among the entries that match the resource, action and source address, the most specific one wins:
+first the exact name, then the longest prefix, then `*`. Default entries apply only if no Custom
+entry matches. If nothing matches, the action is denied. Unlike RocketMQ, `allows_any` evaluates
+alternative actions separately, so denying one of them does not deny the others.
 
-Invariants: a user has one entry for each policy type and resource, so no two entries tie.
+Invariants: a user has at most one entry per policy type and resource, so entries never tie.
 """
 
 import re
@@ -22,7 +22,7 @@ POLICY_TYPES: Final = ("Custom", "Default")
 RESOURCE_TYPES: Final = ("Topic", "Group", "Cluster", "Namespace")
 ACTIONS: Final = ("All", "Pub", "Sub", "Create", "Update", "Delete", "Get", "List")
 
-SOURCES_MAX: Final = 256  # of one entry; a network counts as one
+SOURCES_MAX: Final = 256  # Per entry. A network counts as one source.
 _NAME: Final = re.compile(r"\*|[^*]{1,255}\*?")
 
 EVERY_TOPIC: Final = "every topic"
@@ -42,13 +42,16 @@ class Substitute(str):
 
 @frozen(kw_only=True)
 class PolicyRule:
-    """Allows or denies actions on a resource. It is stored: its fields never change."""
+    """A rule that allows or denies actions on a resource.
+
+    Rules are stored on disk, so the field names must not change.
+    """
 
     policy_type: str
     resource: str
     actions: tuple[str, ...]
     sources: tuple[str, ...]
-    """Addresses and networks; none: all."""
+    """The addresses and networks to which the rule applies. If empty, it applies to all."""
     allows: bool
 
     @property
@@ -57,7 +60,7 @@ class PolicyRule:
 
 
 class Policies:
-    """The entries of one user, indexed so that their number does not slow a decision."""
+    """The entries of one user, indexed so that a decision does not slow down as they grow."""
 
     def __init__(self, entries: Iterable[PolicyRule]) -> None:
         self._entries = {entry.key: entry for entry in entries}
@@ -65,7 +68,7 @@ class Policies:
         self._prefix_lengths = sorted(lengths, reverse=True)
 
     def allows_any(self, resource: str, actions: Collection[str], source: str | None) -> bool:
-        """Whether one of the actions is allowed from this address; None ignores addresses."""
+        """Check whether any action is allowed from `source`, or from anywhere if that is None."""
         if resource == EVERY_TOPIC:
             named = (name for _, name in self._entries if name.startswith("Topic:"))
             return all(self.allows_any(name, actions, source) for name in ("Topic:*", *named))
@@ -76,7 +79,7 @@ class Policies:
         return False
 
     def allows(self, resource: str, actions: Collection[str], source: str | None) -> bool:
-        """The decision of the most specific entry that names any of the actions."""
+        """Return the decision of the most specific entry that names any of the actions."""
         patterns = [resource, *[resource[:length] + "*" for length in self._prefix_lengths]]
         for policy_type in POLICY_TYPES:
             for pattern in patterns:
@@ -97,29 +100,37 @@ def _applies(entry: PolicyRule, actions: Collection[str], source: str | None) ->
 def _is_among(source: str, networks: tuple[str, ...]) -> bool:
     address = ip_address(source)
     address = getattr(address, "ipv4_mapped", None) or address
-    return any(address in _network(each) for each in networks)
+    return any(address in _network(network) for network in networks)
 
 
 def _network(text: str) -> IPv4Network | IPv6Network:
     try:
-        if "%" not in text:  # an interface's name means nothing on another machine
+        if "%" not in text:  # An interface name has no meaning on another machine.
             return ip_network(text, strict=False)
     except ValueError:
         pass
-    raise ValueError(f"source {text[:64]!r}: 10.0.0.7 or 10.0.0.0/24 is expected")
+    raise ValueError(
+        f"invalid source {text[:64]!r}: expected an address or a network, such as 10.0.0.7 or "
+        "10.0.0.0/24"
+    )
 
 
-# --- as requests spell them
+# --- conversion from and to the wire format
 
 
 def parse_acl(acl: AclInfo) -> tuple[PolicyRule, ...]:
-    """The entries, with their words in the standard spelling. **Raises** ValueError."""
+    """Parse the entries of an ACL and normalise their keywords.
+
+    **Raises** ValueError if an entry is invalid, if two entries conflict, or if there are none.
+    """
     entries: dict[tuple[str, str], PolicyRule] = {}
     for policy in acl.policies:
         for info in policy.entries:
             entry = _parse_entry(parse_policy_type(policy.policy_type), info)
             if entries.setdefault(entry.key, entry) != entry:
-                raise ValueError(f"{entry.resource!r} has two entries: a policy holds one for it")
+                raise ValueError(
+                    f"{entry.resource!r} has two entries, but a policy allows only one per resource"
+                )
     if not entries:
         raise ValueError("the policies have no entries")
     return tuple(entries.values())
@@ -128,48 +139,55 @@ def parse_acl(acl: AclInfo) -> tuple[PolicyRule, ...]:
 def _parse_entry(policy_type: str, info: PolicyEntryInfo) -> PolicyRule:
     resource = parse_resource(info.resource)
     if not info.actions:
-        raise ValueError(f"the entry of {resource!r} has no actions")
+        raise ValueError(f"the entry for {resource!r} has no actions")
     if len(info.source_ips) > SOURCES_MAX:
-        raise ValueError(f"{len(info.source_ips)} sources, at most {SOURCES_MAX} are possible")
-    sources = () if "*" in info.source_ips else tuple(each.strip() for each in info.source_ips)
+        raise ValueError(
+            f"the entry has {len(info.source_ips)} sources, but the limit is {SOURCES_MAX}"
+        )
+    sources = (
+        () if "*" in info.source_ips else tuple(address.strip() for address in info.source_ips)
+    )
     for source in sources:
         _network(source)
     return PolicyRule(
         policy_type=policy_type,
         resource=resource,
-        actions=tuple(dict.fromkeys(parse_word("action", each, ACTIONS) for each in info.actions)),
+        actions=tuple(
+            dict.fromkeys(parse_word("action", action, ACTIONS) for action in info.actions)
+        ),
         sources=sources,
         allows=parse_word("decision", info.decision, ("Allow", "Deny")) == "Allow",
     )
 
 
 def parse_policy_type(text: str) -> str:
-    """**Raises** ValueError."""
+    """Parse a policy type, which defaults to Custom. **Raises** ValueError if it is unknown."""
     return parse_word("policy type", text or "Custom", POLICY_TYPES)
 
 
 def parse_resource(text: str) -> str:
-    """**Raises** ValueError."""
+    """Parse and normalise a resource name. **Raises** ValueError if it is invalid."""
     if text == "*":
         return text
     kind, _, name = text.partition(":")
     if not (_NAME.fullmatch(name) and name.isprintable() and name == name.strip()):
         raise ValueError(
-            f"resource {text[:64]!r}: Topic:orders, Group:shop-*, Cluster:* or * is expected"
+            f"invalid resource {text[:64]!r}: expected a form such as Topic:orders, "
+            "Group:shop-*, Cluster:* or *"
         )
     return f"{parse_word('resource type', kind, RESOURCE_TYPES)}:{name}"
 
 
 def parse_word(what: str, text: str, words: Sequence[str]) -> str:
-    """The one of `words` that `text` spells, in any case. **Raises** ValueError."""
+    """Return the word that matches `text`, ignoring case. **Raises** ValueError if none does."""
     for word in words:
         if word.lower() == text.strip().lower():
             return word
-    raise ValueError(f"{what} {text[:64]!r}: one of {', '.join(words)} is expected")
+    raise ValueError(f"invalid {what} {text[:64]!r}: expected one of {', '.join(words)}")
 
 
 def acl_of(user: str, entries: Sequence[PolicyRule]) -> AclInfo:
-    """The entries as answers hold them."""
+    """Convert a user's entries to the form that responses use."""
     by_type: dict[str, list[PolicyEntryInfo]] = {}
     for entry in entries:
         by_type.setdefault(entry.policy_type, []).append(
@@ -180,5 +198,7 @@ def acl_of(user: str, entries: Sequence[PolicyRule]) -> AclInfo:
                 decision="Allow" if entry.allows else "Deny",
             )
         )
-    policies = (PolicyInfo(policy_type=kind, entries=tuple(each)) for kind, each in by_type.items())
+    policies = (
+        PolicyInfo(policy_type=kind, entries=tuple(infos)) for kind, infos in by_type.items()
+    )
     return AclInfo(subject=f"User:{user}", policies=tuple(policies))

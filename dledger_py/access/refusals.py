@@ -1,4 +1,4 @@
-"""Counts refusals minute by minute, to limit guessing and the lines in the log."""
+"""Counts rejected requests per minute, to limit both secret guessing and log volume."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,17 +10,17 @@ from attrs import define, field
 log = structlog.get_logger()
 
 FAILURES_MAX: Final = 60
-"""Wrong signatures a minute, for one user from one address."""
+"""The number of wrong signatures that are allowed per minute for one user from one address."""
 
-SOURCES_MAX: Final = 10_000  # counted one by one; further ones share one count for each user
-LINES_MAX: Final = 100  # a minute
-SHOWN_MAX: Final = 128  # characters of an access key
+SOURCES_MAX: Final = 10_000  # Sources beyond this number share one counter per user.
+LINES_MAX: Final = 100  # per minute
+SHOWN_MAX: Final = 128  # The number of characters of an access key that are logged.
 _MINUTE_NS: Final = 60 * 10**9
 
 
 @define(eq=False)
 class Refusals:
-    """Those of one server in the current minute."""
+    """The requests that one server has rejected in the current minute."""
 
     _monotonic_ns: Callable[[], int]
     _until_ns: int = 0
@@ -31,11 +31,11 @@ class Refusals:
         self._failures[self._key(user, source)] += 1
 
     def is_locked(self, user: str, source: str) -> bool:
-        """Whether this address has used up its attempts as this user."""
+        """Check whether this address has used up its attempts for this user."""
         return self._failures[self._key(user, source)] >= FAILURES_MAX
 
     def log(self, *, user: str, source: str, code: int | str, reason: str, enforced: bool) -> None:
-        """Log a refusal, unless an equal one was logged in this minute."""
+        """Log a rejection, unless an identical one was logged in the current minute."""
         self._expire()
         user = user[:SHOWN_MAX]
         if len(self._logged) >= LINES_MAX or (user, source, reason) in self._logged:

@@ -1,4 +1,4 @@
-"""The table `[access]` of a broker's or name server's settings."""
+"""The `[access]` table in the settings of a broker or name server."""
 
 from pathlib import Path
 
@@ -14,20 +14,21 @@ log = structlog.get_logger()
 
 @frozen(kw_only=True)
 class AccessSettings:
-    """Whether this server checks who sends a request, and what that user may do."""
+    """The settings that control whether this server authenticates and authorises requests."""
 
     mode: str = setting(
         "disabled",
-        doc="disabled; permissive: serve all, and log what would be refused; enforcing: refuse it",
+        doc="disabled, permissive (serve all requests and log those that would be rejected) or "
+        "enforcing (reject them)",
     )
     key_file: str = setting(
-        "", doc="the key that all servers of the cluster share, from `dledger access keygen`"
+        "", doc="file with the key that all servers share; create it with `dledger access keygen`"
     )
 
     def __attrs_post_init__(self) -> None:
         if self.mode not in {"disabled", "permissive", "enforcing"}:
             raise ValueError(
-                f"access.mode = {self.mode!r}: it is 'disabled', 'permissive' or 'enforcing'"
+                f"access.mode = {self.mode!r}: expected 'disabled', 'permissive' or 'enforcing'"
             )
         if self.mode != "disabled" and not self.key_file:
             raise ValueError(
@@ -40,16 +41,20 @@ class AccessSettings:
         return self.mode == "enforcing"
 
     def read_keys(self) -> ClusterKeys | None:
-        """**Blocks** for the disk. **Raises** SettingsError."""
+        """Read the key file, or return None if none is set.
+
+        **Blocks** on file I/O. **Raises** SettingsError if the file is unusable.
+        """
         try:
             return ClusterKeys.read(Path(self.key_file)) if self.key_file else None
         except ValueError as error:
             raise SettingsError(f"access.key_file: {error}") from error
 
     def check_start(self, host: str, port: int) -> None:
-        """Try the key file, and warn if other machines reach an open server.
+        """Validate the key file, and warn if an unprotected server is reachable by other machines.
 
-        **Blocks** for the disk and the resolver. **Raises** SettingsError.
+        **Blocks** on file I/O and the resolver. **Raises** SettingsError if the key file is
+        unusable.
         """
         self.read_keys()
         if not self.enforces and not is_loopback(host):

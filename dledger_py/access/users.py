@@ -9,26 +9,28 @@ from attrs import define, field, frozen
 from dledger_py.access.policies import PolicyRule
 
 TABLE_BYTES_MAX: Final = 4 << 20
-"""All users travel to a name server in one request: about 4,000 with seven entries each. It decides
-replies, so raising it is an upgrade."""
+"""The maximum size of the user table, which is sent to a name server in one request. It allows
+about 4,000 users with seven entries each. The limit affects the results of commands, so raising it
+must be handled as an upgrade.
+"""
 
-_RECORD_BYTES: Final = 100  # a user or entry as JSON, without its names
+_RECORD_BYTES: Final = 100  # The size of a user or entry in JSON, excluding its names.
 
 
 @frozen(kw_only=True)
 class User:
-    """It is stored: its fields never change."""
+    """A user. Users are stored on disk, so the field names must not change."""
 
     name: str
     encrypted_secret: str = field(repr=False)
     is_super: bool = False
-    """A super user may do everything."""
+    """Whether the user is a super user, which has all permissions."""
     enabled: bool = True
     entries: tuple[PolicyRule, ...] = ()
 
     @property
     def size_bytes(self) -> int:
-        """What it counts towards `TABLE_BYTES_MAX`."""
+        """The size that this user contributes towards `TABLE_BYTES_MAX`."""
         texts = [self.name, self.encrypted_secret]
         for entry in self.entries:
             texts += (entry.resource, *entry.sources)
@@ -37,20 +39,20 @@ class User:
 
 @define
 class Users:
-    """Users by name."""
+    """A table of users, keyed by name."""
 
     _users: dict[str, User] = field(factory=dict)
     _size_bytes: int = 0
 
     def __iter__(self) -> Iterator[User]:
-        """Sorted by name."""
+        """Iterate over the users in order of name."""
         return (self._users[name] for name in sorted(self._users))
 
     def get(self, name: str) -> User | None:
         return self._users.get(name)
 
     def has_room(self, user: User) -> bool:
-        """Whether the user can be added, or replace the one of its name."""
+        """Check whether the user fits into the table, replacing any user with the same name."""
         old = self._users.get(user.name)
         return (
             self._size_bytes + user.size_bytes - (old.size_bytes if old else 0) <= TABLE_BYTES_MAX
@@ -67,12 +69,14 @@ class Users:
 
 
 def check_name(name: str) -> None:
-    """**Raises** ValueError, without quoting it, if brokers take no user of this name."""
+    """Raise ValueError if `name` is not a valid user name. The message does not quote the name."""
     if not re.fullmatch(r"[A-Za-z0-9_.@-]{1,128}", name):
-        raise ValueError("a user's name has 1 to 128 letters, digits and _ . @ -")
+        raise ValueError(
+            "a user name must consist of 1 to 128 letters, digits or the characters _ . @ -"
+        )
 
 
 def check_secret(secret_key: str) -> None:
-    """**Raises** ValueError, without quoting it, if it cannot be a secret."""
+    """Raise ValueError if `secret_key` is not a valid secret. The message does not quote it."""
     if not (secret_key.strip() and len(secret_key) <= 256 and secret_key.isprintable()):
-        raise ValueError("a secret is one line of 1 to 256 printable characters")
+        raise ValueError("a secret must be one line of 1 to 256 printable characters")
