@@ -1,10 +1,10 @@
-"""Blocking files under the Raft log, behind one small file-system protocol. No Trio here.
+"""Blocking file storage for the Raft log, built on a small file system protocol.
 
-`recover` opens a directory and returns a `Log` and a `HardStateFile`; the ledger calls them from
-its loop thread and its writer.
+This package does not use Trio. `recover` opens a directory and returns a `Log` and a
+`HardStateFile`, which the ledger calls from its event loop thread and its writer.
 
-See also: the bytes on disk (`formats`), the order of writes (`appender`), what a start may remove
-(`recovery`).
+See also: `formats` defines the bytes on disk, `appender` the order of writes, and `recovery` what
+startup may remove.
 """
 
 from dledger_py.storage.batch import BadBatch, Batch, StoredEntry

@@ -1,38 +1,41 @@
-"""The writer's half of a log: what is written in which order, and why that survives a crash.
+"""The write side of the log: the order of writes, and why that order is crash-safe.
 
-One group costs ``pwrite(entries) · pwrite(watermark slot) · fdatasync``. The durable watermark says
-what was synced *before* this group (`formats.Watermark`), so it is true whichever part of the three
-reaches the disk. What a crash leaves, step by step:
+Writing one group of entries costs ``pwrite(entries) · pwrite(watermark slot) ·
+fdatasync``. The durable watermark (`formats.Watermark`) records what was synced *before* this
+group, so it is correct no matter which of these writes reach the disk. The rest of this text
+describes what a crash can leave behind in each operation.
 
-*Append.* Nothing of the group, any sectors of it, or all of it. The writer has not reported the
-group as durable, and the newest readable watermark covers at most the group before: recovery
-removes the torn tail.
+*Append.* The disk may contain none, some or all of the group's sectors. The writer has not reported
+the group as durable, and the newest readable watermark covers at most the previous group, so
+recovery removes the torn tail.
 
-*Roll.* The full segment is synced. Then the next one is created, with a header whose watermarks say
-exactly that; header and directory are synced before the first entry goes in. A crash in between
-leaves a last file without entries (perhaps without a readable header): recovery removes it. So a
-gap between files never comes from a crash. Last, still before the first entry, the full segment is
-marked as having a successor, and synced: a marked last file has lost one.
+*Roll.* The full segment is synced. The next segment is then created with a header whose watermarks
+record that, and the header and the directory are synced before the first entry is written. A crash
+in between leaves a last file with no entries, and possibly no readable header, which recovery
+removes. A crash therefore never causes a gap between files. Finally, still before the first entry,
+the full segment is marked as having a successor and synced. If the last file has this mark, a file
+has been lost.
 
-*Truncate* to position P, below the watermark:
+*Truncate* to a position P below the watermark:
 
-1. write a watermark lowered to P to the segment that contains P; fdatasync. Crash before it is
-   durable: old watermark, old entries, all intact. After: the watermark is lower than the truth,
-   the entries are still intact.
-2. remove later segments, the last one first: erase the mark of the segment before it, sync, remove
-   the file, sync the directory. So the files left have no gap, and the last one never says that
-   another is missing. Crash: some of the old suffix is left; it is whole.
-3. truncate the file to P; lower the other watermark slot too; fsync. Crash: the old suffix of this
-   file is there or is not.
-4. only then may new entries be written from P on. If the watermark still stood above P, a torn
-   write of these would look like damage of durable entries. If the old bytes were still there, a
-   crash could bring them back behind new ones.
+1. Lower the watermark to P in the segment that contains P, and fdatasync. A crash before this is
+   durable leaves the old watermark and the old entries intact. A crash afterwards leaves a
+   watermark that is too low, and the entries are still intact.
+2. Remove the later segments, starting with the last. For each, erase the successor mark of the
+   preceding segment, sync, remove the file, and sync the directory. The remaining files therefore
+   have no gap, and the last one never claims a missing successor. A crash leaves an intact part of
+   the old suffix.
+3. Truncate the file to P, lower the other watermark slot too, and fsync. After a crash, the old
+   suffix of this file may or may not be present.
+4. Only then may new entries be written from P on. If the watermark were still above P, a torn write
+   of the new entries would look like corruption of durable entries. If the old bytes were still
+   present, a crash could make them reappear after the new ones.
 
-In steps 1 to 3 recovery may return the old suffix, wholly or in part. That is right: the truncation
-has not been reported yet.
+After a crash in steps 1 to 3, recovery may return all or part of the old suffix. That is correct,
+because the truncation has not been reported yet.
 
-A failed write or sync leaves `broken` set and is never tried again: after a failed fsync the kernel
-may drop the pages and report success next time.
+A failed write or sync sets `broken` and is never retried, because after a failed fsync the kernel
+may drop the pages and report success the next time.
 """
 
 from __future__ import annotations
@@ -71,8 +74,9 @@ from dledger_py.storage.summaries import remove_summaries
 
 @define(eq=False)
 class Appender:
-    """Owns the active segment. Only the writer calls its methods. `end`, `durable` and `watermark`
-    are replaced whole, so other threads may read them.
+    """Appends to the active segment. Only the writer calls its methods.
+
+    `end`, `durable` and `watermark` are replaced atomically, so other threads may read them.
     """
 
     _files: FileSystem
@@ -80,33 +84,38 @@ class Appender:
     _identity: Identity
     _segment_size_bytes: int
     _file: File
-    end: End  # written
-    durable: End  # synced
-    watermark: Watermark  # the newest slot
+    end: End  # The end of the written entries.
+    durable: End  # The end of the synced entries.
+    watermark: Watermark  # The most recently written watermark.
     broken: bool = field(default=False, init=False)
     full_position: int = field(init=False)
-    """An entry that starts here or later belongs to the next segment. So the last entry of a
-    segment may overshoot its size."""
-    _file_shift: int = field(init=False)  # from a log position to the offset in the active segment
+    """The position at which the active segment is full. An entry that starts here or later goes
+    into the next segment, so the last entry of a segment may exceed the segment size.
+    """
+    # Add this to a log position to get the offset in the active segment.
+    _file_shift: int = field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._use_last_segment()
 
     def __enter__(self) -> None:
-        """Every change to the files happens inside `with appender`. **Raises** LogFailed."""
+        """Start a change to the files. Every change must happen inside `with appender`.
+
+        **Raises** LogFailed if an earlier change failed.
+        """
         if self.broken:
             raise LogFailed(f"{self._segments.directory}: an earlier write or sync failed")
 
     def __exit__(self, kind: type[BaseException] | None, *_details: object) -> None:
-        """Any exception leaves the files in an unknown state: never write again."""
+        """Forbid further writes after an exception, because the state of the files is unknown."""
         if kind is not None:
             self.broken = True
 
     def append(self, batches: Sequence[Batch]) -> list[tuple[End, End]]:
-        """Write batches in one piece (one per segment), and the watermark of what was synced
-        before.
+        """Write the batches with one write per segment, and record the previous sync's watermark.
 
-        Returns the ends of the log before and behind each segment that became full.
+        Return a pair for each segment that became full: the end of the log before that segment and
+        after it.
         """
         full: list[tuple[End, End]] = []
         parts: list[bytes | memoryview] = []
@@ -130,18 +139,18 @@ class Appender:
         return full
 
     def sync(self) -> None:
-        """All that was written is durable on return."""
+        """Make everything that has been written durable."""
         end = self.end
         self._file.fdatasync()
         self.durable = end
 
     def persist_watermark(self) -> None:
-        """Record all that is durable as durable; no-op if that is recorded already."""
+        """Write and sync a watermark for all durable entries, unless it is already up to date."""
         if self._advance_watermark():
             self._file.fdatasync()
 
     def truncate(self, end: End) -> None:
-        """The log ends at `end`, durably; see the module for each step."""
+        """Durably truncate the log to `end`. The module docstring describes the steps."""
         assert end.position <= self.end.position
         lowered = end if end.position < self.durable.position else self.durable
         self._enter_segment_of(end.position)
@@ -157,10 +166,10 @@ class Appender:
         self.durable = lowered
 
     def trim(self, before: End, configuration: tuple[int, bytes]) -> None:
-        """The log begins behind `before`, where a segment does, durably; see `retention` and
-        `start_configuration`.
+        """Durably remove all segments up to `before`, which must be a segment boundary.
 
-        Readers must not be sent to entries in the removed segments any more.
+        The caller must already have stopped directing readers to those segments. See `retention`
+        and `start_configuration`.
         """
         segments = self._segments
         index, payload = configuration
@@ -240,9 +249,10 @@ class Appender:
 def create_segment(
     files: FileSystem, directory: str, identity: Identity, before: End, watermark: Watermark
 ) -> File:
-    """A new segment that continues `before`, open for writing; durable, its name too.
+    """Create a segment that continues `before`, and return it open for writing.
 
-    Uses up the watermark numbers `watermark.seq` and `watermark.seq + 1`.
+    The file and its name are durable on return. The header uses the watermark numbers
+    `watermark.seq` and `watermark.seq + 1`.
     """
     file = files.create(f"{directory}/{segment_name(before.position)}")
     file.pwrite(encode_header_block(SegmentHeader(identity=identity, before=before), watermark), 0)
@@ -252,7 +262,7 @@ def create_segment(
 
 
 def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
-    """Set or erase the mark of a segment; durable on return."""
+    """Durably set or erase a segment's successor mark."""
     file = files.open(path, write=True)
     try:
         file.pwrite(mark, SUCCESSOR_OFFSET)
@@ -262,7 +272,7 @@ def mark_successor(files: FileSystem, path: str, mark: bytes) -> None:
 
 
 def _end_before(batch: Batch, entry: int) -> End:
-    """The end of the log just before the batch's entry number `entry`."""
+    """Return the end of the log just before the batch's entry number `entry`."""
     if not entry:
         return batch.before
     index, position, crc = peek_place(batch.data, batch.starts[entry])

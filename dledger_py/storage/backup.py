@@ -1,32 +1,32 @@
-"""Backups: a copy of the committed part of one member's log, to be kept elsewhere.
+"""Backups, which are copies of the committed part of one member's log.
 
-    manifest.json                         what it is, and the SHA-256 of all others (`manifest`)
+    manifest.json                         metadata and the SHA-256 of each file (`manifest`)
     00000000000000000000.log …            segments, up to the last entry of the backup
     snapshots/00000000000000000829.snapshot
-    configuration-00000000000000000000    where the log does not begin with its first entry
+    configuration-00000000000000000000    only if the log was trimmed
 
-The files look like those of a data directory, and `inspection.dump` reads them. But no member
-starts on them: there is no hard state. A member that came back to an older log under its own name
-would have forgotten what it acknowledged; `restore` founds a new group.
+The files look like those of a data directory, and `inspection.dump` can read them. A member cannot
+start from them, because there is no hard state. A member that returned to an older log under its
+own name would have forgotten entries that it acknowledged, so `restore` creates a new broker group
+instead.
 
 Invariants:
+1. *The member may be running.* Its lock is not needed and its files are not changed. The hard state
+   and the newest snapshot are read first, and show how far the log is committed. Entries up to that
+   point never change, and later entries are not copied.
+2. *A backup contains everything that was on this disk when the backup started*, provided that the
+   member learns in time that those entries are committed. `keep_waiting` decides how long to wait.
+3. *Concurrent trimming is safe.* If retention removes the oldest files during the copy, the copy
+   starts again.
+4. *The manifest is renamed into place last*, after everything else is durable. Until then the
+   directory contains an unfinished manifest and is not a backup.
 
-1. *The member may run.* Its lock is not needed and its files are not changed. The hard state and
-   the newest snapshot say how far the log is committed. They are read first, and entries up to
-   there are never changed again. Entries behind that are not read.
-2. *A backup has what was on this disk when it began*, if the member learns soon enough that it is
-   committed: `keep_waiting` says how long that may take.
-3. *What is trimmed meanwhile is no loss*: retention removes the oldest files, and then the copy
-   starts anew.
-4. *The manifest gets its name last*, when all else is durable. Until then the directory holds an
-   unfinished one, and is no backup.
+If the member is stopped, the whole log can be copied, including entries that are not known to be
+committed. This is meant for the last surviving directory of a broker group.
 
-From a stopped member the whole log can be copied, with what is not known to be committed: for the
-last directory of a group that is lost otherwise.
+All functions in this module block.
 
-Blocking.
-
-See also: restoring (`restore`).
+See also: `restore` turns a backup into a data directory.
 """
 
 from __future__ import annotations
@@ -94,22 +94,26 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 ATTEMPTS: Final = 5
-"""How often a copy starts anew because files were trimmed. Each takes longer than trimming the
-oldest file does, which happens once for each new one.
+"""The number of attempts to make when files are trimmed during the copy. A running member trims one
+old file for each new file that it creates.
 """
 
 
 class NotBackedUp(Exception):
-    """Nothing was copied, or what was copied is no backup. Kind: refused."""
+    """Refused: nothing was copied, or the copy is not a valid backup."""
 
 
 class NotEmpty(Exception):
-    """A directory that is to be filled has something in it. Kind: refused; nothing was changed."""
+    """Refused: the target directory is not empty. Nothing was changed."""
 
 
 @frozen(kw_only=True)
 class BackedUp:
-    """What was copied. `left_out`: entries behind it that are not known to be committed."""
+    """The result of a backup.
+
+    `left_out` is the number of entries that were omitted because they are not known to be
+    committed.
+    """
 
     manifest: Manifest
     left_out: int
@@ -117,9 +121,7 @@ class BackedUp:
 
 @frozen(kw_only=True)
 class Checked:
-    """The result of checking a backup: `damage` says what is not as it was written, one line
-    each.
-    """
+    """The result of verifying a backup. `damage` has one line for each missing or changed file."""
 
     manifest: Manifest
     damage: tuple[str, ...]
@@ -139,33 +141,35 @@ def back_up(
 ) -> BackedUp:
     """Copy a member's committed log to a new or empty directory.
 
-    `members_of` reads the payload of a CONFIG entry. `keep_waiting` waits a moment and says whether
-    to go on, while a running member does not know yet that all it has is committed. With `whole`
-    the member must not run, and all intact entries are copied.
+    `members_of` extracts the members from the payload of a CONFIG entry. `keep_waiting` is called
+    while a running member has entries that it does not yet know to be committed. It should pause
+    briefly and return whether to keep waiting. If `whole` is true, the member must be stopped, and
+    all intact entries are copied.
 
-    **Durability**: on disk on return. **Raises** NoLog; NotEmpty; NotBackedUp; Corrupt if the log
-    is damaged; OSError.
+    **Durability**: the backup is on disk on return. **Raises** NoLog if the source has no log,
+    NotEmpty if the target is not empty, NotBackedUp if no valid backup can be made, Corrupt if the
+    log is damaged, and OSError if I/O fails.
     """
     try:
         names = files.list(directory)
     except (FileNotFoundError, NotADirectoryError) as error:
         raise NoLog(f"{directory}: no such directory") from error
     if HARD_STATE_NAME not in names:
-        raise NoLog(f"{directory}: no log in it (no {HARD_STATE_NAME})")
+        raise NoLog(f"{directory}: the directory contains no log ({HARD_STATE_NAME} is missing)")
     check_empty(files, to)
-    with ExitStack() as after:
+    with ExitStack() as cleanup:
         running = False
         if LOCK_NAME in names:
             try:
-                after.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
+                cleanup.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
             except DirectoryInUse:
                 running = True
         if running and whole:
             raise NotBackedUp(
-                f"{directory}: a running member has it open, and may still take back what is not"
-                " committed: stop it for a copy of the whole log"
+                f"{directory}: a running member has the directory open and may still truncate "
+                "uncommitted entries; stop the member to copy the whole log"
             )
-        backing_up = _BackingUp(
+        job = _BackupJob(
             files=files,
             directory=directory,
             to=to,
@@ -175,25 +179,29 @@ def back_up(
             on_file=on_file,
             progress=progress,
         )
-        return backing_up.run(keep_waiting, whole=whole)
+        return job.run(keep_waiting, whole=whole)
 
 
 def check_empty(files: FileSystem, directory: str) -> None:
-    """**Raises** NotEmpty if there is something in this directory."""
+    """Raise NotEmpty unless the directory is empty or does not exist."""
     try:
         names = files.list(directory)
     except FileNotFoundError:
         return
     except NotADirectoryError as error:
-        raise NotEmpty(f"{directory}: it is no directory") from error
+        raise NotEmpty(f"{directory}: it is not a directory") from error
     if UNFINISHED_NAME in names:
-        raise NotEmpty(f"{directory}: it holds a backup that was not finished; remove it")
+        raise NotEmpty(f"{directory}: it contains an unfinished backup; remove it first")
     if names:
-        raise NotEmpty(f"{directory}: it is not empty ({names[0]})")
+        raise NotEmpty(f"{directory}: it is not empty (it contains {names[0]})")
 
 
 def read_manifest(files: FileSystem, backup: str) -> Manifest:
-    """**Raises** BadBackup; NoLog if there is no such directory; OSError."""
+    """Read the manifest of a backup.
+
+    **Raises** BadBackup if the manifest is missing or invalid, NoLog if the directory does not
+    exist, and OSError if I/O fails.
+    """
     try:
         names = files.list(backup)
     except (FileNotFoundError, NotADirectoryError) as error:
@@ -201,7 +209,7 @@ def read_manifest(files: FileSystem, backup: str) -> Manifest:
     if MANIFEST_NAME not in names:
         if UNFINISHED_NAME in names:
             raise BadBackup(f"{backup}: the backup was not finished; take another one")
-        raise BadBackup(f"{backup}: no backup in it (no {MANIFEST_NAME})")
+        raise BadBackup(f"{backup}: the directory contains no backup ({MANIFEST_NAME} is missing)")
     path = f"{backup}/{MANIFEST_NAME}"
     file = files.open(path)
     try:
@@ -211,7 +219,7 @@ def read_manifest(files: FileSystem, backup: str) -> Manifest:
 
 
 def is_backup(files: FileSystem, directory: str) -> bool:
-    """Whether this directory holds a backup, finished or not."""
+    """Check whether the directory contains a backup, finished or not."""
     try:
         names = files.list(directory)
     except OSError:
@@ -225,18 +233,18 @@ def check_backup(
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
 ) -> Checked:
-    """Read all of a backup and compare it with its manifest.
+    """Read a whole backup and compare it with its manifest.
 
-    **Raises** BadBackup if there is no manifest to compare it with; NoLog; OSError.
+    **Raises** the same errors as `read_manifest`.
     """
     manifest = read_manifest(files, backup)
     damage = []
     progress.begin("verifying", manifest.size_bytes)
-    for each in manifest.files:
-        reason = _difference(files, f"{backup}/{each.name}", each, progress)
+    for expected in manifest.files:
+        reason = _difference(files, f"{backup}/{expected.name}", expected, progress)
         if reason is not None:
-            damage.append(f"{backup}/{each.name}: {reason}")
-        on_file(each)
+            damage.append(f"{backup}/{expected.name}: {reason}")
+        on_file(expected)
     return Checked(manifest=manifest, damage=tuple(damage))
 
 
@@ -254,19 +262,19 @@ def _difference(
             size += len(piece)
             progress.advance(len(piece))
     except OSError as error:
-        return f"the disk cannot read it: {error}"
+        return f"reading from the disk failed: {error}"
     finally:
         file.close()
     if size != expected.size_bytes:
-        return f"it has {size} bytes, {expected.size_bytes} were written"
+        return f"it has {size} bytes, but {expected.size_bytes} were written"
     if digest.hexdigest() != expected.sha256:
-        return "its content is not what was written"
+        return "its content does not match the checksum in the manifest"
     return None
 
 
 @define(eq=False)
 class _Target:
-    """A file of the backup, written from front to back."""
+    """A backup file that is being written sequentially."""
 
     name: str
     _file: File
@@ -279,15 +287,15 @@ class _Target:
         self._size += len(piece)
 
     def finish(self) -> BackupFile:
-        """Durable on return; the name is not."""
+        """Sync and close the file. The caller must sync the directory."""
         self._file.fsync()
         self._file.close()
         return BackupFile(name=self.name, size_bytes=self._size, sha256=self._digest.hexdigest())
 
 
 @define(eq=False, kw_only=True)
-class _BackingUp:
-    """One run of `back_up`."""
+class _BackupJob:
+    """The state of one call to `back_up`."""
 
     _files: FileSystem
     _directory: str
@@ -313,20 +321,22 @@ class _BackingUp:
         self._finish(manifest)
         return BackedUp(manifest=manifest, left_out=max(0, written - manifest.end.index))
 
-    def _retry_if_trimmed(self, look: Callable[[], T]) -> T:
-        """Call `look` again if the running member has trimmed a file that was just listed."""
+    def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
+        """Call `operation`, and retry if the running member trims a file that was just listed."""
         for _attempt in range(ATTEMPTS):
             try:
-                return look()
+                return operation()
             except FileNotFoundError:
                 if not self._running:
                     raise
-        raise NotBackedUp(f"{self._directory}: its files went sooner than they could be copied")
+        raise NotBackedUp(
+            f"{self._directory}: log files were trimmed faster than they could be copied"
+        )
 
-    # -- how far
+    # -- finding the last entry to copy
 
     def _last_written(self) -> int:
-        """The last intact entry there is at this moment."""
+        """Return the index of the last intact entry that is currently on disk."""
         found = self._segments()
         file = self._files.open(found[-1].path)
         end = found[-1].header.before
@@ -348,20 +358,20 @@ class _BackingUp:
             except Corrupt:
                 if not self._running:
                     raise
-                # Read in the middle of a save, perhaps.
+                # The read may have overlapped with a save.
         return read_hard_state(self._files, self._directory)
 
     def _newest_snapshot(self, limit: int | None) -> int:
-        """The index of the newest finished one, or of the newest up to a limit; 0: none."""
-        folder = f"{self._directory}/{SNAPSHOTS_NAME}"
+        """Return the index of the newest finished snapshot up to `limit`, or 0 if there is none."""
+        snapshots = f"{self._directory}/{SNAPSHOTS_NAME}"
         try:
-            names = self._files.list(folder)
+            names = self._files.list(snapshots)
         except FileNotFoundError:
             return 0
         for index in sorted(filter(None, map(snapshot_index, names)), reverse=True):
             if limit is not None and index > limit:
                 continue
-            path = f"{folder}/{snapshot_name(index)}"
+            path = f"{snapshots}/{snapshot_name(index)}"
             file = self._files.open(path)
             try:
                 if decode_header(read_at(file, HEADER_BLOCK_BYTES, 0), path) is not None:
@@ -374,20 +384,25 @@ class _BackingUp:
         names = self._files.list(self._directory)
         found = find_segments(self._files, self._directory, names)
         if self._running and found and isinstance(found[-1], Corrupt):
-            del found[-1]  # it is being created: there is no entry in it
+            del found[-1]  # The segment is still being created and has no entries.
         good = []
         for segment in found:
             if isinstance(segment, Corrupt):
                 raise segment
             good.append(segment)
         if not good:
-            raise NoLog(f"{self._directory}: no log in it (no {segment_name(0)})")
+            raise NoLog(
+                f"{self._directory}: the directory contains no log ({segment_name(0)} is missing)"
+            )
         return good
 
     # -- copying
 
     def _copy(self, limit: int, committed: int) -> Manifest:
-        """**Raises** FileNotFoundError if files went meanwhile."""
+        """Copy the log up to `limit`.
+
+        **Raises** FileNotFoundError if a file is trimmed meanwhile.
+        """
         self._drop_copied()
         record = self._hard_record()
         snapshot = self._newest_snapshot(limit)
@@ -407,8 +422,8 @@ class _BackingUp:
         if start.index:
             if not snapshot:
                 raise NotBackedUp(
-                    f"{self._directory}: the log begins behind entry {start.index}, and there is"
-                    " no snapshot of what came before"
+                    f"{self._directory}: the log starts after entry {start.index}, and there is "
+                    "no snapshot that covers the earlier entries"
                 )
             self._copy_start_configuration()
         return Manifest(
@@ -454,7 +469,7 @@ class _BackingUp:
         try:
             block = read_at(file, HEADER_BLOCK_BYTES, 0)
             header = decode_header(block, file.path)
-            assert header is not None, "it was finished a moment ago"
+            assert header is not None, "a finished snapshot has a header"
             target = self._create(name)
             target.write(block)
             self._progress.begin("copying the snapshot", header.body_bytes)
@@ -468,7 +483,11 @@ class _BackingUp:
         finally:
             file.close()
         if (at, crc) != (header.body_bytes, header.body_crc):
-            raise Corrupt(file.path, HEADER_BLOCK_BYTES, "length or crc of the body does not match")
+            raise Corrupt(
+                file.path,
+                HEADER_BLOCK_BYTES,
+                "the length or CRC of the snapshot body does not match its header",
+            )
         self._done(target)
 
     def _copy_start_configuration(self) -> None:
@@ -479,7 +498,7 @@ class _BackingUp:
         if self._configuration is None:
             self._configuration = payload
 
-    # -- the directory of the backup
+    # -- the backup directory
 
     def _begin(self) -> None:
         self._files.make_directory(self._to)
@@ -496,10 +515,10 @@ class _BackingUp:
         self._on_file(file)
 
     def _drop_copied(self) -> None:
-        for folder in (self._to, f"{self._to}/{SNAPSHOTS_NAME}"):
-            for name in self._files.list(folder):
+        for directory in (self._to, f"{self._to}/{SNAPSHOTS_NAME}"):
+            for name in self._files.list(directory):
                 if name not in (UNFINISHED_NAME, SNAPSHOTS_NAME) and "/" not in name:
-                    self._files.remove(f"{folder}/{name}")
+                    self._files.remove(f"{directory}/{name}")
         self._copied.clear()
         self._configuration = None
 
@@ -518,7 +537,7 @@ class _BackingUp:
 
 
 def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
-    """The header as of a segment without entries, so that it is the same at any time."""
+    """Return the header block of an empty segment, so that the result never varies over time."""
     before = header.before
     watermark = Watermark(0, before.position, before.index, before.term)
     block = bytearray(encode_header_block(header, watermark))
@@ -530,7 +549,7 @@ def _header_block(header: SegmentHeader, *, starts_log: bool) -> bytes:
 
 
 def _up_to(limit: int, walked: Walk, view: memoryview, before: End) -> tuple[int, End]:
-    """How many of the walked bytes belong to entries up to `limit`, and the end behind these."""
+    """Return the size of the walked entries up to index `limit`, and the log's end after them."""
     if walked.end.index <= limit:
         return walked.at, walked.end
     index, term, _kind, start, stop = walked.entries[limit - before.index - 1]

@@ -1,7 +1,7 @@
-"""A batch: entries in their final bytes, with their place in the log. Pure.
+"""Batches of encoded entries, together with their position in the log. This module does no I/O.
 
-The same `data` goes to the disk and to the peers, so entries are encoded once. A `Log` makes
-batches, because a batch continues the end of one log.
+The same `data` is written to disk and sent to the peers, so entries are encoded only once. Batches
+are created by a `Log`, because each batch continues the end of a specific log.
 """
 
 from __future__ import annotations
@@ -25,19 +25,20 @@ from dledger_py.storage.formats import (
 
 
 class BadBatch(ValueError):
-    """Raw entries do not continue this log, or are damaged. Kind: refused; nothing happened.
+    """Refused: raw entries are corrupt or do not continue this log. Nothing was changed.
 
-    The bytes came from a peer: drop the message (or the connection) and go on.
+    The bytes came from a peer, so the caller should drop the message or the connection and
+    continue.
     """
 
     def __init__(self, bad: Bad) -> None:
         self.bad = bad
-        super().__init__(f"raw entries, byte {bad.at}: {bad.reason}")
+        super().__init__(f"invalid raw entries at byte {bad.at}: {bad.reason}")
 
 
 @frozen(kw_only=True)
 class StoredEntry:
-    """One entry and its bytes. `raw` includes the header; both views share one buffer."""
+    """One entry and its bytes. `raw` includes the header, and shares its buffer with `payload`."""
 
     index: int
     term: int
@@ -51,30 +52,31 @@ class StoredEntry:
 
     @property
     def payload_position(self) -> int:
-        """The log position of the payload's byte 0."""
+        """The log position of the first byte of the payload."""
         return self.position + ENTRY_HEADER_BYTES
 
 
 @frozen(kw_only=True, eq=False)
 class Run:
-    """Consecutive entries of the log in one buffer, verified."""
+    """Consecutive, verified log entries in one buffer."""
 
     data: bytearray
     position: int
     """The log position of data[0]."""
     entries: Sequence[WalkedEntry]
-    """Each is data[start:stop]. The first need not begin the buffer, nor the last end it."""
+    """The entries, each at data[start:stop]. The buffer may have other bytes before and after them.
+    """
 
 
 class Batch(Struct, frozen=True, kw_only=True, eq=False):
-    """Consecutive entries as they lie in the log, from `before.position` up to `end.position`."""
+    """Consecutive entries in their on-disk form, from `before.position` to `end.position`."""
 
     before: End
     end: End
     data: bytes
-    starts: tuple[int, ...]  # where each entry begins in `data`
-    terms: tuple[tuple[int, int], ...]  # (first index, term) of each run of equal terms
-    configurations: tuple[tuple[int, bytes], ...]  # index and payload of the CONFIG entries
+    starts: tuple[int, ...]  # The offset of each entry in `data`.
+    terms: tuple[tuple[int, int], ...]  # The (first index, term) of each run of equal terms.
+    configurations: tuple[tuple[int, bytes], ...]  # The (index, payload) of each CONFIG entry.
 
     @property
     def first_index(self) -> int:
@@ -93,24 +95,24 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
         return self.end.position
 
     def position_of(self, index: int) -> int:
-        """The log position of the header of entry `index`."""
+        """Return the log position of the header of entry `index`."""
         return self.before.position + self.starts[index - self.before.index - 1]
 
     def payload_position_of(self, index: int) -> int:
-        """The log position of the payload's byte 0 of entry `index`."""
+        """Return the log position of the first payload byte of entry `index`."""
         return self.position_of(index) + ENTRY_HEADER_BYTES
 
     def raw(self, first_index: int, last_index: int) -> memoryview:
-        """The bytes of entries first_index..last_index, without a copy."""
+        """Return the bytes of the entries from `first_index` to `last_index`, without copying."""
         first = first_index - self.before.index - 1
         stop = last_index - self.before.index
         assert 0 <= first < stop <= len(self.starts)
-        to = self.starts[stop] if stop < len(self.starts) else len(self.data)
-        return memoryview(self.data)[self.starts[first] : to]
+        end_offset = self.starts[stop] if stop < len(self.starts) else len(self.data)
+        return memoryview(self.data)[self.starts[first] : end_offset]
 
 
 def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
-    """Give entries their bytes after `before`: one pass of CRC, one join."""
+    """Encode entries to follow `before`, with one CRC pass and one join."""
     end = before
     parts: list[bytes | memoryview] = []
     for entry in entries:
@@ -121,21 +123,23 @@ def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
 
 
 def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
-    """Accept the bytes of another member's log that continue `end`.
+    """Build a batch from raw entries of another member's log, which must continue `end`.
 
-    Copies only what is not `bytes` already. **Raises** BadBatch.
+    `raw` is copied only if it is not a `bytes` object.
+
+    **Raises** BadBatch if the entries are corrupt or do not continue `end`.
     """
     data = bytes(raw)
     walked = walk(data, end)
     if walked.bad is not None:
         raise BadBatch(walked.bad)
     if not walked.entries:
-        raise BadBatch(Bad(at=0, reason="no entry at all"))
+        raise BadBatch(Bad(at=0, reason="the data contains no entries"))
     return of_verified(end, stored_entries(memoryview(data), walked.entries, end.position), data)
 
 
 def of_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch:
-    """The batch of entries whose bytes are known to be intact and chained among themselves.
+    """Build a batch from entries that are already known to be intact and correctly chained.
 
     **Raises** BadBatch if they do not continue `before`.
     """
@@ -171,7 +175,7 @@ def of_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch
 def stored_entries(
     view: memoryview, entries: Sequence[WalkedEntry], position: int
 ) -> tuple[StoredEntry, ...]:
-    """Views of walked entries; `position` is that of view[0]."""
+    """Return views of the walked entries. `position` is the log position of view[0]."""
     return tuple(
         StoredEntry(
             index=index, term=term, kind=kind, position=position + start, raw=view[start:stop]

@@ -1,4 +1,4 @@
-"""The id of a data directory: a number chosen at random when the directory is made.
+"""The id of a data directory, a random number that is chosen when the directory is created.
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGBTH"
@@ -7,15 +7,16 @@
     12      8     the number, never 0
     20      4     CRC-32C of bytes 0-19
 
-The same again at byte 512, in a sector of its own; the file is `birth`. A member whose directory
-was emptied comes back under its name, but has lost its votes and acknowledgements: its directory id
-differs from the one that the group knows. The file is made before the hard state, and replaced only
-where an operator separates a member from its group (`ledger.founding`).
+The file is named `birth`, and has a second copy of the record at byte 512, in a separate sector. A
+member whose directory was emptied returns under the same name but has lost its votes and
+acknowledgements. The broker group detects this because the directory id has changed. The file is
+created before the hard state, and is replaced only when an operator separates a member from its
+group (`ledger.founding`).
 
-Data directories of old versions have no id. Such a directory gets one when it is opened, with the
-flag, since it may hold votes.
+Data directories from old versions have no id. They are given one when they are opened, with the
+flag set, because they may already contain votes.
 
-See also: who keeps directory ids, and what follows from a wrong one (`ledger.members`).
+See also: `ledger.members` stores directory ids and handles mismatches.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from dledger_py.storage.formats import ADVICE_UPGRADE, SECTOR_BYTES, Corrupt
 
 DIRECTORY_ID_NAME: Final = "birth"
 _NEW_NAME: Final = "birth.new"
-DIRECTORY_ID_BITS: Final = 62  # chance gives two folders one number in a billion billion
+DIRECTORY_ID_BITS: Final = 62  # The chance of a collision is below one in a billion billion.
 _MAGIC: Final = b"DLEDGBTH"
 _VERSION: Final = 1
 _FLAG_OLDER: Final = 1
@@ -42,14 +43,14 @@ assert _RECORD.size == 24
 
 @frozen
 class DirectoryId:
-    """A directory's number. `older`: the directory was there before it."""
+    """A directory's id. `older` is true if the directory existed before it was given the id."""
 
     number: int
     older: bool
 
 
 def create_directory_id(files: FileSystem, directory: str, directory_id: DirectoryId) -> None:
-    """Durable on return, its name too; one that a crash left half-made is replaced."""
+    """Durably create the id file, replacing a partial file that a crash left behind."""
     path = f"{directory}/{DIRECTORY_ID_NAME}"
     if DIRECTORY_ID_NAME in files.list(directory):
         files.remove(path)
@@ -58,8 +59,9 @@ def create_directory_id(files: FileSystem, directory: str, directory_id: Directo
 
 
 def replace_directory_id(files: FileSystem, directory: str, directory_id: DirectoryId) -> None:
-    """Give the directory a new id: members that knew it take it for an unknown peer from then on.
-    As one change, durable on return.
+    """Atomically and durably give the directory a new id.
+
+    Members that knew the old id treat this member as an unknown peer from then on.
     """
     new = f"{directory}/{_NEW_NAME}"
     if _NEW_NAME in files.list(directory):
@@ -70,13 +72,16 @@ def replace_directory_id(files: FileSystem, directory: str, directory_id: Direct
 
 
 def read_directory_id(files: FileSystem, directory: str) -> DirectoryId:
-    """**Raises** Corrupt, FileNotFoundError."""
+    """Read the id.
+
+    **Raises** FileNotFoundError if there is none, and Corrupt if it is unreadable.
+    """
     path = f"{directory}/{DIRECTORY_ID_NAME}"
     file = files.open(path)
     try:
         content = file.pread(_COPIES[-1] + _RECORD.size, 0)
     except OSError as error:
-        raise Corrupt(path, 0, f"the disk cannot read it: {error}") from error
+        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
     finally:
         file.close()
     return decode_directory_id(content, path)
@@ -93,7 +98,7 @@ def _write(files: FileSystem, path: str, directory_id: DirectoryId) -> None:
 
 
 def encode_directory_id(directory_id: DirectoryId) -> bytes:
-    """One copy."""
+    """Encode one copy of the record."""
     packed = _RECORD.pack(
         _MAGIC, _VERSION, directory_id.older * _FLAG_OLDER, directory_id.number, 0
     )
@@ -101,7 +106,10 @@ def encode_directory_id(directory_id: DirectoryId) -> bytes:
 
 
 def decode_directory_id(content: bytes, file: str) -> DirectoryId:
-    """**Raises** Corrupt."""
+    """Decode the first intact copy.
+
+    **Raises** Corrupt if there is none or its version is unknown.
+    """
     for at in _COPIES:
         copy = content[at : at + _RECORD.size]
         if len(copy) < _RECORD.size:
@@ -110,7 +118,10 @@ def decode_directory_id(content: bytes, file: str) -> DirectoryId:
         if magic != _MAGIC or crc32c(copy[:-4]) != crc:
             continue
         if version != _VERSION or flags & ~_FLAG_OLDER:
-            reason = f"directory id version {version}, flags {flags}: only version {_VERSION} known"
+            reason = (
+                f"unsupported directory id version {version} with flags {flags} (expected "
+                f"version {_VERSION})"
+            )
             raise Corrupt(file, at + 8, reason, ADVICE_UPGRADE)
         return DirectoryId(number, bool(flags & _FLAG_OLDER))
     raise Corrupt(file, 0, "no copy of the directory id is readable")

@@ -1,15 +1,16 @@
-"""A fault-injecting disk in memory: the other `FileSystem`.
+"""An in-memory `FileSystem` that injects faults.
 
-What it models: writes reach the disk in 512-byte sectors, in any order, and surely only by a sync.
-At a power cut every unsynced sector is kept or lost, and at most one per file is torn (a disk is at
-one place when the power goes); names in directories likewise. A failed sync *drops* what it should
-have written, keeps showing it to readers, and the next sync reports success (as Linux does). The
-seed decides everything.
+Writes reach the simulated disk in 512-byte sectors, in any order, and only a sync guarantees that
+they arrive. In a power cut, each unsynced sector is either kept or lost, and at most one sector per
+file is torn, because a disk writes one place at a time. Unsynced directory changes are also kept or
+lost. As on Linux, a failed sync *drops* the data that it should have written, readers still see
+that data, and the next sync reports success. The seed determines every outcome.
 
-`crash()` is a power cut, `kill()` the death of the process: the page cache survives it.
-`stop_after` arms a power cut in the middle of an operation; `fail` arms an error.
+`crash()` simulates a power cut, and `kill()` the death of the process, which the page cache
+survives. `stop_after` arms a power cut in the middle of an operation, and `fail` arms an error.
 
-It is part of the package, not of the tests, because the simulation in chaos/ runs on it too.
+This module is in the package rather than in the tests, because the simulation in chaos/ also uses
+it.
 """
 
 from __future__ import annotations
@@ -25,32 +26,33 @@ from dledger_py.storage.files import DirectoryInUse
 from dledger_py.storage.formats import SECTOR_BYTES
 
 FREE_BYTES = 1 << 40
-"""Free space of a disk without `capacity_bytes`."""
+"""The free space reported by a disk that has no `capacity_bytes`."""
 
 
 class PowerCut(BaseException):
-    """The armed power cut. A BaseException, so that only the test handles it."""
+    """A simulated power cut. It is a BaseException so that only the test catches it."""
 
 
 @define(eq=False)
 class _Inode:
-    seen: bytearray = field(factory=bytearray)  # the page cache: what readers see
-    disk: bytearray = field(factory=bytearray)  # what survives any crash
-    # unsynced, in order: (offset, bytes) of a write, or (size, None) of a truncation
+    seen: bytearray = field(factory=bytearray)  # The page cache, which readers see.
+    disk: bytearray = field(factory=bytearray)  # The content that survives any crash.
+    # The unsynced changes in order: (offset, bytes) for a write, (size, None) for a truncation.
     unsynced: list[tuple[int, bytes | None]] = field(factory=list)
 
 
 @define(eq=False)
 class FaultyFiles:
-    """A disk in memory; see the module."""
+    """An in-memory disk with the fault model that the module docstring describes."""
 
     seed: int | str = 0
     capacity_bytes: int | None = None
-    cold: bool = False  # nowait reads find nothing in the page cache
+    cold: bool = False  # If true, nowait reads miss the page cache.
     trace: list[str] = field(factory=list)
     _names: dict[str, _Inode] = field(factory=dict)
     _disk_names: dict[str, _Inode] = field(factory=dict)
-    _renamed: dict[str, str] = field(factory=dict)  # to -> from, until a sync makes it durable
+    # The old name for each new name, until the rename is synced.
+    _renamed: dict[str, str] = field(factory=dict)
     _directories: set[str] = field(factory=set)
     _locks: dict[str, FaultyLock] = field(factory=dict)
     _faults: dict[str, dict[int, int]] = field(factory=dict)
@@ -66,7 +68,7 @@ class FaultyFiles:
     # -- faults
 
     def crash(self) -> None:
-        """The power is cut: unsynced writes and names are kept, lost or torn, at random."""
+        """Simulate a power cut, which randomly keeps, loses or tears unsynced changes."""
         self._names = self._names_after_crash()
         for inode in {id(inode): inode for inode in self._names.values()}.values():
             self._crash_content(inode)
@@ -74,27 +76,30 @@ class FaultyFiles:
         self.kill()
 
     def kill(self) -> None:
-        """The process dies: its files close and its locks go, the page cache stays."""
+        """Simulate the death of the process.
+
+        Files and locks are released; the page cache is kept.
+        """
         self._life += 1
         self._locks.clear()
         self._stop_after = None
 
     def stop_after(self, changes: int) -> None:
-        """Raise PowerCut at the change (write, sync, name) after so many more."""
+        """Allow this many more changes (writes, syncs or name changes), then raise PowerCut."""
         self._stop_after = self._changes + changes
 
     @property
     def stopped(self) -> bool:
-        """Whether the armed power cut has come; nothing works until `crash`."""
+        """Whether the armed power cut has happened. All operations then fail until `crash`."""
         return self._stop_after is not None and self._changes > self._stop_after
 
     @property
     def changes(self) -> int:
-        """Changes (writes, truncations, syncs, names) made so far."""
+        """The number of changes (writes, truncations, syncs and name changes) made so far."""
         return self._changes
 
     def fail(self, operation: str, code: int, *, after: int = 0) -> None:
-        """The (after + 1)th next `operation` (pwrite, fdatasync, pread, …) raises this errno."""
+        """Make `operation` (e.g. pwrite) fail with this errno after `after` more calls succeed."""
         at = self._counts.get(operation, 0) + after + 1
         self._faults.setdefault(operation, {})[at] = code
 
@@ -106,7 +111,7 @@ class FaultyFiles:
 
     @property
     def stop_is_armed(self) -> bool:
-        """Whether a power cut is to come in the middle of some change."""
+        """Whether a power cut is armed."""
         return self._stop_after is not None
 
     @property
@@ -124,9 +129,9 @@ class FaultyFiles:
         return bytes(self._names[path].seen)
 
     def survives(self, directory: str, piece: bytes) -> bool:
-        """Whether a file in this directory has these bytes after any power cut."""
+        """Check whether a file in the directory would contain these bytes after any power cut."""
         names = sorted(_in_directory(self._disk_names, directory), reverse=True)
-        # It was mostly written last, so the search begins at the end.
+        # The bytes were usually written last, so the search starts at the end.
         return any(self._disk_names[f"{directory}/{name}"].disk.rfind(piece) >= 0 for name in names)
 
     def put(self, path: str, content: bytes) -> None:
@@ -135,17 +140,17 @@ class FaultyFiles:
         self._names[path] = self._disk_names[path] = inode
 
     def forget(self, path: str) -> None:
-        """A file is gone, durably."""
+        """Remove a file durably."""
         self._names.pop(path, None)
         self._disk_names.pop(path, None)
 
     def empty(self, directory: str) -> None:
-        """Everything below it is gone, durably."""
+        """Durably remove everything under the directory."""
         for path in [path for path in self._names | self._disk_names if _is_below(path, directory)]:
             self.forget(path)
 
     def copy(self, seed: int | str) -> FaultyFiles:
-        """The same disk after a clean stop, with another seed."""
+        """Return a copy of the disk as it would be after a clean shutdown, with another seed."""
         other = FaultyFiles(seed=seed)
         other._directories = set(self._directories)
         for path, inode in self._names.items():
@@ -208,10 +213,10 @@ class FaultyFiles:
         self._locks[path] = FaultyLock(lambda: self._locks.pop(path, None))
         return self._locks[path]
 
-    # -- within
+    # -- internals
 
     def _operation(self, operation: str, path: str) -> None:
-        """Count it, and fail it if that is armed."""
+        """Count the operation, and fail it if a fault is armed for it."""
         if self.stopped:
             raise PowerCut
         count = self._counts[operation] = self._counts.get(operation, 0) + 1
@@ -231,7 +236,7 @@ class FaultyFiles:
             now, before = self._names.get(path), self._disk_names.get(path)
             if path not in kept:
                 kept[path] = now is before or self._random.random() < 0.5
-            if path in self._renamed:  # both its names change, or none
+            if path in self._renamed:  # Either both names change or neither does.
                 kept.setdefault(self._renamed[path], kept[path])
             inode = now if kept[path] else before
             if inode is not None:
@@ -243,7 +248,7 @@ class FaultyFiles:
         return path not in self._renamed, path
 
     def _crash_content(self, inode: _Inode) -> None:
-        keep = self._random.choice((0.0, 0.5, 0.9, 1.0))  # of the sectors; all, none, or some
+        keep = self._random.choice((0.0, 0.5, 0.9, 1.0))  # The share of sectors that survive.
         torn = self._random.random() < 0.3
         for offset, content in inode.unsynced:
             if content is None:
@@ -259,7 +264,7 @@ class FaultyFiles:
                     piece = piece[: self._random.randrange(len(piece) + 1)]
                 _store(inode.disk, start, piece)
             if self._random.random() < keep and len(inode.disk) < offset + len(content):
-                _resize(inode.disk, offset + len(content))  # the size without the bytes
+                _resize(inode.disk, offset + len(content))  # The size survives without the data.
         inode.unsynced.clear()
         inode.seen = bytearray(inode.disk)
 
@@ -276,7 +281,7 @@ class FaultyLock:
 
 @define(eq=False)
 class FaultyFile:
-    """An open file; dead once the process or the machine is."""
+    """An open file, which becomes unusable when the simulated process or machine dies."""
 
     _files: FaultyFiles
     path: str
@@ -335,12 +340,12 @@ class FaultyFile:
         try:
             self._check(operation, change=True)
         except OSError:
-            # The kernel marks the pages clean although they never arrived: readers still see
-            # them, the next sync says all is well, and a crash shows the truth.
+            # The kernel marks the pages as clean although they never reached the disk. Readers
+            # still see them and the next sync succeeds, so only a crash reveals the loss.
             self._inode.unsynced.clear()
             raise
-        # Only what is still to be written goes down; what a failed sync dropped stays lost.
-        written = self._inode.unsynced.copy()  # another thread may write meanwhile
+        # Only pending writes reach the disk. Data that a failed sync dropped stays lost.
+        written = self._inode.unsynced.copy()  # Another thread may write concurrently.
         for offset, content in written:
             if content is None:
                 _resize(self._inode.disk, offset)
@@ -359,7 +364,7 @@ class FaultyFile:
 
 
 def _sectors(offset: int, size: int) -> Iterable[tuple[int, int]]:
-    """The pieces of a write that each lie within one sector."""
+    """Split a write into (start, stop) ranges that each lie within one sector."""
     at, stop = offset, offset + size
     while at < stop:
         following = min(stop, at - at % SECTOR_BYTES + SECTOR_BYTES)

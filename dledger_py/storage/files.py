@@ -1,11 +1,13 @@
-"""The few file operations that storage needs, as a protocol, and the operating system's.
+"""The protocol for the file operations that storage needs, and its operating system implementation.
 
-Everything above works on `FileSystem` alone, so the same code runs on a fault-injecting disk
-(`fault_injection.FaultyFiles`). Paths are plain strings with "/" between the parts.
+The rest of the package uses only `FileSystem`, so the same code runs on a fault-injecting disk
+(`fault_injection.FaultyFiles`). Paths are plain strings with "/" as the separator.
 
-Every implementation guarantees: `pwrite` writes all or raises (a short write is an error: the
-caller must stop, not retry); data is durable only after `fdatasync`/`fsync` of the file, a name
-only after `fsync_directory` of its directory.
+Every implementation follows these rules:
+- `pwrite` writes all the data or raises. A short write is an error, after which the caller must
+  stop rather than retry.
+- Data is durable only after `fdatasync` or `fsync` on the file.
+- A name is durable only after `fsync_directory` on its directory.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from dledger_py.runtime import system
 
 
 class DirectoryInUse(Exception):
-    """Another process (or this one, a second time) has the directory open. Kind: refused."""
+    """Refused: the directory is already open, in another process or in this one."""
 
 
 class File(Protocol):
@@ -30,13 +32,14 @@ class File(Protocol):
     def path(self) -> str: ...
 
     def pread(self, size: int, offset: int) -> bytes:
-        """Up to `size` bytes; fewer only at the end of the file."""
+        """Read `size` bytes, or fewer if the file ends first."""
         ...
 
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
-        """Fill the buffer, return how much; less only at the end of the file.
+        """Fill the buffer and return the byte count, which is smaller only at the end of the file.
 
-        nowait: raises BlockingIOError unless all of it is in the page cache.
+        **Raises** BlockingIOError if `nowait` is set and the data is not entirely in the page
+        cache.
         """
         ...
 
@@ -45,7 +48,7 @@ class File(Protocol):
     def truncate(self, size: int) -> None: ...
 
     def fdatasync(self) -> None:
-        """Content and size are durable on return."""
+        """Make the file's content and size durable."""
         ...
 
     def fsync(self) -> None: ...
@@ -62,47 +65,50 @@ class Lock(Protocol):
 
 
 class FileSystem(Protocol):
-    """Where files live."""
+    """The file system operations that storage uses."""
 
     def open(self, path: str, *, write: bool = False) -> File:
-        """An existing file. **Raises** FileNotFoundError."""
+        """Open an existing file. **Raises** FileNotFoundError if it does not exist."""
         ...
 
     def create(self, path: str) -> File:
-        """A new, empty file, open for writing. **Raises** FileExistsError."""
+        """Create an empty file, open for writing. **Raises** FileExistsError if it exists."""
         ...
 
     def remove(self, path: str) -> None: ...
 
     def rename(self, path: str, to: str) -> None:
-        """Give a file another name, which takes the place of what has that name: as one change."""
+        """Atomically rename a file, replacing any file that has the new name."""
         ...
 
     def list(self, directory: str) -> list[str]:
-        """Names in a directory, sorted."""
+        """Return the sorted names in a directory."""
         ...
 
     def make_directory(self, directory: str) -> None:
-        """Create it and its parents where missing, durably."""
+        """Durably create the directory and any missing parents."""
         ...
 
     def fsync_directory(self, directory: str) -> None:
-        """Names created and removed in it are durable on return."""
+        """Make the creation and removal of names in the directory durable."""
         ...
 
     def free_bytes(self, directory: str) -> int:
-        """How much more can be written there. **Raises** OSError."""
+        """Return the free space on the directory's file system. **Raises** OSError on failure."""
         ...
 
     def lock(self, path: str) -> Lock:
-        """Take the lock file at `path` (created if missing). **Raises** DirectoryInUse at once."""
+        """Lock the file at `path` without waiting, and create it if it is missing.
+
+        **Raises** DirectoryInUse if it is already locked.
+        """
         ...
 
 
 def replace_file(files: FileSystem, directory: str, name: str, content: bytes) -> None:
-    """Give a small file this content, as one change: a crash leaves the old or the new.
+    """Atomically replace a small file, so that a crash leaves either the old or the new content.
 
-    **Durability**: on disk on return. **Raises** OSError.
+    **Durability**: the file is on disk on return. **Raises** OSError if I/O fails.
     """
     new = f"{name}.new"
     if new in files.list(directory):
@@ -118,7 +124,7 @@ def replace_file(files: FileSystem, directory: str, name: str, content: bytes) -
 
 
 class RealFiles:
-    """The operating system's files."""
+    """The `FileSystem` implementation that uses the operating system."""
 
     def open(self, path: str, *, write: bool = False) -> RealFile:
         return RealFile(path, os.O_RDWR if write else os.O_RDONLY)
@@ -156,8 +162,8 @@ class RealFiles:
     def lock(self, path: str) -> RealLock:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            # flock, not lockf: it belongs to this opening, so a second one in the same process
-            # is refused too, and the kernel releases it when the process dies.
+            # Unlike lockf, flock belongs to the open file, so a second attempt in the same process
+            # also fails. The kernel releases the lock when the process dies.
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(fd)
@@ -193,7 +199,8 @@ class RealFile:
     def pread_into(self, buffer: memoryview, offset: int, *, nowait: bool = False) -> int:
         if nowait:
             if system.read_cached(self._fd, buffer, offset) < len(buffer):
-                # Partly cached, or the end of the file: the blocking call will tell which.
+                # Either the data is partly cached or the file ends here. A blocking read will show
+                # which.
                 raise BlockingIOError(errno.EAGAIN, "only partly cached")
             return len(buffer)
         done = 0
@@ -207,8 +214,8 @@ class RealFile:
     def pwrite(self, content: bytes | memoryview, offset: int) -> None:
         count = os.pwrite(self._fd, content, offset)
         if count != len(content):
-            # The kernel stops early when the disk is full or failing. The caller must not retry:
-            # the disk holds a torn write, which recovery removes.
+            # The kernel stops early when the disk is full or failing. The caller must not retry,
+            # because the disk now contains a torn write, which recovery removes.
             raise OSError(
                 errno.ENOSPC,
                 f"short write: {count} of {len(content)} bytes at {offset}",

@@ -1,23 +1,25 @@
-"""Every byte the log keeps on disk: segment header, durable watermark, entry, hard state. Pure.
+"""The on-disk formats of segment headers, durable watermarks, entries and the hard state.
+
+This module does no I/O.
 
 Invariants:
-
-1. *Positions are logical.* A position is a byte offset in the contiguous sequence of entries and is
-   the same on every member. Segment files put a header block of 4096 bytes before their entries, so
-   ``file offset = position - start_position + HEADER_BLOCK_BYTES``. What differs between members
-   (identity, watermarks) lives in the header block only.
-2. *Every entry is chained.* An entry names its own index and position and the CRC of the entry
-   before it, so bytes that were once valid elsewhere (an old suffix, a recycled block) never pass
-   for the continuation of this log.
-3. *A sector is the unit that tears.* What is written in place is repeated or alternated between
-   sectors of 512 bytes, so that one torn or corrupt sector never takes the only copy with it.
-4. *Versions are refused, not guessed.* Bytes with a good CRC and an unknown version or kind are
-   ``Corrupt`` for this program: removing them would destroy what a newer one wrote.
+1. *Positions are logical.* A position is a byte offset in the contiguous sequence of entries, and
+   is the same on every member. Each segment file has a 4096-byte header block before its entries,
+   so ``file offset = position - start_position + HEADER_BLOCK_BYTES``. Data that differs between
+   members (identity and watermarks) is stored only in the header block.
+2. *Every entry is chained.* An entry records its own index and position and the CRC of the previous
+   entry. Bytes that were once valid elsewhere, such as an old suffix or a recycled block, are
+   therefore never mistaken for the continuation of this log.
+3. *Writes tear at sector granularity.* Data that is overwritten in place is duplicated in, or
+   alternates between, 512-byte sectors, so one torn or corrupt sector never destroys the only copy.
+4. *Unknown versions are rejected.* Bytes with a valid CRC and an unknown version or kind raise
+   ``Corrupt``, because removing them would destroy data that a newer version wrote.
 
 CRCs are CRC-32C (Castagnoli), which the `crc32c` package computes in hardware. All integers are
 big-endian and unsigned. docs/development/formats.md shows the same layouts as tables.
 
-See also: the order of writes (`appender`), what an unreadable byte means (`recovery`).
+See also: `appender` defines the order of writes, and `recovery` decides how unreadable bytes are
+handled.
 """
 
 from __future__ import annotations
@@ -39,10 +41,11 @@ HEADER_BLOCK_BYTES = 4096
 
 
 class Corrupt(Exception):
-    """Bytes on disk are not what was once made durable there. Kind: fatal.
+    """Fatal: the bytes on disk differ from those that were made durable.
 
-    The process must end. It must not remove entries to "repair" the member: one that this member
-    has acknowledged may be among the damaged ones. `advice` says what an operator can do.
+    The process must exit. It must not "repair" the member by removing entries, because the damaged
+    entries may include some that this member has acknowledged. `advice` says what an operator can
+    do.
     """
 
     def __init__(self, file: str, offset: int, reason: str, advice: str | None = None) -> None:
@@ -54,36 +57,39 @@ class Corrupt(Exception):
 
 
 ADVICE_REPLACE = (
-    "Nothing was changed. Keep a copy of this directory, check the disk, restore the directory "
-    "from a backup or remove this member and add it again under a new member id; never empty "
-    "the directory and start the same member id on it"
+    "Nothing was changed. Keep a copy of this directory and check the disk. Then restore the "
+    "directory from a backup, or remove this member and add it again under a new member id. "
+    "Never empty the directory and start the same member id on it"
 )
 ADVICE_UPGRADE = "Nothing was changed. Start the version that wrote this directory, or a newer one"
 
 
 class LogFailed(Exception):
-    """An earlier write or sync failed, so nothing more is written here. Kind: fatal."""
+    """Fatal: an earlier write or sync failed, so no further writes are allowed."""
 
 
 class WrongIdentity(Exception):
-    """The directory belongs to another cluster, group or member. Kind: refused; no change made."""
+    """Refused: the directory belongs to another cluster, group or member. Nothing was changed."""
 
 
 # --------------------------------------------------------------------------- identity
 
-ID_MAX_BYTES = 64  # each of cluster, group, member and vote, as UTF-8; fixed width on disk
+ID_MAX_BYTES = 64  # The fixed on-disk width of the cluster, group, member and vote, in UTF-8.
 
 
 def _check_id(_instance: object, attribute: object, value: str) -> None:
     if not value or "\0" in value or len(value.encode()) > ID_MAX_BYTES:
         name = getattr(attribute, "name", "id")
-        raise ValueError(f"{name} {value!r}: 1 to {ID_MAX_BYTES} bytes of UTF-8, no NUL, expected")
+        raise ValueError(
+            f"invalid {name} {value!r}: expected 1 to {ID_MAX_BYTES} bytes of UTF-8 without NUL"
+        )
 
 
 @frozen(kw_only=True)
 class Identity:
-    """The cluster, group and member that own a directory; stands in every segment header and every
-    hard-state record.
+    """The cluster, broker group and member that own a directory.
+
+    It is stored in every segment header and every hard state record.
     """
 
     cluster: str = field(validator=_check_id)
@@ -98,9 +104,7 @@ class Identity:
 
 
 class End(Struct, frozen=True):
-    """Where a log ends: its last entry and the position just behind it. What comes next must
-    continue here.
-    """
+    """The end of a log: its last entry, and the position at which the next entry must start."""
 
     index: int
     term: int
@@ -113,18 +117,18 @@ EMPTY = End(0, 0, 0, 0)
 # --------------------------------------------------------------------------- entries
 
 ENTRY_HEADER = struct.Struct(">HBBIQQQII")
-_ENTRY_CHECKED = struct.Struct(">HBBIQQQI")  # the part of the header its own CRC covers
+_ENTRY_CHECKED = struct.Struct(">HBBIQQQI")  # The part of the header that the entry's CRC covers.
 _U32 = struct.Struct(">I")
 ENTRY_HEADER_BYTES = 40
 ENTRY_MAGIC = 0xD1ED
 ENTRY_VERSION = 0
 KIND_NOOP = 0
 KIND_COMMAND = 1
-KIND_CONFIG = 2  # who the members are, from here on
+KIND_CONFIG = 2  # Defines the members from this entry on.
 KIND_MAX = KIND_CONFIG
 
-# A RocketMQ frame is at most 16 MiB; a batch is capped far below. Twice that keeps a corrupt length
-# field from asking for gigabytes.
+# A RocketMQ frame is at most 16 MiB, and batches are much smaller. A limit of twice that size
+# prevents a corrupt length field from causing an allocation of gigabytes.
 PAYLOAD_MAX_BYTES = 32 * 1024 * 1024
 
 assert ENTRY_HEADER.size == ENTRY_HEADER_BYTES
@@ -132,7 +136,7 @@ assert _ENTRY_CHECKED.size == ENTRY_HEADER_BYTES - 4
 
 
 class EntryLike(Protocol):
-    """What can be encoded: raft's Entry, or anything with these four."""
+    """An object that can be encoded as an entry, such as raft's Entry."""
 
     @property
     def index(self) -> int: ...
@@ -147,9 +151,9 @@ class EntryLike(Protocol):
 def encode_entry(
     end: End, term: int, kind: int, payload: bytes | memoryview
 ) -> tuple[bytes, bytes, End]:
-    """Header (two parts, to be joined with the payload) of the entry after `end`, and the new end.
+    """Encode the header of the entry after `end`, and return its two parts and the new end.
 
-    The parts are left apart so that a whole batch costs one join.
+    The caller joins the parts with the payload, so that a whole batch needs only one join.
     """
     size = len(payload)
     assert size <= PAYLOAD_MAX_BYTES
@@ -166,10 +170,11 @@ def encode_entry(
 
 @frozen(kw_only=True)
 class Bad:
-    """Why a walk stopped before the end of its buffer.
+    """The reason why a walk stopped before the end of its buffer.
 
-    `needed` > 0: the buffer ends inside an entry that needs that many bytes from its start; all
-    that is visible of it is plausible. `foreign`: the entry is intact but not for this version.
+    If `needed` is positive, the buffer ends inside an entry that looks valid so far and needs that
+    many bytes, counted from its start. `foreign` means that the entry is intact but has a version
+    or kind that this program does not support.
     """
 
     at: int
@@ -178,12 +183,12 @@ class Bad:
     foreign: bool = False
 
 
-#: index, term, kind, start, stop: the entry's bytes (header included) are buffer[start:stop]
+#: (index, term, kind, start, stop). The entry, including its header, is buffer[start:stop].
 WalkedEntry = tuple[int, int, int, int, int]
 
 
 class Walk(Struct, frozen=True):
-    """The intact entries of a buffer, in order; the end behind them; what stopped the walk."""
+    """The result of a walk: the intact entries, the log's end after them, and why it stopped."""
 
     entries: list[WalkedEntry]
     end: End
@@ -192,9 +197,10 @@ class Walk(Struct, frozen=True):
 
 
 def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
-    """Verify entries one after the other: magic, CRC, index, position, chain, term order.
+    """Verify the magic, CRC, index, position, chain and term order of consecutive entries.
 
-    All readers of entries use it: recovery, reads, and the handling of bytes from a peer.
+    Everything that reads entries uses this function: recovery, reads, and the handling of bytes
+    from a peer.
     """
     view = memoryview(buffer)
     size = len(view)
@@ -207,38 +213,43 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
         )
     while at < size:
         if size - at < ENTRY_HEADER_BYTES:
-            bad = Bad(at=at, reason="ends inside an entry header", needed=ENTRY_HEADER_BYTES)
+            bad = Bad(
+                at=at, reason="the data ends inside an entry header", needed=ENTRY_HEADER_BYTES
+            )
             break
         (magic, kind, version, length, own_index, own_term, own_position, chained, crc) = (
             ENTRY_HEADER.unpack_from(view, at)
         )
         if magic != ENTRY_MAGIC:
-            bad = Bad(at=at, reason=f"magic {magic:#06x} where an entry starts")
+            bad = Bad(at=at, reason=f"invalid magic {magic:#06x} at the start of an entry")
             break
         if length > PAYLOAD_MAX_BYTES:
-            bad = Bad(at=at, reason=f"payload length {length} above {PAYLOAD_MAX_BYTES}")
+            bad = Bad(
+                at=at, reason=f"payload length {length} exceeds the limit of {PAYLOAD_MAX_BYTES}"
+            )
             break
         if own_index != index + 1 or own_position != position or chained != prev_crc:
             reason = (
-                f"entry {own_index} at position {own_position} after crc {chained:#010x} where "
-                f"entry {index + 1} at position {position} after crc {prev_crc:#010x} belongs"
+                f"found entry {own_index} at position {own_position} after crc {chained:#010x}, "
+                f"but expected entry {index + 1} at position {position} after crc "
+                f"{prev_crc:#010x}"
             )
             bad = Bad(at=at, reason=reason)
             break
         body = at + ENTRY_HEADER_BYTES
         stop = body + length
         if stop > size:
-            bad = Bad(at=at, reason="ends inside an entry", needed=stop - at)
+            bad = Bad(at=at, reason="the data ends inside an entry", needed=stop - at)
             break
         if crc32c(view[body:stop], crc32c(view[at : body - 4])) != crc:
-            bad = Bad(at=at, reason=f"crc of entry {own_index} does not match")
+            bad = Bad(at=at, reason=f"the crc of entry {own_index} does not match")
             break
         if version != ENTRY_VERSION or kind > KIND_MAX:
             reason = f"entry {own_index} has unknown version {version} or kind {kind}"
             bad = Bad(at=at, reason=reason, foreign=True)
             break
         if own_term < term:
-            bad = Bad(at=at, reason=f"term {own_term} after term {term}")
+            bad = Bad(at=at, reason=f"term {own_term} follows the higher term {term}")
             break
         entries.append((own_index, own_term, kind, at, stop))
         index, term, position, prev_crc = own_index, own_term, position + stop - at, crc
@@ -247,13 +258,13 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
 
 
 def peek_place(buffer: bytes | memoryview, at: int = 0) -> tuple[int, int, int]:
-    """(index, position, crc of the entry before) of the entry header at `at`, unverified."""
+    """Return the index, position and previous CRC from the entry header at `at`, unverified."""
     header = ENTRY_HEADER.unpack_from(buffer, at)
     return header[4], header[6], header[7]
 
 
 def entry_crc(raw: bytes | memoryview) -> int:
-    """The CRC in an entry's header, which the next entry repeats. Unverified."""
+    """Return the CRC from an entry's header, unverified. The next entry repeats this value."""
     crc: int = ENTRY_HEADER.unpack_from(raw)[8]
     return crc
 
@@ -265,7 +276,7 @@ SEGMENT_HEADER_BYTES = 236
 SEGMENT_MAGIC = b"DLEDGPY\0"
 SEGMENT_VERSION = 1
 SEGMENT_SUFFIX = ".log"
-SEGMENT_NAME_DIGITS = 20  # 2**64 has 20 digits, so names sort as positions do
+SEGMENT_NAME_DIGITS = 20  # 2**64 has 20 digits, so names sort in position order.
 
 assert SEGMENT_HEADER.size == SEGMENT_HEADER_BYTES
 assert SEGMENT_HEADER_BYTES <= SECTOR_BYTES
@@ -273,8 +284,11 @@ assert SEGMENT_HEADER_BYTES <= SECTOR_BYTES
 
 @frozen(kw_only=True)
 class SegmentHeader:
-    """The part of the header block written once. `before` is the end of the log this file
-    continues, so `before.position` is its start position."""
+    """The part of the header block that is written only once.
+
+    `before` is the end of the log that this file continues, so `before.position` is the file's
+    start position.
+    """
 
     identity: Identity
     before: End
@@ -285,7 +299,7 @@ def segment_name(start_position: int) -> str:
 
 
 def segment_start(name: str) -> int | None:
-    """The start position in a file name, or None if it is no segment's name."""
+    """Return the start position from a segment's file name, or None for any other name."""
     digits = name.removesuffix(SEGMENT_SUFFIX)
     if name == digits or len(digits) != SEGMENT_NAME_DIGITS or not digits.isdecimal():
         return None
@@ -293,12 +307,12 @@ def segment_start(name: str) -> int | None:
 
 
 def segment_starts(names: Sequence[str]) -> list[int]:
-    """The start positions of the segments among these file names, in order."""
+    """Return the sorted start positions of the segments among these file names."""
     return sorted(start for name in names if (start := segment_start(name)) is not None)
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    """The first sector's 236 bytes."""
+    """Encode the 236 bytes at the start of a segment's first sector."""
     before, identity = header.before, header.identity
     packed = SEGMENT_HEADER.pack(
         SEGMENT_MAGIC,
@@ -317,18 +331,21 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
 
 
 def decode_segment_header(block: bytes, file: str) -> SegmentHeader:
-    """**Raises** Corrupt when these are not 236 bytes this version wrote."""
+    """Decode a segment header. **Raises** Corrupt if it is damaged or has an unknown version."""
     if len(block) < SEGMENT_HEADER_BYTES:
-        raise Corrupt(file, len(block), "file ends inside the segment header")
+        raise Corrupt(file, len(block), "the file ends inside the segment header")
     (magic, version, flags, position, index, term, prev_crc, cluster, group, member, crc) = (
         SEGMENT_HEADER.unpack_from(block)
     )
     if magic != SEGMENT_MAGIC:
-        raise Corrupt(file, 0, f"magic {magic!r} is not a segment's")
+        raise Corrupt(file, 0, f"invalid magic {magic!r} in the segment header")
     if crc32c(block[: SEGMENT_HEADER_BYTES - 4]) != crc:
-        raise Corrupt(file, 0, "crc of the segment header does not match")
+        raise Corrupt(file, 0, "the crc of the segment header does not match")
     if version != SEGMENT_VERSION or flags:
-        reason = f"segment version {version}, flags {flags}: only version {SEGMENT_VERSION} known"
+        reason = (
+            f"unsupported segment version {version} with flags {flags} (expected version "
+            f"{SEGMENT_VERSION})"
+        )
         raise Corrupt(file, 8, reason, ADVICE_UPGRADE)
     identity = Identity(
         cluster=_decode_id(cluster), group=_decode_id(group), member=_decode_id(member)
@@ -345,13 +362,13 @@ def _decode_id(padded: bytes) -> str:
 WATERMARK = struct.Struct(">IQQQQI")
 WATERMARK_BYTES = 40
 WATERMARK_MAGIC = 0xA77E57ED
-WATERMARK_OFFSETS = (SECTOR_BYTES, 2 * SECTOR_BYTES)  # in sectors of their own
+WATERMARK_OFFSETS = (SECTOR_BYTES, 2 * SECTOR_BYTES)  # Each slot has its own sector.
 
 SUCCESSOR_MAGIC = 0x5CCE5504
 SUCCESSOR_OFFSET = 3 * SECTOR_BYTES
 
 START_MAGIC = 0x57A27006
-START_OFFSETS = (4 * SECTOR_BYTES, 5 * SECTOR_BYTES)  # the same record twice
+START_OFFSETS = (4 * SECTOR_BYTES, 5 * SECTOR_BYTES)  # Two copies of the same record.
 
 assert WATERMARK.size == WATERMARK_BYTES
 assert SUCCESSOR_OFFSET + SECTOR_BYTES <= START_OFFSETS[0]
@@ -360,10 +377,10 @@ assert START_OFFSETS[1] + SECTOR_BYTES <= HEADER_BLOCK_BYTES
 
 @frozen
 class Watermark:
-    """The durable watermark: everything below `position` was synced before this record was written.
+    """A record stating that everything below `position` was synced before it was written.
 
-    `index` and `term` are those of the last entry below it. The record with the highest `seq` in
-    the whole directory counts.
+    `index` and `term` identify the last entry below that position. The watermark with the highest
+    `seq` in the whole directory is the current one.
     """
 
     seq: int
@@ -380,12 +397,12 @@ def encode_watermark(watermark: Watermark) -> bytes:
 
 
 def watermark_offset(seq: int) -> int:
-    """The slot for record number `seq`: never the one that holds number `seq` - 1."""
+    """Return the offset of the slot for record `seq`. Consecutive records use different slots."""
     return WATERMARK_OFFSETS[seq % 2]
 
 
 def decode_watermarks(block: bytes) -> list[Watermark]:
-    """The readable watermarks of a header block; an unreadable one is a torn or corrupt sector."""
+    """Return the readable watermarks of a header block, skipping torn or corrupt slots."""
     found = []
     for offset in WATERMARK_OFFSETS:
         if len(block) < offset + WATERMARK_BYTES:
@@ -397,10 +414,11 @@ def decode_watermarks(block: bytes) -> list[Watermark]:
 
 
 def encode_successor(end: End) -> bytes:
-    """The mark of a segment that ends at `end` because another one follows.
+    """Encode the mark which says that a segment ends at `end` and another segment follows.
 
-    Laid out as a watermark, number 0. Without the mark, a log that lost its last file would lose
-    the watermarks in it too, and look like a log that ends one file earlier.
+    It has the layout of a watermark with sequence number 0. Without this mark, a log that lost its
+    last file would also lose the watermarks in that file, and would look like a shorter but intact
+    log.
     """
     packed = WATERMARK.pack(SUCCESSOR_MAGIC, 0, end.position, end.index, end.term, 0)
     return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
@@ -410,7 +428,7 @@ NO_SUCCESSOR = bytes(WATERMARK_BYTES)
 
 
 def decode_successor(block: bytes) -> bool:
-    """Whether the mark is there; an unreadable one counts as none."""
+    """Check whether the block has a successor mark. An unreadable mark counts as absent."""
     mark = block[SUCCESSOR_OFFSET : SUCCESSOR_OFFSET + WATERMARK_BYTES]
     if len(mark) < WATERMARK_BYTES:
         return False
@@ -419,16 +437,17 @@ def decode_successor(block: bytes) -> bool:
 
 
 def encode_start(before: End) -> bytes:
-    """The mark of a segment that begins the log because everything before `before` was trimmed.
+    """Encode the mark which says that the log starts after `before`, because it was trimmed.
 
-    Laid out as a watermark, number 0; stands at both START_OFFSETS. See `retention`.
+    It has the layout of a watermark with sequence number 0, and is stored at both START_OFFSETS.
+    See `retention`.
     """
     packed = WATERMARK.pack(START_MAGIC, 0, before.position, before.index, before.term, 0)
     return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
 
 
 def count_starts(block: bytes, start_position: int) -> int:
-    """How many of the two copies of the start mark are readable; one of another segment is none."""
+    """Count the readable copies of the start mark, ignoring marks for another segment."""
     return sum(
         _is_start(block[offset : offset + WATERMARK_BYTES], start_position)
         for offset in START_OFFSETS
@@ -443,8 +462,9 @@ def _is_start(mark: bytes, start_position: int) -> bool:
 
 
 def encode_header_block(header: SegmentHeader, watermark: Watermark) -> bytes:
-    """A new segment's first 4096 bytes: both slots hold the same watermark, as numbers `seq` and
-    `seq` + 1.
+    """Encode the first 4096 bytes of a new segment.
+
+    Both slots contain the same watermark, with the sequence numbers `seq` and `seq` + 1.
     """
     block = bytearray(HEADER_BLOCK_BYTES)
     block[:SEGMENT_HEADER_BYTES] = encode_segment_header(header)
@@ -461,7 +481,7 @@ HARD_STATE_BYTES = 296
 HARD_STATE_MAGIC = b"DLEDGHS\0"
 HARD_STATE_VERSION = 1
 HARD_SLOT_BYTES = 4096
-HARD_COPIES = (0, 2048)  # two copies inside one slot, in different sectors
+HARD_COPIES = (0, 2048)  # Each slot has two copies, in different sectors.
 HARD_FILE_BYTES = 2 * HARD_SLOT_BYTES
 
 assert HARD_STATE.size == HARD_STATE_BYTES
@@ -471,7 +491,7 @@ assert HARD_COPIES[1] + SECTOR_BYTES <= HARD_SLOT_BYTES
 
 @frozen
 class HardState:
-    """What a member must never forget: its term, its vote in it, and (a hint) the commit index."""
+    """The state that a member must never lose: its term, its vote, and a commit index hint."""
 
     term: int
     vote: str | None
@@ -483,7 +503,7 @@ INITIAL_HARD_STATE = HardState(0, None, 0)
 
 @frozen(kw_only=True)
 class HardRecord:
-    """One save of the hard state: the owner, the number of the save, the state."""
+    """One saved version of the hard state, with its owner and sequence number."""
 
     identity: Identity
     seq: int
@@ -491,7 +511,7 @@ class HardRecord:
 
 
 def encode_hard_slot(record: HardRecord) -> bytes:
-    """A slot's 4096 bytes: the record twice."""
+    """Encode the 4096 bytes of a slot, which contain two copies of the record."""
     state, identity = record.state, record.identity
     packed = HARD_STATE.pack(
         HARD_STATE_MAGIC,
@@ -516,31 +536,35 @@ def hard_slot_offset(seq: int) -> int:
 
 
 def decode_hard_state(content: bytes, file: str) -> HardRecord:
-    """The newest record of a hard-state file.
+    """Return the newest record in a hard state file.
 
-    A power cut in the middle of a save leaves at least one of a slot's two copies readable, old or
-    new (invariant 3). So a slot without a readable copy is damage, and the lost one may have been
-    the newest. Falling back to the other slot could then take back a vote.
+    A power cut during a save leaves at least one of the slot's two copies readable, either old or
+    new (invariant 3). A slot with no readable copy is therefore corrupt, and it may have held the
+    newest record. Falling back to the other slot could then revoke a vote.
 
-    **Raises** Corrupt.
+    **Raises** Corrupt if a slot has no readable copy, or if the version is unknown.
     """
     if len(content) < HARD_FILE_BYTES:
-        raise Corrupt(file, len(content), f"hard state needs {HARD_FILE_BYTES} bytes")
+        raise Corrupt(
+            file, len(content), f"the hard state file is shorter than {HARD_FILE_BYTES} bytes"
+        )
     newest: HardRecord | None = None
     for slot in (0, HARD_SLOT_BYTES):
         record = _newest_of([_decode_hard_copy(content, slot + copy, file) for copy in HARD_COPIES])
         if record is None:
-            raise Corrupt(file, slot, "no copy of term and vote is readable in this slot")
+            raise Corrupt(file, slot, "no copy of the term and vote is readable in this slot")
         newest = _newest_of([newest, record])
     assert newest is not None
     return newest
 
 
 def count_hard_copies(content: bytes, file: str) -> int:
-    """How many of the four copies of a hard-state file are readable. **Raises** Corrupt for a newer
-    version."""
-    at = (slot + copy for slot in (0, HARD_SLOT_BYTES) for copy in HARD_COPIES)
-    return sum(_decode_hard_copy(content, each, file) is not None for each in at)
+    """Count how many of the four copies in a hard state file are readable.
+
+    **Raises** Corrupt if a newer version wrote the file.
+    """
+    offsets = (slot + copy for slot in (0, HARD_SLOT_BYTES) for copy in HARD_COPIES)
+    return sum(_decode_hard_copy(content, offset, file) is not None for offset in offsets)
 
 
 def _newest_of(records: Sequence[HardRecord | None]) -> HardRecord | None:
@@ -555,7 +579,7 @@ def _decode_hard_copy(content: bytes, at: int, file: str) -> HardRecord | None:
     if magic != HARD_STATE_MAGIC or crc32c(content[at : at + HARD_STATE_BYTES - 4]) != crc:
         return None
     if version != HARD_STATE_VERSION or flags:
-        reason = f"hard-state version {version}: only version {HARD_STATE_VERSION} known"
+        reason = f"unsupported hard state version {version} (expected version {HARD_STATE_VERSION})"
         raise Corrupt(file, at + 8, reason, ADVICE_UPGRADE)
     identity = Identity(
         cluster=_decode_id(cluster), group=_decode_id(group), member=_decode_id(member)
@@ -569,5 +593,7 @@ def _encode_vote(vote: str | None) -> bytes:
         return b""
     encoded = vote.encode()
     if not encoded or b"\0" in encoded or len(encoded) > ID_MAX_BYTES:
-        raise ValueError(f"vote {vote!r}: 1 to {ID_MAX_BYTES} bytes of UTF-8, no NUL, expected")
+        raise ValueError(
+            f"invalid vote {vote!r}: expected 1 to {ID_MAX_BYTES} bytes of UTF-8 without NUL"
+        )
     return encoded

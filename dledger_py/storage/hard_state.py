@@ -1,12 +1,12 @@
-"""Term, vote and commit hint in two slots that are written in turns, in place.
+"""Stores the term, vote and commit hint in two slots that are overwritten alternately.
 
-A save writes a whole slot (the record twice, in different sectors) and syncs; the other slot keeps
-the record before. Whichever sectors a power cut tears, each slot keeps a readable copy, of the old
-record or of the new one. In place, because write-sync-rename-sync of a new file costs 0.5 ms
-instead of 0.12 ms.
+A save writes one whole slot, with two copies of the record in different sectors, and syncs it. The
+other slot keeps the previous record. Whichever sectors a power cut tears, each slot keeps a
+readable copy of either the old or the new record. The file is overwritten in place because that
+takes 0.12 ms, whereas writing, syncing, renaming and syncing a new file takes 0.5 ms.
 
-See also: the layout, and why a slot without a readable copy is refused (`formats`); what must be
-saved before a message is sent (raft, through `Persist`).
+See also: `formats` defines the layout and explains why a slot with no readable copy is rejected.
+Raft's `Persist` specifies what must be saved before a message is sent.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HARD_STATE_NAME = "hard-state"
 
 
 class HardStateFile:
-    """The hard state of one member. Made by `recovery.recover`. One thread (the writer)."""
+    """The hard state of one member, created by `recovery.recover`. Only the writer may use it."""
 
     def __init__(self, file: File, record: HardRecord) -> None:
         self._file = file
@@ -39,18 +39,20 @@ class HardStateFile:
         self._broken = False
 
     def load(self) -> HardState:
-        """The state as last saved, from memory."""
+        """Return the most recently saved state, without reading the disk."""
         return self._state
 
     def save(self, term: int, vote: str | None, commit: int) -> None:
-        """Save term, vote and commit index.
+        """Save the term, vote and commit index.
 
-        The term never goes back and a vote never changes within its term (asserted). `commit` is a
-        hint that makes recovery stricter. It is never more than `Log.durable_index`, and needs no
-        save of its own: pass it with one that is needed, or save once in a while.
+        The term must not decrease, and a vote must not change within its term. Both conditions are
+        asserted. `commit` is a hint that makes recovery stricter, and must not exceed
+        `Log.durable_index`. It does not have to be saved promptly, so pass it with a save that is
+        needed anyway, or save it periodically.
 
-        **Blocks**: one pwrite of 4 KiB, one fdatasync. **Durability**: on disk on return.
-        **Raises** OSError, and LogFailed from then on: stop the process.
+        **Blocks** for one 4 KiB pwrite and one fdatasync. **Durability**: the state is on disk on
+        return. **Raises** OSError if I/O fails, and LogFailed on every later call. The process must
+        then exit.
         """
         before = self._state
         assert term >= before.term
@@ -59,7 +61,7 @@ class HardStateFile:
         self._write(HardState(term, vote, commit))
 
     def save_again(self) -> None:
-        """Write the same state once more: what was loaded may be in the page cache only."""
+        """Write the current state again, because it may exist only in the page cache."""
         self._write(self._state)
 
     def close(self) -> None:
@@ -80,8 +82,9 @@ class HardStateFile:
 def create_hard_state(
     files: FileSystem, directory: str, identity: Identity, state: HardState = INITIAL_HARD_STATE
 ) -> None:
-    """Create the file with the same state in both slots: term 0 and no vote, unless there is a log
-    already. Durable on return, its name too.
+    """Create the file with `state` in both slots. The file and its name are durable on return.
+
+    The state is term 0 with no vote, unless the directory already has a log.
     """
     path = f"{directory}/{HARD_STATE_NAME}"
     file = files.create(path)
@@ -94,12 +97,15 @@ def create_hard_state(
 
 
 def read_hard_state(files: FileSystem, directory: str) -> HardRecord:
-    """**Raises** Corrupt, FileNotFoundError."""
+    """Read the hard state.
+
+    **Raises** FileNotFoundError if the file is missing, and Corrupt if it is unreadable.
+    """
     path = f"{directory}/{HARD_STATE_NAME}"
     file = files.open(path)
     try:
         return decode_hard_state(file.pread(HARD_FILE_BYTES, 0), path)
     except OSError as error:
-        raise Corrupt(path, 0, f"the disk cannot read it: {error}") from error
+        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
     finally:
         file.close()

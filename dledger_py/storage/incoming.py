@@ -1,18 +1,18 @@
-"""A copy of another member's log, while it is made in a directory beside this one's.
+"""Builds a copy of another member's log in a subdirectory of the data directory.
 
     incoming = open_incoming(...) or begin_incoming(..., start, configurations)
     while …: incoming.take(committed bytes from incoming.wanted on)
     while …: incoming.take_body(pieces of the snapshot from incoming.body_bytes() on)
     incoming.finish_body(...); incoming.finish()
 
-The copy is a member's directory of its own, with a hard state that is never used. So recovery opens
-it, and a copy that a crash interrupted continues where it was. If the crash came while the copy was
-created, it starts anew: its configuration is written last.
+The copy is a complete data directory, with a hard state that is never used. Recovery can therefore
+open it, and a copy that a crash interrupted resumes where it stopped. The configuration is written
+last when the copy is created, so a crash during creation makes the copy start again.
 
-Blocking; one thread at a time.
+All functions block, and only one thread at a time may call them.
 
-See also: which member sends the bytes, and that they are committed (`ledger.log_installer`); how
-the copy becomes the log (`log_replacement`).
+See also: `ledger.log_installer` chooses the source member and ensures that the bytes are committed,
+and `log_replacement` makes the copy the log.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ from dledger_py.storage.start_configuration import (
     write_start_configuration,
 )
 
-BODY_NAME: Final = "body"  # of the snapshot, as far as it is here
-SYNC_BYTES: Final = 8 << 20  # copied between two syncs: what a crash may take back
+BODY_NAME: Final = "body"  # The part of the snapshot body that has been received.
+SYNC_BYTES: Final = 8 << 20  # The bytes copied between two syncs, which a crash may lose.
 READ_BYTES: Final = 1 << 20
 
 
 class BadSnapshot(Exception):
-    """A snapshot is not what was announced, or does not fit the log. Kind: refused."""
+    """Refused: a snapshot differs from its announcement or does not match the log."""
 
 
 @define(eq=False)
 class Incoming:
-    """Made by `begin_incoming` and `open_incoming`."""
+    """A log copy in progress, created by `begin_incoming` or `open_incoming`."""
 
     _files: FileSystem
     _directory: str
@@ -76,7 +76,7 @@ class Incoming:
 
     @property
     def start(self) -> End:
-        """What the copy's first entry continues."""
+        """The end of the log that the copy's first entry continues."""
         return self._recovered.log.start
 
     @property
@@ -85,14 +85,15 @@ class Incoming:
 
     @property
     def wanted(self) -> int:
-        """The position of the next byte of the log."""
+        """The position of the next log byte to fetch."""
         return self._recovered.log.end_position + len(self._partial)
 
     def take(self, raw: bytes) -> None:
-        """Take log bytes from `wanted` on. **Durability**: within `SYNC_BYTES`, or `finish`.
+        """Append log bytes that start at `wanted`.
 
-        **Raises** BadBatch if they do not continue the copy: then those of the last whole entry are
-        wanted again. OSError.
+        **Durability**: the bytes are synced within `SYNC_BYTES`, or by `finish`. **Raises**
+        BadBatch if they do not continue the copy, in which case `wanted` moves back to the end of
+        the last complete entry. **Raises** OSError if I/O fails.
         """
         log = self._recovered.log
         content = self._partial + raw
@@ -111,7 +112,7 @@ class Incoming:
             self._unsynced = 0
 
     def body_bytes(self) -> int:
-        """The size of the part of the snapshot's body that is here."""
+        """Return the number of bytes of the snapshot body that have been received."""
         if BODY_NAME not in self._files.list(self._directory):
             return 0
         file = self._files.open(f"{self._directory}/{BODY_NAME}")
@@ -121,7 +122,7 @@ class Incoming:
             file.close()
 
     def take_body(self, offset: int, piece: bytes) -> None:
-        """Keep a piece of the snapshot's body. Not durable, since the whole is checked."""
+        """Store a piece of the snapshot body, without syncing, since the whole body is verified."""
         path = f"{self._directory}/{BODY_NAME}"
         exists = BODY_NAME in self._files.list(self._directory)
         file = self._files.open(path, write=True) if exists else self._files.create(path)
@@ -131,32 +132,41 @@ class Incoming:
             file.close()
 
     def drop_body(self) -> None:
-        """Remove the body, which is wrong or of another snapshot."""
+        """Remove the body, because it is corrupt or belongs to another snapshot."""
         if BODY_NAME in self._files.list(self._directory):
             self._files.remove(f"{self._directory}/{BODY_NAME}")
 
     def finish_body(self, announced: SnapshotSummary) -> None:
-        """The body is whole. **Durability**: on disk on return. **Raises** BadSnapshot, OSError."""
+        """Verify the complete body and store it as a snapshot.
+
+        **Durability**: the snapshot is on disk on return. **Raises** BadSnapshot if it does not
+        match the announcement or the log, and OSError if I/O fails.
+        """
         place = announced.place
         if self._end_at(place.index) != End(place.index, place.term, place.position, place.crc):
             self.drop_body()
-            raise BadSnapshot(f"entry {place.index} of the log is another than the snapshot's")
+            raise BadSnapshot(
+                f"entry {place.index} of the log differs from the snapshot's last entry"
+            )
         crc = 0
         for piece in self._body(announced.body_bytes):
             crc = crc32c(piece, crc)
         if crc != announced.body_crc:
             self.drop_body()
-            raise BadSnapshot(f"the body of snapshot {place.index} has another crc")
+            raise BadSnapshot(f"the crc of the body of snapshot {place.index} does not match")
         snapshots = open_snapshots(self._files, self._snapshots, self._identity)
         if place.index in snapshots.indices:
-            return  # a crash came between
+            return  # The snapshot was already stored before a crash.
         for index in snapshots.indices:
             self._files.remove(f"{self._snapshots}/{snapshot_name(index)}")
         snapshots = open_snapshots(self._files, self._snapshots, self._identity)
         snapshots.write(place, self._body(announced.body_bytes))
 
     def finish(self, snapshot_index: int) -> None:
-        """Make the copy the log of the directory around it. **Durability**: on disk on return."""
+        """Replace the member's log with the copy.
+
+        **Durability**: the change is on disk on return.
+        """
         log = self._recovered.log
         configuration = _configuration_of(self._files, self._directory)
         assert configuration is not None
@@ -168,14 +178,14 @@ class Incoming:
             configuration_index=configuration,
             starts=self._starts(),
         )
-        self.close()  # syncs it
-        around = self._directory.removesuffix(f"/{INCOMING_NAME}")
-        begin_switch(self._files, around, marker)
-        finish_switch(self._files, around)
+        self.close()  # Closing syncs the copy.
+        data_directory = self._directory.removesuffix(f"/{INCOMING_NAME}")
+        begin_switch(self._files, data_directory, marker)
+        finish_switch(self._files, data_directory)
         _wipe(self._files, self._directory)
 
     def close(self) -> None:
-        """Stop here; `open_incoming` continues."""
+        """Close the copy. `open_incoming` can resume it."""
         if not self._closed:
             self._closed = True
             self._recovered.close()
@@ -185,7 +195,7 @@ class Incoming:
         return f"{self._directory}/{SNAPSHOTS_NAME}"
 
     def _end_at(self, index: int) -> End | None:
-        """The end of the log that has this entry as its last."""
+        """Return the log's end just after this entry, or None if the entry is not in the log."""
         log = self._recovered.log
         if index == log.start.index:
             return log.start
@@ -217,22 +227,24 @@ def begin_incoming(
     configuration: tuple[int, bytes],
     segment_size_bytes: int,
 ) -> Incoming:
-    """Begin a copy whose first entry continues `start`, in place of any other. `configuration` is
-    the index and payload of the one in force there, or of a later one that is committed.
+    """Start a copy whose first entry continues `start`, replacing any existing copy.
 
-    `directory` is the member's, which the caller has locked. **Raises** OSError.
+    `configuration` is the index and payload of the configuration in effect at `start`, or of a
+    later committed one. `directory` is the member's data directory, which the caller has locked.
+
+    **Raises** OSError if I/O fails.
     """
-    folder = f"{directory}/{INCOMING_NAME}"
-    files.make_directory(folder)
-    _wipe(files, folder)
-    create_hard_state(files, folder, identity)
+    copy_directory = f"{directory}/{INCOMING_NAME}"
+    files.make_directory(copy_directory)
+    _wipe(files, copy_directory)
+    create_hard_state(files, copy_directory, identity)
     watermark = Watermark(0, start.position, start.index, start.term)
-    file = create_segment(files, folder, identity, start, watermark)
+    file = create_segment(files, copy_directory, identity, start, watermark)
     path = file.path
     file.close()
     if start.index:
         mark_start(files, path, start)
-    write_start_configuration(files, folder, *configuration)
+    write_start_configuration(files, copy_directory, *configuration)
     incoming = open_incoming(files, directory, identity, segment_size_bytes)
     assert incoming is not None
     return incoming
@@ -241,33 +253,33 @@ def begin_incoming(
 def open_incoming(
     files: FileSystem, directory: str, identity: Identity, segment_size_bytes: int
 ) -> Incoming | None:
-    """Continue a copy that was begun; None if there is none. **Raises** OSError."""
-    folder = f"{directory}/{INCOMING_NAME}"
-    files.make_directory(folder)
-    if _configuration_of(files, folder) is None:
+    """Resume an existing copy, or return None if there is none. **Raises** OSError if I/O fails."""
+    copy_directory = f"{directory}/{INCOMING_NAME}"
+    files.make_directory(copy_directory)
+    if _configuration_of(files, copy_directory) is None:
         return None
     try:
-        recovered = recover(files, folder, identity, segment_size_bytes)
+        recovered = recover(files, copy_directory, identity, segment_size_bytes)
     except Corrupt:
-        return None  # corrupt; no entry in it was acknowledged, so the copy starts anew
-    return Incoming(files, folder, identity, recovered)
+        return None  # None of its entries was acknowledged, so the copy can start again.
+    return Incoming(files, copy_directory, identity, recovered)
 
 
-def _configuration_of(files: FileSystem, folder: str) -> int | None:
-    found = (configuration_index(name) for name in files.list(folder))
+def _configuration_of(files: FileSystem, directory: str) -> int | None:
+    found = (configuration_index(name) for name in files.list(directory))
     return next((index for index in found if index is not None), None)
 
 
-def _wipe(files: FileSystem, folder: str) -> None:
-    """Remove a copy, first the file that marks it as usable. Durable on return."""
-    while (index := _configuration_of(files, folder)) is not None:
-        files.remove(f"{folder}/{configuration_name(index)}")
-        files.fsync_directory(folder)
-    snapshots = f"{folder}/{SNAPSHOTS_NAME}"
+def _wipe(files: FileSystem, directory: str) -> None:
+    """Durably remove a copy, starting with the file that marks it as usable."""
+    while (index := _configuration_of(files, directory)) is not None:
+        files.remove(f"{directory}/{configuration_name(index)}")
+        files.fsync_directory(directory)
+    snapshots = f"{directory}/{SNAPSHOTS_NAME}"
     files.make_directory(snapshots)
     for name in files.list(snapshots):
         files.remove(f"{snapshots}/{name}")
-    for name in files.list(folder):
+    for name in files.list(directory):
         if name != SNAPSHOTS_NAME:
-            files.remove(f"{folder}/{name}")
-    files.fsync_directory(folder)
+            files.remove(f"{directory}/{name}")
+    files.fsync_directory(directory)

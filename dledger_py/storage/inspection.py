@@ -1,13 +1,13 @@
-"""Inspecting a stopped member's directory: what is there, is it sound, what does damage mean.
+"""Inspects a stopped member's directory and explains any damage that it finds.
 
-It changes nothing, and comes to the verdict of the next start (`recovery`): damage is what a start
-would refuse, a torn tail is what it would remove. Both use `survey`. A start stops at the first
-damage; `inspect` goes on behind it, each segment from what its own header says it continues, so
-that an operator sees how much is damaged.
+Inspection changes nothing, and reaches the same conclusion as the next startup (`recovery`),
+because both use `scan`. Damage is what startup would reject, and a torn tail is what startup would
+remove. Startup stops at the first damage. `inspect` continues with the following segments, using
+each segment's own header as the starting point, so that an operator can see the full extent.
 
-Memory stays bounded: one buffer, one summary and a few findings per segment.
+Memory use is bounded: one buffer in total, and one summary and a few findings per segment.
 
-See also: how it looks on a screen (`dledger_py.cli.log_commands`).
+See also: `dledger_py.cli.log_commands` displays the results.
 """
 
 from __future__ import annotations
@@ -63,18 +63,18 @@ from dledger_py.storage.scan import (
 
 
 class NoLog(Exception):
-    """There is no such directory, or no log in it. Kind: refused."""
+    """Refused: the directory does not exist or contains no log."""
 
 
 class Severity(Enum):
-    NOTE = "note"  # the next start repairs or finishes it without a loss
-    TORN = "torn tail"  # removed by the next start; it was never acknowledged as durable
-    DAMAGE = "damage"  # the next start refuses
+    NOTE = "note"  # The next startup fixes this without losing data.
+    TORN = "torn tail"  # The next startup removes this. It was never acknowledged as durable.
+    DAMAGE = "damage"  # The next startup fails.
 
 
 @frozen(kw_only=True)
 class Finding:
-    """A difference from what was written. `index`: the first entry it concerns, if any."""
+    """A problem found in a directory. `index` is the first affected entry, if there is one."""
 
     severity: Severity
     file: str
@@ -87,7 +87,7 @@ class Finding:
 
 @frozen(kw_only=True)
 class SegmentSummary:
-    """One segment file. The ends are those of its readable entries, which start at the front."""
+    """One segment file. The end values refer to the readable entries at the start of the file."""
 
     file: str
     size_bytes: int
@@ -109,7 +109,7 @@ class SegmentSummary:
 
 @frozen(kw_only=True)
 class Inspection:
-    """All that was found. Findings about the hard state and whole files come first."""
+    """The result of an inspection. Findings about the hard state and whole files come first."""
 
     directory: str
     identity: Identity | None
@@ -117,27 +117,27 @@ class Inspection:
     segments: tuple[SegmentSummary, ...]
     findings: tuple[Finding, ...]
     configuration: bytes | None
-    """The payload of the last CONFIG entry that can be read."""
+    """The payload of the last readable CONFIG entry."""
 
     @property
     def sound(self) -> bool:
-        """Whether the next start accepts it."""
+        """Whether the next startup will accept the directory."""
         return not any(finding.severity is Severity.DAMAGE for finding in self.findings)
 
     @property
     def first_damage(self) -> Finding | None:
-        damage = (each for each in self.findings if each.severity is Severity.DAMAGE)
+        damage = (finding for finding in self.findings if finding.severity is Severity.DAMAGE)
         return next(damage, None)
 
     @property
     def torn_tail(self) -> Finding | None:
-        torn = (each for each in self.findings if each.severity is Severity.TORN)
+        torn = (finding for finding in self.findings if finding.severity is Severity.TORN)
         return next(torn, None)
 
 
 @frozen(kw_only=True)
 class DumpedEntry:
-    """One verified entry; `preview` is the beginning of its payload."""
+    """One verified entry. `preview` is the start of its payload."""
 
     index: int
     term: int
@@ -149,24 +149,24 @@ class DumpedEntry:
 
 
 def inspect(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> Inspection:
-    """Check everything in a stopped member's directory, changing nothing.
+    """Check everything in a stopped member's directory, without changing it.
 
-    **Blocks**: reads the whole log once. **Raises** NoLog; DirectoryInUse while a process has it
-    open; OSError.
+    **Blocks** while it reads the whole log once. **Raises** NoLog if there is no log,
+    DirectoryInUse if a process has the directory open, and OSError if I/O fails.
     """
-    with _undisturbed(files, directory) as names:
+    with _locked_directory(files, directory) as names:
         return _Inspector(files, directory, names, progress).run()
 
 
 def dump(
     files: FileSystem, directory: str, first_index: int = 1, *, preview_bytes: int = 0
 ) -> Iterator[DumpedEntry]:
-    """The entries of a stopped member from `first_index` on, verified, in order.
+    """Yield the verified entries of a stopped member, from `first_index` to the end of the log.
 
-    Ends where the log does. **Raises** Corrupt at the first entry that cannot be read (damage, or a
-    torn tail: `inspect` says which); NoLog; DirectoryInUse; OSError.
+    **Raises** Corrupt at the first unreadable entry. Use `inspect` to find out whether that is
+    damage or a torn tail. It also raises the same errors as `inspect`.
     """
-    with _undisturbed(files, directory) as names:
+    with _locked_directory(files, directory) as names:
         found = find_segments(files, directory, names)
         before: End | None = None
         for at, segment in enumerate(found):
@@ -191,17 +191,20 @@ def dump(
 
 
 @contextmanager
-def _undisturbed(files: FileSystem, directory: str) -> Iterator[list[str]]:
-    """The names in the directory, locked against other processes."""
+def _locked_directory(files: FileSystem, directory: str) -> Iterator[list[str]]:
+    """Lock the directory against other processes, and yield the names in it."""
     try:
         names = files.list(directory)
     except (FileNotFoundError, NotADirectoryError) as error:
         raise NoLog(f"{directory}: no such directory") from error
     if HARD_STATE_NAME not in names and not any(segment_start(name) is not None for name in names):
-        raise NoLog(f"{directory}: no log in it (neither {HARD_STATE_NAME} nor {segment_name(0)})")
-    with ExitStack() as after:
-        if LOCK_NAME in names:  # without one no process has used the directory
-            after.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
+        raise NoLog(
+            f"{directory}: the directory contains no log (neither {HARD_STATE_NAME} nor "
+            f"{segment_name(0)} exists)"
+        )
+    with ExitStack() as cleanup:
+        if LOCK_NAME in names:  # Without a lock file, no process has used the directory.
+            cleanup.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
             names = files.list(directory)
         yield names
 
@@ -228,11 +231,13 @@ def _entries(
             yield entry, End(index, term, position + stop, crc)
         end = walked.end
         if bad is not None and not is_zero(file, bad.at):
-            raise Corrupt(file.path, bad.at, bad.reason, "dledger log verify says what it means")
+            raise Corrupt(
+                file.path, bad.at, bad.reason, "Run `dledger log verify` for an explanation"
+            )
 
 
 def _may_be_unfinished(files: FileSystem, damage: Corrupt) -> bool:
-    """Whether the last file's unreadable header may come from a crash while it was created."""
+    """Check whether the last file's unreadable header may be due to a crash while creating it."""
     if damage.advice == ADVICE_UPGRADE:
         return False
     file = files.open(damage.file)
@@ -244,7 +249,7 @@ def _may_be_unfinished(files: FileSystem, damage: Corrupt) -> bool:
 
 @define(eq=False)
 class _Inspector:
-    """One run of `inspect`."""
+    """The state of one call to `inspect`."""
 
     _files: FileSystem
     _directory: str
@@ -299,8 +304,9 @@ class _Inspector:
         watermark: Watermark,
         last: tuple[int, int | None] | None,
     ) -> End | None:
-        """Where the segment ends, or None if that is unknown. `last`: commit hint, start of an
-        unfinished segment.
+        """Check one segment, and return its end, or None if that is unknown.
+
+        For the last segment, `last` is the commit hint and the start of any unfinished segment.
         """
         findings_before = len(self._findings)
         if before is not None:
@@ -308,55 +314,55 @@ class _Inspector:
                 check_continues(segment, before)
             except Corrupt as error:
                 self._damaged(error, segment.header.before.index + 1)
-        survey = LogScan(watermark, segment.header.before)
+        scan = LogScan(watermark, segment.header.before)
         file = self._files.open(segment.path)
         try:
             size = file.size()
-            whole = self._survey(file, segment, survey, last)
+            whole = self._survey(file, segment, scan, last)
         finally:
             file.close()
-        if survey.configurations:
-            self._configuration = survey.configurations[-1][1]
+        if scan.configurations:
+            self._configuration = scan.configurations[-1][1]
         self._header_notes(segment, is_last=last is not None)
         self._summaries.append(
             SegmentSummary(
                 file=segment.path,
                 size_bytes=size,
                 start_position=segment.start,
-                end_position=survey.end.position,
+                end_position=scan.end.position,
                 first_index=segment.header.before.index + 1,
-                last_index=survey.end.index,
-                first_term=survey.terms[0][1] if survey.terms else 0,
-                last_term=survey.end.term if survey.terms else 0,
+                last_index=scan.end.index,
+                first_term=scan.terms[0][1] if scan.terms else 0,
+                last_term=scan.end.term if scan.terms else 0,
                 watermark_position=newest_watermark([segment]).position,
                 followed=segment.has_successor,
                 starts_log=bool(segment.start_marks),
                 findings=tuple(self._findings[findings_before:]),
             )
         )
-        return survey.end if whole else None
+        return scan.end if whole else None
 
     def _survey(
         self,
         file: File,
         segment: SegmentFound,
-        survey: LogScan,
+        scan: LogScan,
         last: tuple[int, int | None] | None,
     ) -> bool:
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
-            survey_segment(file, segment.start, survey, buffer, self._progress)
-            bad = survey.bad
+            survey_segment(file, segment.start, scan, buffer, self._progress)
+            bad = scan.bad
             if bad is not None and (bad.foreign or last is None):
                 advice = ADVICE_UPGRADE if bad.foreign else None
                 raise Corrupt(segment.path, bad.at, bad.reason, advice)
             if last is not None:
-                check_end(segment, survey, *last)
+                check_end(segment, scan, *last)
         except Corrupt as error:
-            self._damaged(error, survey.end.index + 1)
+            self._damaged(error, scan.end.index + 1)
             return False
         if bad is not None and not is_zero(file, bad.at):
-            self._torn(file, bad, survey.end)
+            self._torn(file, bad, scan.end)
         return True
 
     def _torn(self, file: File, bad: Bad, end: End) -> None:
@@ -368,35 +374,42 @@ class _Inspector:
                 index=end.index + 1,
                 reason=bad.reason,
                 meaning=(
-                    f"{file.size() - bad.at} bytes of a write that was cut short: they were never "
-                    f"synced, so the member never acknowledged them"
+                    f"{file.size() - bad.at} bytes are from an interrupted write; they were "
+                    "never synced, so the member never acknowledged them"
                 ),
-                advice="nothing to do: the next start removes them and says so",
+                advice="no action is needed, because the next startup removes them and logs a "
+                "warning",
             )
         )
 
     def _header_notes(self, segment: SegmentFound, *, is_last: bool) -> None:
         if len(segment.watermarks) < len(WATERMARK_OFFSETS):
-            reason = "one of two durable watermarks is unreadable"
-            self._note(segment.path, WATERMARK_OFFSETS[0], reason, "the other one counts")
+            reason = "one of the two durable watermarks is unreadable"
+            self._note(segment.path, WATERMARK_OFFSETS[0], reason, "the other watermark is used")
         if 0 < segment.start_marks < len(START_OFFSETS):
-            reason = "one of two copies of the start mark is unreadable"
-            self._note(segment.path, START_OFFSETS[0], reason, "the next start writes both again")
+            reason = "one of the two copies of the start mark is unreadable"
+            self._note(segment.path, START_OFFSETS[0], reason, "the next startup rewrites both")
         if not is_last and not segment.has_successor:
-            reason = "not marked as followed, but it is"
-            meaning = "a crash while a file was added or removed; the next start marks it again"
+            reason = "the segment has a successor but no successor mark"
+            meaning = (
+                "a crash occurred while a file was being added or removed; the next startup "
+                "restores the mark"
+            )
             self._note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
 
     def _identity_of(self, segment: SegmentFound, identity: Identity | None) -> None:
         own = segment.header.identity
         if own != identity:
-            reason = f"belongs to {own}, the hard state or the first file to {identity}"
+            reason = (
+                f"the segment belongs to {own}, but the hard state or the first segment belongs "
+                f"to {identity}"
+            )
             self._damaged(Corrupt(segment.path, 40, reason), None)
 
-    # -- the rest
+    # -- the hard state and other files
 
     def _unfinished_segment(self, found: list[SegmentFound | Corrupt]) -> int | None:
-        """The start of a last file that was never used."""
+        """Return the start position of a last file that was never used, if there is one."""
         last = found[-1] if found else None
         if not isinstance(last, Corrupt) or not _may_be_unfinished(self._files, last):
             return None
@@ -404,7 +417,7 @@ class _Inspector:
         if len(found) == 1 and start:
             found[0] = missing_predecessor(last.file)
             return None
-        meaning = "a crash while it was created; the next start removes it"
+        meaning = "a crash occurred while the file was being created; the next startup removes it"
         self._note(last.file, last.offset, last.reason, meaning)
         return start
 
@@ -412,7 +425,7 @@ class _Inspector:
         path = f"{self._directory}/{HARD_STATE_NAME}"
         if HARD_STATE_NAME not in self._names:
             if anything:
-                reason = "term and vote are missing beside a log (they are created before it)"
+                reason = "the directory has a log, but the file with the term and vote is missing"
                 self._damaged(Corrupt(path, 0, reason), None)
             return None
         try:
@@ -421,11 +434,16 @@ class _Inspector:
             if anything or error.advice == ADVICE_UPGRADE:
                 self._damaged(error, None)
             else:
-                meaning = "a crash while the directory was created; the next start begins anew"
+                meaning = (
+                    "a crash occurred while the directory was being created; the next startup "
+                    "initialises it again"
+                )
                 self._note(path, error.offset, error.reason, meaning)
             return None
         if not anything and record.state != INITIAL_HARD_STATE:
-            reason = f"knows term {record.state.term}, but its log has no readable segment"
+            reason = (
+                f"the hard state has term {record.state.term}, but the log has no readable segment"
+            )
             self._damaged(Corrupt(path, 0, reason), None)
         self._hard_copies(path)
         return record
@@ -437,17 +455,22 @@ class _Inspector:
         finally:
             file.close()
         if copies < 2 * len(HARD_COPIES):
-            reason = f"{copies} of {2 * len(HARD_COPIES)} copies of term and vote are readable"
-            self._note(path, 0, reason, "each slot has one, which counts; saving writes them again")
+            reason = (
+                f"only {copies} of {2 * len(HARD_COPIES)} copies of the term and vote are readable"
+            )
+            self._note(path, 0, reason, "each slot still has one; the next saves rewrite them")
 
     def _trimmed(self, readable: list[SegmentFound]) -> None:
-        """Files that an interrupted trim has left before the first segment."""
+        """Report the files that an interrupted trim left before the first segment."""
         first = readable[0].start if readable and readable[0].start_marks else 0
         for name in self._names:
             start = segment_start(name)
             if start is not None and start < first:
-                reason = f"before the first segment of the log, which starts at position {first}"
-                meaning = "trimmed on purpose; the next start removes it"
+                reason = (
+                    "the file precedes the first segment of the log, which starts at position "
+                    f"{first}"
+                )
+                meaning = "the file was trimmed deliberately; the next startup removes it"
                 self._note(f"{self._directory}/{name}", 0, reason, meaning)
 
     def _note(self, file: str, offset: int, reason: str, meaning: str) -> None:
@@ -459,7 +482,7 @@ class _Inspector:
                 index=None,
                 reason=reason,
                 meaning=meaning,
-                advice="nothing to do",
+                advice="no action is needed",
             )
         )
 
@@ -473,10 +496,11 @@ class _Inspector:
                 index=index,
                 reason=error.reason,
                 meaning=(
-                    "written by a newer version: this one refuses to start on it"
+                    "the file was written by a newer version, so this version refuses to start"
                     if newer
-                    else "corruption, not a crash: these bytes are not what was once durable here, "
-                    "so the member refuses to start rather than forget what others rely on"
+                    else "this is corruption, not the result of a crash: data that was durable "
+                    "has changed, so the member refuses to start rather than lose entries "
+                    "that other members rely on"
                 ),
                 advice=error.advice.removeprefix("Nothing was changed. "),
             )

@@ -1,4 +1,4 @@
-"""The file `install`, which says that a copy is to replace this member's log. Pure.
+"""The format of the `install` file, which says that a copy is to replace this member's log.
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGINS"
@@ -6,13 +6,15 @@
     10      2     phase: 1 wanted, 2 switching
     12      8     switching: index of the copy's last entry
     20      8     its term
-    28      8     index of the snapshot that comes with it, 0 if none does
-    36      8     index of the configuration that comes with it
-    44      4     how many files the copy has
-    48      …     start position of each (8)
-    …       4     CRC-32C of all before
+    28      8     index of the copy's snapshot, or 0 if it has none
+    36      8     index of the copy's configuration
+    44      4     number of files in the copy
+    48      …     start position of each file (8)
+    …       4     CRC-32C of all preceding bytes
 
-See also: its use (`log_replacement`, `incoming`).
+This module does no I/O.
+
+See also: `log_replacement` and `incoming` use the file.
 """
 
 from __future__ import annotations
@@ -38,14 +40,14 @@ _CRC_BYTES: Final = 4
 
 class Phase(IntEnum):
     WANTED = 1
-    """The log is to be replaced; it is still there, and what was copied so far is in `incoming`."""
+    """The log must be replaced. It still exists, and the partial copy is in `incoming`."""
     SWITCHING = 2
-    """The copy is whole, and is taking the log's place."""
+    """The copy is complete and is being moved into place."""
 
 
 @frozen(kw_only=True)
 class Marker:
-    """The `install` file."""
+    """The content of the `install` file."""
 
     phase: Phase
     last_index: int = 0
@@ -71,18 +73,20 @@ def encode_marker(marker: Marker) -> bytes:
 
 
 def decode_marker(content: bytes, file: str) -> Marker:
-    """**Raises** Corrupt."""
+    """Decode an `install` file. **Raises** Corrupt if it is damaged or has an unknown version."""
     checked = content[:-_CRC_BYTES]
     if len(checked) < _HEAD.size or not checked.startswith(INSTALL_MAGIC):
-        raise Corrupt(file, 0, f"magic {content[:8]!r} where {INSTALL_MAGIC!r} belongs")
+        raise Corrupt(file, 0, f"invalid magic {content[:8]!r} (expected {INSTALL_MAGIC!r})")
     if crc32c(checked) != int.from_bytes(content[-_CRC_BYTES:], "big"):
         raise Corrupt(file, 0, "the crc does not match")
     _magic, version, phase = _HEAD.unpack_from(checked)
     if version != VERSION:
-        raise Corrupt(file, 8, f"version {version}: only {VERSION} is known", ADVICE_UPGRADE)
+        raise Corrupt(
+            file, 8, f"unsupported version {version} (expected {VERSION})", ADVICE_UPGRADE
+        )
     try:
         if phase not in set(Phase):
-            raise Corrupt(file, 10, f"phase {phase} is not known", ADVICE_UPGRADE)
+            raise Corrupt(file, 10, f"unknown phase {phase}", ADVICE_UPGRADE)
         numbers = _COPY.unpack_from(checked, _HEAD.size)
         (count,) = _COUNT.unpack_from(checked, _HEAD.size + _COPY.size)
         first = _HEAD.size + _COPY.size + _COUNT.size
@@ -90,7 +94,9 @@ def decode_marker(content: bytes, file: str) -> Marker:
             _START.unpack_from(checked, first + _START.size * number)[0] for number in range(count)
         )
     except struct.error as error:
-        raise Corrupt(file, 0, f"cut short, with a good crc: {error}") from error
+        raise Corrupt(
+            file, 0, f"the file is too short, although its crc is valid: {error}"
+        ) from error
     return Marker(
         phase=Phase(phase),
         last_index=numbers[0],

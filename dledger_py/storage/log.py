@@ -1,18 +1,16 @@
-"""The log as its owner sees it: encode on the loop thread, write one batch at a time, read
-anywhere.
+"""The log's main interface, used by the event loop thread, the writer and reader threads.
 
 Threads:
+- The *event loop thread* calls `encode`, `accept_encoded`, `accept_verified` and `truncate`, and
+  reads all attributes. These do no I/O, except as described for `truncate`.
+- The *writer* calls `fits`, `write`, `persist_watermark`, `trim_before` and `close`. The log's
+  owner ensures that only one thread at a time is the writer. Only the writer changes files.
+- *Any thread* may call `read`, `read_run`, `read_bytes` and `scrub`.
 
-* *loop thread*: `encode`, `accept_encoded`, `accept_verified`, `truncate` and every attribute. No
-  I/O (but see `truncate`).
-* *the writer*: `fits`, `write`, `persist_watermark`, `trim_before`, `close`. The owner lets one
-  thread at a time be the writer. Only the writer changes files.
-* *any thread*: `read`, `read_run`, `read_bytes`, `scrub`.
+The writer must apply batches and truncations in the order in which they were created.
 
-The writer must carry out batches and truncations in the order in which they were made.
-
-See also: file changes and their order (`appender`, `retention`), opening (`recovery`), bytes
-(`formats`).
+See also: `appender` and `retention` define the order of file changes, `recovery` opens a log, and
+`formats` defines its bytes.
 """
 
 from __future__ import annotations
@@ -45,14 +43,14 @@ from dledger_py.storage.summaries import summarise, write_summary
 
 @frozen
 class Truncation:
-    """The result of `Log.truncate`, which a `Log.write` has to carry out: the log ends here."""
+    """A pending truncation to `end`, returned by `Log.truncate` and applied by `Log.write`."""
 
     end: End
 
 
 @frozen(kw_only=True)
 class LogStatistics:
-    """A snapshot for metrics; positions in bytes."""
+    """A snapshot of the log's state for metrics. Positions are in bytes."""
 
     first_index: int
     last_index: int
@@ -68,8 +66,10 @@ class LogStatistics:
 
 @frozen(kw_only=True)
 class Scrubbed:
-    """What a slice of scrubbing has verified. The next one begins at `stop_position`; if this one
-    has reached the end of the written log, at the log's first position again.
+    """The range that one call to `Log.scrub` verified.
+
+    The next call should start at `stop_position`, or at the log's first position if `at_end` is
+    true.
     """
 
     start_position: int
@@ -78,7 +78,7 @@ class Scrubbed:
 
 
 class Log:
-    """One member's log. Made by `recovery.recover`."""
+    """One member's log, created by `recovery.recover`."""
 
     def __init__(
         self,
@@ -96,13 +96,14 @@ class Log:
         self._appender = appender
         self._segments = segments
         self._directory_lock = lock
-        # Loop thread only.
+        # Only the event loop thread uses these fields.
         self._end = appender.end
-        self._terms = list(terms)  # may still begin before first_index: see `terms`
+        self._terms = list(terms)  # This may start before first_index. See `terms`.
         self._configurations = list(configurations)
         self._unwritten: deque[Batch] = deque()
-        # Shared, under the lock. A truncation applies to readers at once and to the files later.
-        # While files lag behind (asked > done), nothing above the lowest truncation is readable.
+        # These fields are shared and protected by the lock. A truncation affects readers
+        # immediately and the files later. While one is pending (asked > done), nothing above the
+        # lowest truncation point is readable.
         self._lock = threading.Lock()
         self._sparse_index = sparse_index
         self._start = start
@@ -114,31 +115,33 @@ class Log:
 
     @property
     def first_index(self) -> int:
-        """The first entry kept (last_index + 1 if there is none). Any thread."""
+        """The first retained index, or last_index + 1 if there is none. Safe in any thread."""
         return self._start.index + 1
 
     @property
     def first_position(self) -> int:
-        """The position of the first byte kept. Any thread."""
+        """The position of the first retained byte. Safe in any thread."""
         return self._start.position
 
     @property
     def start(self) -> End:
-        """What the first entry kept continues: the last entry trimmed, EMPTY if none ever was.
+        """The last trimmed entry, or EMPTY if the log was never trimmed. Safe in any thread.
 
-        `start.term` is raft's `previous_term`. Any thread.
+        `start.term` is raft's `previous_term`.
         """
         return self._start
 
     @property
     def boundaries(self) -> tuple[End, ...]:
-        """Where the log could begin after a trim: for each file but the first, the entry before it.
-        Any thread."""
+        """The points to which the log can be trimmed. Safe in any thread.
+
+        There is one for each segment except the first: the entry that precedes that segment.
+        """
         return self._segments.boundaries()
 
     @property
     def last_index(self) -> int:
-        """The last entry encoded (0: none ever)."""
+        """The index of the last encoded entry, or 0 if there has never been one."""
         return self._end.index
 
     @property
@@ -151,12 +154,15 @@ class Log:
 
     @property
     def end_position(self) -> int:
-        """Just behind the last entry encoded."""
+        """The position just after the last encoded entry."""
         return self._end.position
 
     @property
     def terms(self) -> tuple[tuple[int, int], ...]:
-        """(first index, term) of each run of equal terms, for raft's LogView. Loop thread."""
+        """The (first index, term) of each run of equal terms, for raft's LogView.
+
+        Only the event loop thread may read this.
+        """
         first = self.first_index
         while len(self._terms) > 1 and self._terms[1][0] <= first:
             del self._terms[0]
@@ -168,8 +174,12 @@ class Log:
         return tuple(self._terms)
 
     def term_at(self, index: int) -> int:
-        """The term of an entry from first_index - 1 to last_index: for raft's check of the entry
-        before. Loop thread. **Raises** LookupError."""
+        """Return the term of an entry, for raft's check of the preceding entry.
+
+        Only the event loop thread may call this.
+
+        **Raises** LookupError unless `index` is between first_index - 1 and last_index.
+        """
         start = self._start
         if index == start.index:
             return start.term
@@ -179,24 +189,25 @@ class Log:
 
     @property
     def durable_position(self) -> int:
-        """Everything below was synced. Any thread."""
+        """The position below which everything is synced. Safe in any thread."""
         return self._appender.durable.position
 
     @property
     def durable_index(self) -> int:
-        """The last entry that was synced. The commit hint saved must not exceed it. Any thread."""
+        """The last synced index, which a saved commit hint must not exceed. Safe in any thread."""
         return self._appender.durable.index
 
     @property
     def readable_position(self) -> int:
-        """Everything below can be read: it is in the files, and no truncation of it is due. Any
-        thread.
+        """The position below which everything is written and not about to be truncated.
+
+        Any thread may read this.
         """
         with self._lock:
             return self._readable()
 
     def statistics(self) -> LogStatistics:
-        """Any thread."""
+        """Return a snapshot of the log's state. Any thread may call this."""
         return LogStatistics(
             first_index=self.first_index,
             last_index=self._end.index,
@@ -213,22 +224,24 @@ class Log:
     # -- loop thread
 
     def encode(self, entries: Sequence[EntryLike]) -> Batch:
-        """Give entries (indexes from `last_index` + 1 on) their place and bytes. No I/O.
+        """Encode entries, whose indexes must start at `last_index` + 1, without doing any I/O.
 
-        The log ends behind them at once; they are on disk only after `write`.
+        The log's end advances immediately, but the entries are on disk only after `write`.
         """
         return self._extend(batches_of.encode(self._end, entries))
 
     def accept_encoded(self, raw: bytes | bytearray | memoryview) -> Batch:
-        """Accept entries as another member's log holds them, if they continue this one. No I/O.
+        """Accept raw entries from another member's log, without doing any I/O.
 
-        Copies only what is not `bytes`. **Raises** BadBatch (a ValueError); the log is unchanged
-        then.
+        `raw` is copied only if it is not a `bytes` object.
+
+        **Raises** BadBatch (a ValueError) if the entries are corrupt or do not continue this log.
+        The log is then unchanged.
         """
         return self._extend(batches_of.accept_encoded(self._end, raw))
 
     def accept_verified(self, entries: Sequence[EntryLike], raw: bytes) -> Batch:
-        """The same for entries that `formats.walk` has found in `raw`, without a second CRC."""
+        """Accept entries that `formats.walk` has verified in `raw`, without checking CRCs again."""
         return self._extend(batches_of.of_verified(self._end, entries, raw))
 
     def _extend(self, batch: Batch) -> Batch:
@@ -248,12 +261,14 @@ class Log:
         return batch
 
     def truncate(self, first_index: int) -> Truncation | None:
-        """Remove entry `first_index` and all after it: readers see that at once, the files after
-        the next `write`, which takes the result.
+        """Remove entry `first_index` and all later entries.
 
-        None when there is nothing to remove. **Blocks**: for one small read when the entry is not
-        in a batch still being written; truncations are rare (a follower removes what an old leader
-        sent). **Raises** LookupError for an entry that is not in the log; Corrupt.
+        Readers see the change immediately. The files change when the result is passed to the next
+        `write`. Return None if there is nothing to remove.
+
+        **Blocks** for one small read unless the entry is in a batch that is still being written.
+        Truncations are rare: they happen when a follower removes entries from a former leader.
+        **Raises** LookupError if the entry is not in the log, and Corrupt if it is unreadable.
         """
         if first_index == self._end.index + 1:
             return None
@@ -281,7 +296,8 @@ class Log:
         if index == start.index + 1:
             return start
         term = self.term_at(index - 1)
-        # From the newest: where a truncation made two batches overlap, it has the right entries.
+        # Search from the newest batch, which has the right entries if a truncation made two batches
+        # overlap.
         for batch in reversed(self._unwritten):
             if batch.first_index <= index <= batch.last_index:
                 at = batch.position_of(index) - batch.start_position
@@ -292,22 +308,26 @@ class Log:
         return End(index - 1, term, position, crc)
 
     def _unknown(self, index: int) -> LookupError:
-        return LookupError(f"entry {index}: only {self.first_index} to {self._end.index} exist")
+        return LookupError(
+            f"entry {index} is not in the log (it has entries {self.first_index} to "
+            f"{self._end.index})"
+        )
 
     # -- the writer
 
     def write(
         self, batches: Sequence[Batch], truncation: Truncation | None = None, *, sync: bool = True
     ) -> None:
-        """Truncate if asked, then append the batches. The writer's.
+        """Apply the truncation, if any, and append the batches. Only the writer may call this.
 
-        Exactly one `write` carries out each Truncation, in order, before the batches encoded after
-        it. ``write([], sync=True)`` makes earlier unsynced writes durable.
+        Each Truncation must be passed to exactly one `write`, in order, and before the batches that
+        were encoded after it. ``write([], sync=True)`` makes earlier unsynced writes durable.
 
-        **Blocks**: one pwrite of the joined batches, one of a watermark, one fdatasync; more when a
-        segment is full (which also gets its summary) or the log is truncated. **Durability**: with
-        sync, all that was ever written is on disk on return; a truncation always is. **Raises**
-        OSError as it came from the disk, and LogFailed from then on: stop the process.
+        **Blocks** for one pwrite of the joined batches, one pwrite of a watermark, and one
+        fdatasync. It does more I/O when the log is truncated or a segment fills up, which also
+        writes the segment's summary. **Durability**: with `sync`, everything written so far is on
+        disk on return. A truncation is always durable on return. **Raises** the disk's OSError if
+        I/O fails, and LogFailed on every later call. The process must then exit.
         """
         with self._appender:
             if truncation is not None:
@@ -318,15 +338,19 @@ class Log:
                 self._appender.sync()
 
     def sync(self) -> None:
-        """Make what was written before this call durable. The writer's; meanwhile another thread
-        may `write` batches that `fit`, without a sync. **Blocks**. **Raises** as `write`.
+        """Make everything that was written before this call durable. Only the writer may call this.
+
+        While it runs, another thread may `write` batches that `fit`, without a sync.
+
+        **Blocks** on the disk. **Raises** the same errors as `write`.
         """
         with self._appender:
             self._appender.sync()
 
     def fits(self, batch: Batch) -> bool:
-        """Whether `write` of this batch, and of others encoded before it, will create no file. Call
-        it while no thread writes.
+        """Check whether this batch and all earlier ones can be written without creating a file.
+
+        Call this only while no thread is writing.
         """
         return batch.before.position + batch.starts[-1] < self._appender.full_position
 
@@ -339,8 +363,10 @@ class Log:
                 self._ceiling = None
 
     def _summarise(self, before: End, end: End) -> None:
-        """A segment is full. Skipped while a truncation is due: the index in memory is shorter than
-        the segment by then.
+        """Write the summary of a full segment.
+
+        This is skipped while a truncation is pending, because the in-memory index is then shorter
+        than the segment.
         """
         with self._lock:
             if self._truncations_asked != self._truncations_done:
@@ -351,11 +377,13 @@ class Log:
         write_summary(self._files, self._segments.directory, summary)
 
     def persist_watermark(self) -> None:
-        """Record that all that was written is durable (syncing it first). The writer's; after 100
-        ms of silence.
+        """Sync everything that was written, and record it as durable in the watermark.
 
-        Without it, recovery would take corruption in the last write before a crash for a torn
-        write. No-op when everything is recorded already. **Raises** as `write`.
+        The writer calls this after the log has been idle for 100 ms. Without it, recovery would
+        mistake corruption in the last write before a crash for a torn write. It does nothing if the
+        watermark is up to date.
+
+        **Raises** the same errors as `write`.
         """
         with self._appender:
             if self._appender.durable.position != self._appender.end.position:
@@ -365,16 +393,16 @@ class Log:
     def trim_before(self, index: int, configuration: tuple[int, bytes]) -> int:
         """Remove the oldest segments that end before entry `index`, and return the new first index.
 
-        Only whole segments go, and never the active one: entries before `index` may stay. Entries
-        below it must be committed, so that no truncation ever reaches them (asserted against those
-        asked for). Readers that come too late get a LookupError; those in the middle of a file
-        finish. `configuration` is the index and payload of one that is committed: the latest before
-        `index`, or a later one.
+        Only whole segments are removed, and never the active one, so some entries before `index`
+        may remain. Entries below `index` must be committed, so that no truncation reaches them.
+        This is asserted for pending truncations. Later reads of trimmed entries raise LookupError,
+        but reads in progress complete. `configuration` is the index and payload of a committed
+        configuration: the latest one before `index`, or a later one.
 
-        The writer's. **Blocks**: syncs of a small file, a header, and the directory, twice; freeing
-        the space of a large file may take the file system a while. **Durability**: on disk on
-        return; a crash before leaves it done or not done. **Raises** OSError, and LogFailed from
-        then on: stop the process.
+        Only the writer may call this. **Blocks** to sync a small file and a header, and to sync the
+        directory twice. The file system may also take a while to free a large file. **Durability**:
+        the trim is on disk on return, and is atomic with respect to crashes. **Raises** OSError if
+        I/O fails, and LogFailed on every later call. The process must then exit.
         """
         assert index <= self._appender.end.index + 1
         with self._appender:
@@ -388,7 +416,7 @@ class Log:
         return self.first_index
 
     def close(self) -> None:
-        """Persist the watermark (unless the log failed), close all files, release the directory."""
+        """Persist the watermark unless the log failed, close all files and unlock the directory."""
         try:
             if not self._appender.broken:
                 self.persist_watermark()
@@ -400,17 +428,20 @@ class Log:
     # -- any thread
 
     def read(self, first_index: int, max_bytes: int) -> tuple[StoredEntry, ...]:
-        """Entries from `first_index` on, CRC-checked, as many as fit into max_bytes, at least one.
+        """Return the CRC-checked entries from `first_index` on that fit into `max_bytes`.
 
-        Stops where the written part of the log ends: entries that are encoded and not written are
-        not here yet, and the result is empty then. Any thread. **Blocks**. **Raises** LookupError
-        outside of the log, Corrupt.
+        The first entry is returned even if it is larger. Reading stops at the end of the written
+        log, so the result is empty if that entry is encoded but not yet written. Any thread may
+        call this.
+
+        **Blocks** on the disk. **Raises** LookupError if the index is outside the log, and Corrupt
+        if an entry is damaged.
         """
         run = self.read_run(first_index, max_bytes)
         return stored_entries(memoryview(run.data), run.entries, run.position)
 
     def read_run(self, first_index: int, max_bytes: int) -> Run:
-        """The same in one piece, for callers that go through many small entries."""
+        """Read like `read`, but return one buffer, which is faster for many small entries."""
         while True:
             with self._lock:
                 if not self.first_index <= first_index <= self._end.index:
@@ -421,18 +452,20 @@ class Log:
             try:
                 return self._read(floor, first_index, max_bytes, limit)
             except (Corrupt, FileNotFoundError):
-                # A truncation may have changed these bytes meanwhile, or a trim removed the files:
-                # then read again. Otherwise the error is real.
+                # A concurrent truncation may have changed these bytes, or a trim may have removed
+                # the files. In that case, read again. Otherwise the error is real.
                 if truncations == self._truncations_asked and start is self._start:
                     raise
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
-        """`length` raw log bytes from `position` on, unchecked; the bytearray is the caller's.
+        """Return `length` unverified log bytes from `position`, in a buffer that the caller owns.
 
-        `nowait`: never waits for the disk; raises BlockingIOError when the bytes are not in the
-        page cache (or the file system does not say) -- then ask again without it in a thread. Any
-        thread. **Raises** LookupError when the range is not within the written log, or was trimmed;
-        Corrupt when the files end before it does.
+        With `nowait`, this method never waits for the disk. It raises BlockingIOError if the bytes
+        are not in the page cache or the file system cannot report that, and the caller should then
+        retry in a thread without `nowait`. Any thread may call this.
+
+        **Raises** LookupError if the range is trimmed or not yet written, and Corrupt if the files
+        end before the log does.
         """
         with self._lock:
             start, limit = self._start, self._readable()
@@ -442,7 +475,7 @@ class Log:
         try:
             got = self._segments.read_into(memoryview(buffer), position, nowait=nowait)
             if got < length:
-                raise self._corrupt(position + got, "file ends before the log does")
+                raise self._corrupt(position + got, "the file ends before the log does")
         except FileNotFoundError:
             if position >= self._start.position:
                 raise
@@ -451,20 +484,21 @@ class Log:
 
     def _out_of_range(self, position: int, length: int, limit: int) -> LookupError:
         return LookupError(
-            f"bytes {position} to {position + length}: only {self.first_position} (entry "
-            f"{self.first_index}) to {limit} are kept"
+            f"bytes {position} to {position + length} are not in the log (it has bytes "
+            f"{self.first_position}, where entry {self.first_index} starts, to {limit})"
         )
 
     def scrub(self, from_position: int, max_bytes: int) -> Scrubbed:
-        """Verify the entries from about `from_position` on again, `max_bytes` of them at a time.
+        """Verify about `max_bytes` of entries, starting near `from_position`.
 
-        A background task uses it to find corruption in old entries while other members still have
-        them; the caller decides how fast. Any position will do (0 to begin with): trimmed entries
-        are skipped, and the middle of an entry counts as its start. At least one entry is read, so
-        memory is bounded by `max_bytes` and the largest entry. What the page cache holds is
-        verified there, not on the disk.
+        A background task calls this, at its own pace, to find corruption in old entries while other
+        members still have them. Any position is accepted, so start with 0. Trimmed entries are
+        skipped, and a position inside an entry refers to that entry. At least one entry is read, so
+        memory use is bounded by `max_bytes` and the size of the largest entry. Data that is in the
+        page cache is verified there, not on the disk.
 
-        Any thread. **Blocks**. **Raises** Corrupt, with the place; OSError.
+        Any thread may call this. **Blocks** on the disk. **Raises** Corrupt with the location of
+        any damage, and OSError if I/O fails.
         """
         while True:
             with self._lock:
@@ -476,7 +510,8 @@ class Log:
             try:
                 stop = self._scrub(floor, position, max_bytes, limit)
             except (Corrupt, FileNotFoundError):
-                if truncations == self._truncations_asked and start is self._start:  # as in `read`
+                # See `read_run`.
+                if truncations == self._truncations_asked and start is self._start:
                     raise
             else:
                 return Scrubbed(start_position=position, stop_position=stop, at_end=stop == limit)
@@ -488,7 +523,7 @@ class Log:
             found = self._walk(index, start, min(wanted, limit - start), limit)[1]
             if found.end.position > position:
                 return found.end.position
-            assert found.bad is not None  # the entry at `position` did not fit
+            assert found.bad is not None  # The entry at `position` did not fit.
             wanted = found.at + found.bad.needed
 
     def _readable(self) -> int:
@@ -508,12 +543,12 @@ class Log:
         return Run(data=bytearray(), position=start, entries=())
 
     def _walk(self, index: int, start: int, size: int, limit: int) -> tuple[bytearray, Walk]:
-        """Read and verify from an entry on; stops before one that needs more bytes."""
+        """Read and verify entries from `start`, stopping before the first incomplete one."""
         data = bytearray(size)
         buffer = memoryview(data)
         got = self._segments.read_into(buffer, start)
         if got < size:
-            raise self._corrupt(start + got, "file ends before the log does")
+            raise self._corrupt(start + got, "the file ends before the log does")
         found = _walk_from(buffer, index, start)
         if found.bad is not None and (not found.bad.needed or size == limit - start):
             raise self._corrupt(start + found.bad.at, found.bad.reason)
@@ -525,7 +560,7 @@ class Log:
 
 
 def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
-    """Walk from an indexed entry: the crc before it is taken from that entry."""
+    """Walk from an indexed entry, taking the previous CRC from that entry's header."""
     if len(buffer) < ENTRY_HEADER_BYTES:
         return walk(buffer, End(index - 1, 0, position, 0))
     _index, _position, crc = peek_place(buffer)
@@ -533,7 +568,7 @@ def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
 
 
 def _fitting(entries: Sequence[WalkedEntry], max_bytes: int) -> Sequence[WalkedEntry]:
-    """As many of the first entries as fit, at least one."""
+    """Return the leading entries that fit into `max_bytes`, and always at least one."""
     if not entries:
         return entries
     first_start = entries[0][3]

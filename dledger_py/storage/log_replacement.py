@@ -1,21 +1,22 @@
-"""Replacing this member's log by a copy of another member's, so that a crash at any point does no
-harm.
+"""Replaces this member's log with a copy of another member's log, in a crash-safe way.
 
-The copy is made in the directory `incoming`, beside the log, which stays as it is until the copy is
-whole. Then, in this order:
+The copy is built in the `incoming` subdirectory, and the log is left unchanged until the copy is
+complete. The following steps then run in order, and each is durable before the next starts:
 
-1. the `install` file says that the switch has begun, and which files the copy has; durable;
-2. each file of the copy is moved into place, over an old one of that name if there is one, and its
-   snapshot and its configuration likewise; durable;
-3. all other files of the old log and older snapshots are removed;
-4. term and vote stay; the term rises to that of the copy's last entry, in which this member then
-   has not voted; the commit hint is the copy's end, all of which is committed; durable;
-5. the `install` file is removed; durable.
+1. The `install` file is updated to record that the switch has started and which files the copy has.
+2. The copy's segments, snapshot and configuration are moved into place, replacing old files with
+   the same names.
+3. All other files of the old log and all older snapshots are removed.
+4. The hard state is updated. The term and vote are kept, unless the copy's last entry has a higher
+   term, in which case the member adopts that term with no vote. The commit hint is set to the end
+   of the copy, all of which is committed.
+5. The `install` file is removed.
 
-A crash before 1 is durable leaves the old log, and a copy to continue. After that every step can be
-repeated, and `finish_switch`, which every start calls first, repeats them all.
+A crash before step 1 is durable leaves the old log and a copy that can be resumed. All later steps
+are idempotent, and every startup first calls `finish_switch`, which repeats them.
 
-See also: whether the copy may replace the log (`ledger.log_installer`), making it (`incoming`).
+See also: `ledger.log_installer` decides whether the copy may replace the log, and `incoming` builds
+the copy.
 """
 
 from __future__ import annotations
@@ -36,39 +37,44 @@ SNAPSHOTS_NAME: Final = "snapshots"
 
 
 def want_installation(files: FileSystem, directory: str) -> None:
-    """Mark the directory: the next start has to copy a log. **Durability**: on disk on return.
-    **Raises** OSError.
+    """Mark the directory so that the next startup copies another member's log.
+
+    **Durability**: the mark is on disk on return. **Raises** OSError if I/O fails.
     """
     replace_file(files, directory, INSTALL_NAME, encode_marker(Marker(phase=Phase.WANTED)))
 
 
 def installation_wanted(files: FileSystem, directory: str) -> bool:
-    """**Raises** Corrupt, OSError."""
+    """Check whether the directory is marked for a log replacement.
+
+    **Raises** Corrupt if the mark is damaged, and OSError if I/O fails.
+    """
     return read_marker(files, directory) is not None
 
 
 def drop_installation(files: FileSystem, directory: str) -> None:
-    """Remove the mark. **Durability**: on disk on return."""
+    """Remove the `install` file. **Durability**: the removal is on disk on return."""
     files.remove(f"{directory}/{INSTALL_NAME}")
     files.fsync_directory(directory)
 
 
 def read_marker(files: FileSystem, directory: str) -> Marker | None:
-    """**Raises** Corrupt."""
+    """Read the `install` file, or return None if it is missing. **Raises** Corrupt if damaged."""
     path = f"{directory}/{INSTALL_NAME}"
     content = _read(files, path)
     return None if content is None else decode_marker(content, path)
 
 
 def begin_switch(files: FileSystem, directory: str, marker: Marker) -> None:
-    """Make the copy the log from here on. Everything in `incoming` is durable."""
+    """Commit to replacing the log with the copy. Everything in `incoming` must be durable."""
     assert marker.phase is Phase.SWITCHING
     replace_file(files, directory, INSTALL_NAME, encode_marker(marker))
 
 
 def finish_switch(files: FileSystem, directory: str) -> None:
-    """Do what a begun switch has not done yet. The directory is locked. **Raises** Corrupt,
-    OSError.
+    """Complete a switch that has been started. The caller must have locked the directory.
+
+    **Raises** Corrupt if a file is damaged, and OSError if I/O fails.
     """
     marker = read_marker(files, directory)
     if marker is None or marker.phase is not Phase.SWITCHING:
@@ -90,25 +96,25 @@ def finish_switch(files: FileSystem, directory: str) -> None:
     drop_installation(files, directory)
 
 
-def _move(files: FileSystem, folder: str, to: str, names: list[str]) -> None:
-    """Move the files that were not moved yet. Durable on return."""
+def _move(files: FileSystem, directory: str, to: str, names: list[str]) -> None:
+    """Durably move the files that have not been moved yet."""
     if not names:
         return
-    here = set(files.list(folder))
+    remaining = set(files.list(directory))
     for name in names:
-        if name in here:
-            files.rename(f"{folder}/{name}", f"{to}/{name}")
+        if name in remaining:
+            files.rename(f"{directory}/{name}", f"{to}/{name}")
     files.fsync_directory(to)
-    files.fsync_directory(folder)
+    files.fsync_directory(directory)
 
 
-def _remove_others(files: FileSystem, folder: str, kept: list[str]) -> None:
-    """Remove what belongs to the replaced log. Durable on return."""
+def _remove_others(files: FileSystem, directory: str, kept: list[str]) -> None:
+    """Durably remove the files that belong to the replaced log."""
     numbered = (segment_start, summary_start, snapshot_index, configuration_index)
-    for name in files.list(folder):
+    for name in files.list(directory):
         if name not in kept and any(number(name) is not None for number in numbered):
-            files.remove(f"{folder}/{name}")
-    files.fsync_directory(folder)
+            files.remove(f"{directory}/{name}")
+    files.fsync_directory(directory)
 
 
 def _raise_term(files: FileSystem, directory: str, marker: Marker) -> None:
@@ -132,6 +138,6 @@ def _read(files: FileSystem, path: str) -> bytes | None:
     try:
         return file.pread(file.size(), 0)
     except OSError as error:
-        raise Corrupt(path, 0, f"the disk cannot read it: {error}") from error
+        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
     finally:
         file.close()

@@ -1,13 +1,13 @@
-"""The manifest of a backup: the file `manifest.json`. Pure.
+"""The format of `manifest.json`, the manifest of a backup. This module does no I/O.
 
-JSON, since a person may want to read it years later:
+The file is JSON, because a person may want to read it years later:
 
     {"manifest": {"version": 1, "identity": …, "taken": …, "files": […], …}, "sha256": …}
 
-The second is that of the first, encoded without white space and with sorted keys; `files` has the
-SHA-256 of every other file. So a backup can also be checked with `sha256sum`.
+`sha256` is the digest of `manifest`, encoded with sorted keys and no whitespace. `files` contains
+the SHA-256 of every other file, so a backup can also be checked with `sha256sum`.
 
-See also: what the files are (`backup`), restoring them (`restore`).
+See also: `backup` describes the files, and `restore` restores them.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from dledger_py.storage.formats import End, Identity
 MANIFEST_NAME: Final = "manifest.json"
 UNFINISHED_NAME: Final = "manifest.unfinished"
 VERSION: Final = 1
-MANIFEST_MAX_BYTES: Final = 64 << 20  # a million files of 64 MiB
+MANIFEST_MAX_BYTES: Final = 64 << 20  # Enough for a million files of 64 MiB.
 
 
 class BadBackup(Exception):
-    """This is no backup, or it is incomplete or changed. Kind: refused."""
+    """Refused: the directory is not a backup, or the backup is incomplete or was modified."""
 
 
 @frozen(kw_only=True)
 class BackupFile:
-    """One file, by its path in the backup."""
+    """One file of a backup, identified by its path within the backup."""
 
     name: str
     size_bytes: int
@@ -41,24 +41,28 @@ class BackupFile:
 
 @frozen(kw_only=True)
 class Manifest:
-    """A backup. `identity` is that of the directory it was taken from."""
+    """The description of a backup. `identity` is the owner of the source directory."""
 
     version: int = field(default=VERSION)
     identity: Identity
     taken: str
-    """When, in UTC, ISO 8601."""
+    """The time at which the backup was taken, in UTC and ISO 8601 format."""
     term: int
     """The highest term that the member knew."""
     start: End
-    """What the first entry continues."""
+    """The end of the log that the first entry continues."""
     end: End
     """The last entry."""
     committed: int
-    """Entries up to this index are known to be committed: all, unless the whole log was copied."""
+    """The highest index that is known to be committed. It is the last index unless the whole log
+    was copied.
+    """
     snapshot: int
-    """The index of the snapshot that is there; 0 if there is none."""
+    """The index of the included snapshot, or 0 if there is none."""
     members: tuple[str, ...]
-    """The members of the group at the end; empty if the log does not say."""
+    """The members of the broker group at the end of the log, or empty if the log does not list
+    them.
+    """
     files: tuple[BackupFile, ...]
 
     @property
@@ -83,22 +87,25 @@ class _AnyDocument:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """The file's content."""
+    """Encode the content of `manifest.json`."""
     document = _Document(manifest=manifest, sha256=_digest(manifest))
     return msgspec.json.format(msgspec.json.encode(document, order="sorted"), indent=2) + b"\n"
 
 
 def decode_manifest(content: bytes, file: str) -> Manifest:
-    """**Raises** BadBackup."""
+    """Decode a manifest.
+
+    **Raises** BadBackup if it is invalid, modified or of an unknown version.
+    """
     try:
         version = msgspec.json.decode(content, type=_AnyDocument).manifest.version
         if version != VERSION:
-            raise BadBackup(f"{file}: a backup of version {version}, only {VERSION} is known")
+            raise BadBackup(f"{file}: unsupported backup version {version} (expected {VERSION})")
         document = msgspec.json.decode(content, type=_Document)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise BadBackup(f"{file}: this is no manifest of a backup: {error}") from error
+        raise BadBackup(f"{file}: the file is not a backup manifest: {error}") from error
     if document.sha256 != _digest(document.manifest):
-        raise BadBackup(f"{file}: it was changed since the backup was taken")
+        raise BadBackup(f"{file}: the manifest was changed after the backup was taken")
     return document.manifest
 
 

@@ -1,25 +1,27 @@
-"""Opening a directory: what is there, is it whole, and what may be removed.
+"""Opens a data directory, verifies its contents, and removes any torn tail.
 
-The rule: bytes that this member may have acknowledged as durable are never removed. The durable
-watermark says up to where everything was synced once; the hard state says how far entries were
-committed. Damage below either is Corrupt. Damage behind both is the torn tail of a group that was
-never acknowledged: it is removed and reported. (One group is between the two: the last before a
-crash was synced, but no watermark covers it yet. Corruption in exactly that group, before the next
-one is written or the log has been idle for 100 ms, passes for a torn write unless its entries were
-committed and the hard state says so.)
+Bytes that this member may have acknowledged as durable are never removed. The durable watermark
+records how far the log was synced, and the hard state records how far it was committed. Damage
+below either point raises Corrupt. Damage after both is the torn tail of a write group that was
+never acknowledged, so it is removed and reported.
 
-A segment that another one follows is not read where its summary says what is in it (`summaries`): a
-start takes as long for ten gigabytes as for one. Corruption in there is found when those bytes are
-read next, at the latest by the scrubber, or here with `check_all`.
+One write group falls between these cases: the last group before a crash was synced, but no
+watermark covers it yet. If exactly that group is corrupted before the next one is written or the
+log has been idle for 100 ms, the corruption is mistaken for a torn write, unless the hard state
+shows that its entries were committed.
 
-Everything is read and judged first, then repaired; Corrupt and WrongIdentity leave the directory as
-it was. A crash may interrupt the repair at any point; the next start does it again. It ends with
-everything durable and below the watermark. What was found behind the watermark may be in the page
-cache only (the process was killed before its sync, or its sync failed and the kernel dropped the
-pages), so these bytes are written once more and synced before the log is used.
+A full segment is not read if it has a valid summary (`summaries`), so startup takes as long for ten
+gigabytes as for one. Corruption in such a segment is found when its bytes are next read, at the
+latest by the scrubber, or at startup with `check_all`.
 
-See also: reading and the checks themselves (`survey`), the order of writes that makes this
-sufficient (`appender`, `retention`).
+Everything is read and checked before anything is repaired, so Corrupt and WrongIdentity leave the
+directory unchanged. If a crash interrupts the repair, the next startup repeats it. After recovery,
+everything is durable and below the watermark. Bytes found after the watermark may exist only in the
+page cache, because the process was killed before its sync, or because the sync failed and the
+kernel dropped the pages. They are therefore rewritten and synced before the log is used.
+
+See also: `scan` reads and checks the files, and `appender` and `retention` define the order of
+writes on which recovery relies.
 """
 
 from __future__ import annotations
@@ -94,14 +96,14 @@ from dledger_py.storage.summaries import (
 
 LOCK_NAME = "LOCK"
 
-# RocketMQ's segments have 1 GiB, mapped; ours are only written and read, and a smaller one frees
-# space sooner and is scanned sooner. An entry never spans two.
+# RocketMQ uses memory-mapped segments of 1 GiB. These segments are not mapped, and a smaller size
+# frees space sooner and is faster to scan. An entry never spans two segments.
 SEGMENT_SIZE_BYTES = 64 * 1024 * 1024
 
 
 @frozen(kw_only=True)
 class TornTail:
-    """A torn tail was removed while opening: for a log line, at WARNING."""
+    """A torn tail that was removed during recovery. The caller logs it as a warning."""
 
     file: str
     offset: int
@@ -112,9 +114,11 @@ class TornTail:
 
 @frozen(kw_only=True)
 class Recovered:
-    """An opened directory. `hard_state` is what was loaded; later ones are in the file object.
-    `configurations` are the payloads of the log's CONFIG entries, by index, in order; if the start
-    of the log was trimmed, they begin with the one that was in force there.
+    """An opened data directory.
+
+    `hard_state` is the state that was loaded, and `hard_state_file` has later versions.
+    `configurations` contains the index and payload of each CONFIG entry, in order. If the log was
+    trimmed, the first item is the configuration that was in effect at its start.
     """
 
     log: Log
@@ -123,11 +127,14 @@ class Recovered:
     directory_id: DirectoryId
     configurations: tuple[tuple[int, bytes], ...]
     torn_tail: TornTail | None
-    created: bool  # the directory was empty: a new member, or one that lost its disk
-    checked_bytes: int  # of the log: what was read and verified
+    created: bool  # The directory was empty: the member is new or lost its disk.
+    checked_bytes: int  # The number of log bytes that were read and verified.
 
     def close(self) -> None:
-        """Close log and hard state, and release the directory. The writer's."""
+        """Close the log and the hard state, and unlock the directory.
+
+        Only the writer calls this.
+        """
         try:
             self.hard_state_file.close()
         finally:
@@ -143,15 +150,14 @@ def recover(
     check_all: bool = False,
     random_bits: Callable[[int], int] = randbits,
 ) -> Recovered:
-    """Open (or create) one member's directory, verify what is in it, lock it. With `check_all`
-    every entry, whatever summaries say.
+    """Open or create a member's data directory, lock it, and verify its contents.
 
-    Everything in the returned log and hard state is durable. A new directory's id is taken from
-    `random_bits`.
+    With `check_all`, every entry is verified, even in segments that have a summary. Everything in
+    the returned log and hard state is durable. The id of a new directory comes from `random_bits`.
 
-    **Blocks**: reads the last segment and those without a summary once, sequentially. **Raises**
-    Corrupt; DirectoryInUse when another process has it open; WrongIdentity when it belongs to
-    another cluster, group or member; OSError.
+    **Blocks** while it sequentially reads the last segment and all segments without a summary.
+    **Raises** Corrupt if the data is damaged, DirectoryInUse if another process has the directory
+    open, WrongIdentity if it belongs to another cluster, group or member, and OSError if I/O fails.
     """
     assert segment_size_bytes > 0
     files.make_directory(directory)
@@ -159,17 +165,17 @@ def recover(
     with ExitStack() as on_failure:
         on_failure.callback(lock.release)
         finish_switch(files, directory)
-        opening = _Opening(
+        recovery = _Recovery(
             files, directory, identity, segment_size_bytes, lock, random_bits, check_all
         )
-        recovered = opening.open()
+        recovered = recovery.open()
         on_failure.pop_all()
     return recovered
 
 
 @define(eq=False)
-class _Opening:
-    """One run of recovery."""
+class _Recovery:
+    """The state of one call to `recover`."""
 
     _files: FileSystem
     _directory: str
@@ -179,9 +185,9 @@ class _Opening:
     _random_bits: Callable[[int], int]
     _check_all: bool
     _unfinished_segment: int | None = field(init=False, default=None)
-    """Start of a last file without entries, if a crash interrupted its creation."""
-    _trimmed: list[str] = field(init=False, factory=list)  # files that an interrupted trim has left
-    _summaries: list[Summary] = field(init=False, factory=list)  # to be written
+    """The start position of an empty last file whose creation a crash interrupted."""
+    _trimmed: list[str] = field(init=False, factory=list)  # Files left by an interrupted trim.
+    _summaries: list[Summary] = field(init=False, factory=list)  # Summaries that must be written.
     _checked_bytes: int = field(init=False, default=0)
 
     def open(self) -> Recovered:
@@ -195,20 +201,20 @@ class _Opening:
         for segment in found:
             self._check_identity(segment.header.identity, segment.path)
         watermark = newest_watermark(found)
-        survey = self._scan(found, watermark)
-        check_end(found[-1], survey, record.state.commit, self._unfinished_segment)
+        scan = self._scan(found, watermark)
+        check_end(found[-1], scan, record.state.commit, self._unfinished_segment)
         directory_id = self._directory_id()
-        self._take_start_configuration(found[0], survey)
-        torn_tail = self._repair(found, survey)
+        self._take_start_configuration(found[0], scan)
+        torn_tail = self._repair(found, scan)
         if directory_id is None:
             directory_id = DirectoryId(self._chosen_directory_id(), older=True)
             create_directory_id(self._files, self._directory, directory_id)
-        return self._opened(found, survey, torn_tail, record, directory_id, created=False)
+        return self._opened(found, scan, torn_tail, record, directory_id, created=False)
 
     def _path(self, start: int) -> str:
         return f"{self._directory}/{segment_name(start)}"
 
-    # -- reading and judging
+    # -- reading and checking
 
     def _find_segments(self) -> list[SegmentFound]:
         names = self._files.list(self._directory)
@@ -228,7 +234,7 @@ class _Opening:
         try:
             return read_header_block(file, start)
         except Corrupt as error:
-            # A crash while a segment is created leaves this, before any entry was in it.
+            # A crash during the creation of a segment leaves an unreadable header and no entries.
             if error.advice == ADVICE_UPGRADE or not is_last or not has_no_entry(file):
                 raise
             self._unfinished_segment = start
@@ -241,16 +247,16 @@ class _Opening:
             return read_hard_state(self._files, self._directory)
         except FileNotFoundError as error:
             path = f"{self._directory}/{HARD_STATE_NAME}"
-            reason = "term and vote are missing beside a log (they are created before it)"
+            reason = "the directory has a log, but the file with the term and vote is missing"
             raise Corrupt(path, 0, reason) from error
 
-    def _take_start_configuration(self, first: SegmentFound, survey: LogScan) -> None:
+    def _take_start_configuration(self, first: SegmentFound, scan: LogScan) -> None:
         if first.start == 0:
             return
         index, payload = read_start_configuration(self._files, self._directory)
-        # One of a later index is committed, so the one before it is not needed.
+        # A stored configuration with a later index is committed, so the earlier one is not needed.
         index = min(index, first.header.before.index)
-        survey.configurations.insert(0, (index, payload))
+        scan.configurations.insert(0, (index, payload))
 
     def _directory_id(self) -> DirectoryId | None:
         try:
@@ -259,43 +265,43 @@ class _Opening:
             return None
 
     def _chosen_directory_id(self) -> int:
-        return 1 + self._random_bits(DIRECTORY_ID_BITS)  # 0 stands for none
+        return 1 + self._random_bits(DIRECTORY_ID_BITS)  # 0 means that there is no id.
 
     def _check_identity(self, found: Identity, file: str) -> None:
         if found != self._identity:
             raise WrongIdentity(
-                f"{self._directory} ({file}) belongs to {found}; this process is {self._identity}. "
-                f"Nothing was changed; check the data directory setting"
+                f"{self._directory} ({file}) belongs to {found}, but this process is "
+                f"{self._identity}. Nothing was changed; check the data directory setting"
             )
 
     def _scan(self, found: list[SegmentFound], watermark: Watermark) -> LogScan:
-        survey = LogScan(watermark, found[0].header.before if found[0].start_marks else EMPTY)
+        scan = LogScan(watermark, found[0].header.before if found[0].start_marks else EMPTY)
         buffer = memoryview(bytearray(SCAN_BYTES))
         for segment, following in zip_longest(found, found[1:]):
-            check_continues(segment, survey.end)
+            check_continues(segment, scan.end)
             file = self._files.open(segment.path)
             try:
                 if following is not None:
                     summary = self._summary_of(segment, following, file, watermark)
                     if summary is not None:
-                        survey.take_summary(summary)
+                        scan.take_summary(summary)
                         continue
-                survey_segment(file, segment.start, survey, buffer)
+                survey_segment(file, segment.start, scan, buffer)
             finally:
                 file.close()
-            self._checked_bytes += survey.end.position - segment.start
-            bad = survey.bad
+            self._checked_bytes += scan.end.position - segment.start
+            bad = scan.bad
             if bad is not None and (bad.foreign or following is not None):
                 advice = ADVICE_UPGRADE if bad.foreign else None
                 raise Corrupt(segment.path, bad.at, bad.reason, advice)
             if following is not None:
-                self._summaries.append(survey.summarise(segment.header.before))
-        return survey
+                self._summaries.append(scan.summarise(segment.header.before))
+        return scan
 
     def _summary_of(
         self, segment: SegmentFound, following: SegmentFound, file: File, watermark: Watermark
     ) -> Summary | None:
-        """The summary that makes reading the segment needless; None if it has to be read."""
+        """Return a summary that can replace reading the segment, or None if it must be read."""
         before, end = segment.header.before, following.header.before
         if self._check_all or watermark.position < end.position:
             return None
@@ -303,35 +309,36 @@ class _Opening:
             end.index,
             end.term,
         ):
-            return None  # reading it shows what is wrong
+            return None  # Reading the segment will show what is wrong.
         summary = read_summary(self._files, self._directory, segment.start)
         try:
             fitting = summary is not None and fits(summary, before, end, file)
         except OSError:
-            return None  # likewise
+            return None  # Reading the segment will report the error.
         return summary if fitting else None
 
     # -- repairing
 
-    def _repair(self, found: list[SegmentFound], survey: LogScan) -> TornTail | None:
+    def _repair(self, found: list[SegmentFound], scan: LogScan) -> TornTail | None:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
         first = found[0]
         if self._trimmed or 0 < first.start_marks < len(START_OFFSETS):
             mark_start(self._files, first.path, first.header.before)
-        # Syncs the directory in any case: a killed process may have created or removed names
-        # without a sync.
+        # This always syncs the directory, because a killed process may have created or removed
+        # files without a sync.
         remove_trimmed(self._files, self._directory, self._trimmed)
         self._repair_summaries(found)
         last = found[-1]
         file = self._files.open(last.path, write=True)
         try:
-            torn_tail = _truncate_torn_tail(file, last.start, survey)
+            torn_tail = _truncate_torn_tail(file, last.start, scan)
         finally:
             file.close()
-        # Only in the last segment: the others were synced before their successors were created.
-        self._write_again(last, survey.watermark.position, survey.end.position)
-        # Only now is each successor, its name and its header, sure to be there.
+        # Only the last segment needs this. The others were synced before their successors were
+        # created.
+        self._write_again(last, scan.watermark.position, scan.end.position)
+        # Only at this point are the name and header of each successor guaranteed to be durable.
         for segment, following in pairwise(found):
             if not segment.has_successor:
                 mark_successor(self._files, segment.path, encode_successor(following.header.before))
@@ -345,7 +352,7 @@ class _Opening:
             write_summary(self._files, self._directory, summary)
 
     def _write_again(self, segment: SegmentFound, watermark: int, stop: int) -> None:
-        """Write identical bytes over what may never have reached the disk, then sync."""
+        """Rewrite and sync the bytes that may never have reached the disk."""
         file = self._files.open(segment.path, write=True)
         try:
             file.pwrite(encode_segment_header(segment.header), 0)
@@ -362,17 +369,17 @@ class _Opening:
     def _opened(
         self,
         found: list[SegmentFound],
-        survey: LogScan,
+        scan: LogScan,
         torn_tail: TornTail | None,
         record: HardRecord,
         directory_id: DirectoryId,
         *,
         created: bool,
     ) -> Recovered:
-        end = survey.end
+        end = scan.end
         file = self._files.open(found[-1].path, write=True)
-        seq = survey.watermark.seq
-        for _slot in range(2):  # both, so that a torn or corrupt one is whole again
+        seq = scan.watermark.seq
+        for _slot in range(2):  # Write both slots, to repair a torn or corrupt one.
             seq += 1
             watermark = Watermark(seq, end.position, end.index, end.term)
             file.pwrite(encode_watermark(watermark), watermark_offset(seq))
@@ -380,7 +387,9 @@ class _Opening:
         hard_path = f"{self._directory}/{HARD_STATE_NAME}"
         hard_state_file = HardStateFile(self._files.open(hard_path, write=True), record)
         hard_state_file.save_again()
-        segments = Segments(self._files, self._directory, [s.header.before for s in found])
+        segments = Segments(
+            self._files, self._directory, [segment.header.before for segment in found]
+        )
         appender = Appender(
             files=self._files,
             segments=segments,
@@ -395,9 +404,9 @@ class _Opening:
             self._files,
             appender=appender,
             segments=segments,
-            sparse_index=survey.sparse_index,
-            terms=survey.terms,
-            configurations=survey.configurations,
+            sparse_index=scan.sparse_index,
+            terms=scan.terms,
+            configurations=scan.configurations,
             start=found[0].header.before,
             lock=self._lock,
         )
@@ -406,7 +415,7 @@ class _Opening:
             hard_state=record.state,
             hard_state_file=hard_state_file,
             directory_id=directory_id,
-            configurations=tuple(survey.configurations),
+            configurations=tuple(scan.configurations),
             torn_tail=torn_tail,
             created=created,
             checked_bytes=self._checked_bytes,
@@ -415,10 +424,12 @@ class _Opening:
     # -- creating
 
     def _create(self) -> Recovered:
-        """Create an empty log. The hard state becomes durable before the first segment exists, so
-        that a log without one is always damage, and a hard state with a vote always has a log. The
-        directory id is made before both, so that the directory never passes for one from before
-        there were ids.
+        """Create an empty log.
+
+        The hard state is made durable before the first segment exists. A log without a hard state
+        therefore always indicates damage, and a hard state with a vote always has a log. The
+        directory id is created before both, so that the directory is never mistaken for one from a
+        version without ids.
         """
         if HARD_STATE_NAME in self._files.list(self._directory):
             self._check_never_used()
@@ -433,8 +444,8 @@ class _Opening:
         create_segment(self._files, self._directory, self._identity, EMPTY, watermark).close()
         record = read_hard_state(self._files, self._directory)
         found = self._find_segments()
-        survey = LogScan(found[0].watermarks[-1])
-        return self._opened(found, survey, None, record, directory_id, created=True)
+        scan = LogScan(found[0].watermarks[-1])
+        return self._opened(found, scan, None, record, directory_id, created=True)
 
     def _check_never_used(self) -> None:
         path = f"{self._directory}/{HARD_STATE_NAME}"
@@ -443,18 +454,21 @@ class _Opening:
         except Corrupt as error:
             if error.advice == ADVICE_UPGRADE:
                 raise
-            return  # torn while it was created: it never held a vote
+            return  # The file was torn during its creation, so it never contained a vote.
         self._check_identity(record.identity, HARD_STATE_NAME)
         if record.state != INITIAL_HARD_STATE:
-            reason = f"knows term {record.state.term}, but its log has no readable segment"
+            reason = (
+                f"the hard state has term {record.state.term}, but the log has no readable segment"
+            )
             raise Corrupt(path, 0, reason)
 
 
-def _truncate_torn_tail(file: File, start: int, survey: LogScan) -> TornTail | None:
-    """Truncate behind the last good entry. A remainder of zeros goes without a report: it never
-    held anything.
+def _truncate_torn_tail(file: File, start: int, scan: LogScan) -> TornTail | None:
+    """Truncate the file after the last intact entry, and return what was removed.
+
+    A tail of zeros is removed without being reported, because it never contained data.
     """
-    offset = HEADER_BLOCK_BYTES + survey.end.position - start
+    offset = HEADER_BLOCK_BYTES + scan.end.position - start
     size = file.size() - offset
     blank = is_zero(file, offset)
     file.truncate(offset)
@@ -463,7 +477,7 @@ def _truncate_torn_tail(file: File, start: int, survey: LogScan) -> TornTail | N
     return TornTail(
         file=file.path,
         offset=offset,
-        position=survey.end.position,
+        position=scan.end.position,
         size_bytes=size,
-        reason=survey.bad.reason if survey.bad is not None else "unknown",
+        reason=scan.bad.reason if scan.bad is not None else "unknown",
     )

@@ -1,11 +1,12 @@
-"""The note that a member must not start on its data directory as it is, and why.
+"""The `refused` file, which prevents a member from starting on its data directory.
 
-Its group has refused it for good: another process runs as this member, or it has founded a group by
-itself that it should share with others. If it started again, the others might take it for the
-member that it is not, at a moment when they cannot tell the difference.
+The file is written when the broker group has permanently rejected the member. Either another
+process is running as this member, or the member has formed a group alone that it should share with
+others. If it started again, the other members might mistake it for the legitimate member at a time
+when they cannot tell the difference.
 
-The file `refused` has the reason in UTF-8, with what to do. An operator deletes it. A rescue
-deletes it too, since that makes another group of the directory.
+The file contains the reason and the remedy, in UTF-8. An operator deletes it. A rescue also deletes
+it, because a rescue turns the directory into a new group.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ REASON_MAX_BYTES: Final = 4096
 
 
 def note_refusal(files: FileSystem, directory: str, reason: str) -> None:
-    """**Durability**: on disk on return. **Raises** OSError."""
+    """Durably write the `refused` file with this reason. **Raises** OSError if I/O fails."""
     replace_file(files, directory, REFUSAL_NAME, reason.encode()[:REASON_MAX_BYTES])
 
 
 def refusal_note(files: FileSystem, directory: str) -> str | None:
-    """The reason, if there is such a note. **Raises** OSError."""
+    """Return the reason from the `refused` file, or None. **Raises** OSError if I/O fails."""
     try:
         file = files.open(f"{directory}/{REFUSAL_NAME}")
     except FileNotFoundError:
@@ -36,7 +37,7 @@ def refusal_note(files: FileSystem, directory: str) -> str | None:
 
 
 def drop_refusal_note(files: FileSystem, directory: str) -> None:
-    """**Durability**: on disk on return. **Raises** OSError."""
+    """Durably remove the `refused` file, if it exists. **Raises** OSError if I/O fails."""
     if REFUSAL_NAME in files.list(directory):
         files.remove(f"{directory}/{REFUSAL_NAME}")
         files.fsync_directory(directory)

@@ -1,35 +1,37 @@
-"""Repairing corrupt entries with the bytes that other members have at the same positions.
+"""Repairs corrupt entries with the bytes that other members have at the same positions.
 
-Recovery refuses a log with damage among what was durable once. Where only entries are damaged,
-other members can supply them: the log's bytes are the same on every member, and every entry names
-the CRC of the one before it. So a fetched range of entries that continues the last good one here,
-and is continued by the next good one, is what stood here. What other members cannot supply (term
-and vote, the start of the log, what lies below the watermark in a lost last file) still stops the
-member.
+Recovery rejects a log in which durable data is damaged. If only entries are damaged, other members
+can supply them, because the log's bytes are the same on every member and every entry records the
+CRC of the previous one. If a fetched range continues the last intact local entry, and the next
+intact local entry continues the range, it must be identical to the original. The member still fails
+to start if it has lost data that other members cannot supply: the term and vote, the start of the
+log, or entries below the watermark in a lost last file.
 
     repair = open_repair(files, directory, identity)
     for segment in repair.segment_repairs:
-        segment.begin()                             # copies what is good
+        segment.begin()                             # copies the intact entries
         while not segment.complete:
             segment.take(...)                       # committed bytes from segment.wanted on
         segment.finish()
-    repair.close()                                  # and recover again
+    repair.close()                                  # then run recovery again
 
 Invariants:
+1. *A damaged file is rebuilt under another name and replaced with one rename.* Before the rename,
+   the old file is in place and recovery rejects it. Afterwards, the complete new file is in place.
+   After a crash at any point, the repair can therefore start again, and bad sectors are never
+   rewritten.
+2. *No file becomes shorter.* A file in the middle must end exactly where the next one starts. The
+   last file must reach the durable watermark and the commit index. Alternatively, it may contain a
+   committed entry with a higher term than the watermark's, which proves that the entries below the
+   watermark conflict with committed ones and were never committed.
+3. *Intact local bytes are reused rather than fetched*, whether they are before, after or between
+   damaged ranges.
+4. *The log is never ahead of the term.* If fetched entries have a higher term, the member's term is
+   durably raised before they become part of the log.
+5. A file that has lost its header, or is missing, is merged into the preceding file, because the
+   chain determines what the header contained. Files do not all have to be the same size.
 
-1. *A damaged file is rebuilt beside itself and replaced by one rename.* Until then the old one is
-   there, damaged and refused; afterwards the new one is, whole. So a crash at any point leaves what
-   can be repaired from the beginning, and bad sectors are not written to again.
-2. *No file ends sooner than it did.* A file in the middle must end exactly where the next one
-   begins. The last must reach the durable watermark and the committed entries. Or it must hold a
-   committed entry of a higher term than the watermark's: then the entries below the watermark
-   contradict committed ones and were never committed themselves.
-3. *Good bytes here are used, not fetched*: before the damage, behind it and between two.
-4. *No log is ahead of the term.* Entries of a higher term raise it, durably, before they count.
-5. A file that lost its header, and one that is missing, become part of the file before: what the
-   header said follows from the chain. Files need not have one size.
-
-See also: which members supply the bytes, and that they are committed (`ledger.log_repairer`).
+See also: `ledger.log_repairer` chooses the source members and ensures that the bytes are committed.
 """
 
 from __future__ import annotations
@@ -72,17 +74,18 @@ from dledger_py.storage.scan import (
     walks,
 )
 
-REPAIR_NAME = "repair"  # the file that is being rebuilt
+REPAIR_NAME = "repair"  # The name of the file that is being rebuilt.
 
 
 class Contradicted(Exception):
-    """Committed entries contradict intact ones here: these were never committed. Kind: refused."""
+    """Refused: committed entries conflict with intact local ones, which were never committed."""
 
 
 @frozen(kw_only=True)
 class Goal:
-    """What a rebuilt file must reach. `exact`: it ends where the next one begins; without it the
-    file is the last.
+    """The point that a rebuilt file must reach.
+
+    `exact` is where the next file starts, or None if this is the last file.
     """
 
     exact: End | None = None
@@ -91,13 +94,15 @@ class Goal:
     unfinished_segment: int = 0
 
     def reached(self, end: End) -> bool:
-        """**Raises** Contradicted if it cannot be reached from there any more."""
+        """Check whether `end` reaches the goal. **Raises** Contradicted if it no longer can."""
         exact = self.exact
         if exact is not None:
             if end == exact:
                 return True
             if end.index >= exact.index or end.position >= exact.position:
-                raise Contradicted(f"{end} where {exact} ended before")
+                raise Contradicted(
+                    f"the file now ends at {end}, but it originally ended at {exact}"
+                )
             return False
         if end.index < self.commit or end.position < self.unfinished_segment:
             return False
@@ -106,10 +111,11 @@ class Goal:
 
 @define(eq=False)
 class SegmentRepair:
-    """One file to be rebuilt. Blocking; one thread at a time.
+    """Rebuilds one segment file. All methods block, and only one thread at a time may call them.
 
-    `sources` are the files whose bytes may be good, in order, each with the position of its first
-    byte behind the header block: the file itself, and those that become part of it.
+    `sources` lists the files that may contain intact bytes, in order: the segment itself, and the
+    files that are merged into it. Each comes with the log position of the first byte after its
+    header block.
     """
 
     _files: FileSystem
@@ -118,11 +124,11 @@ class SegmentRepair:
     goal: Goal
     _sources: list[tuple[str, int]]
     place: tuple[str, int]
-    """File and offset of the first damage."""
+    """The file and offset of the first damage."""
     end: End = field(init=False)
-    """Behind the last entry in the new file."""
+    """The end of the log after the last entry in the new file."""
     fetched: int = field(init=False, default=0)
-    """Entries that came from other members."""
+    """The number of entries that were fetched from other members."""
     complete: bool = field(init=False, default=False)
     _partial: bytes = field(init=False, default=b"")
     _new: File | None = field(init=False, default=None)
@@ -131,7 +137,7 @@ class SegmentRepair:
         self.end = self.segment.header.before
 
     def begin(self) -> None:
-        """Begin the new file with what is good; a second call starts anew."""
+        """Start the new file by copying the intact entries. A second call starts over."""
         self.abandon()
         path = f"{self._directory}/{REPAIR_NAME}"
         if REPAIR_NAME in self._files.list(self._directory):
@@ -147,17 +153,18 @@ class SegmentRepair:
         return self.end.position + len(self._partial)
 
     def take(self, raw: bytes) -> None:
-        """Take log bytes from `wanted` on.
+        """Append fetched log bytes that start at `wanted`.
 
-        **Raises** BadBatch if they do not continue this log: then those of the last whole entry are
-        wanted again, as its beginning may have come from another member and be wrong. Contradicted
-        if they are committed and what follows here is not. OSError.
+        **Raises** BadBatch if they do not continue this log. `wanted` then moves back to the end of
+        the last complete entry, because the partial entry may have come from another member and be
+        wrong. **Raises** Contradicted if they are committed and the following local entries are
+        not, and OSError if I/O fails.
         """
         assert self._new is not None
         assert not self.complete
         exact = self.goal.exact
         if exact is not None:
-            raw = raw[: exact.position - self.wanted]  # the next file has the rest
+            raw = raw[: exact.position - self.wanted]  # The next file contains the rest.
         content = self._partial + raw
         walked = walk(content, self.end)
         if walked.bad is not None and not walked.bad.needed:
@@ -173,10 +180,10 @@ class SegmentRepair:
         self._append(good, walked.end)
         self._copy_good()
         if self.end != walked.end:
-            self._partial = b""  # it was here, whole
+            self._partial = b""  # The rest of this entry was intact in the local file.
 
     def finish(self) -> None:
-        """Put the new file in the old one's place. **Durability**: on disk on return."""
+        """Replace the old file with the new one. **Durability**: the file is on disk on return."""
         assert self.complete
         new = self._new
         assert new is not None
@@ -192,8 +199,10 @@ class SegmentRepair:
         self._files.fsync_directory(self._directory)
 
     def _raise_term(self) -> None:
-        """Fetched entries may be of a higher term than this member knows. Raise its term, as a
-        message of the leader would; and before the log has them, since no log is ahead of the term.
+        """Adopt the term of the fetched entries if it is higher, as for a message from the leader.
+
+        This must happen before the entries become part of the log, because the log must never be
+        ahead of the term.
         """
         record = read_hard_state(self._files, self._directory)
         if self.end.term > record.state.term:
@@ -204,16 +213,16 @@ class SegmentRepair:
                 file.close()
 
     def abandon(self) -> None:
-        """Close the new file, unfinished."""
+        """Close the new file without finishing it."""
         if self._new is not None:
             self._new.close()
             self._new = None
 
     def _copy_good(self) -> None:
-        """Copy the entries that continue the new file and are intact here.
+        """Copy the intact local entries that continue the new file.
 
-        In the last file these may go on behind the goal: no watermark covers them, but this member
-        may have synced and acknowledged them.
+        In the last file, they may extend beyond the goal. No watermark covers those entries, but
+        this member may have synced and acknowledged them.
         """
         before = None
         while before != self.end and not (self.complete and self.goal.exact is not None):
@@ -227,7 +236,7 @@ class SegmentRepair:
                 for walked, view, _offset, _bad in walks(file, start, before, buffer):
                     self._append(bytes(view[: walked.at]), walked.end)
             except Corrupt:
-                pass  # the disk cannot read it: damaged
+                pass  # A read error is treated as damage.
             finally:
                 file.close()
 
@@ -240,7 +249,7 @@ class SegmentRepair:
         self.complete = self.goal.reached(end)
 
     def _header_block(self) -> bytes:
-        """The old header block; in the last file with a watermark for what is there now."""
+        """Return the old header block, with updated watermarks if this is the last file."""
         file = self._files.open(self.segment.path)
         try:
             block = bytearray(read_at(file, HEADER_BLOCK_BYTES, 0))
@@ -256,9 +265,10 @@ class SegmentRepair:
 
 @define(eq=False)
 class Repair:
-    """A locked directory that needs repair. Made by `open_repair`. `configuration` is the payload
-    of the last intact CONFIG entry, if there is any: it may have the addresses of the other
-    members. The old log ended at `end_position` at the latest.
+    """A locked directory that needs repair, created by `open_repair`.
+
+    `configuration` is the payload of the last intact CONFIG entry, if there is one. It may contain
+    the addresses of the other members. `end_position` is an upper bound on the end of the old log.
     """
 
     segment_repairs: tuple[SegmentRepair, ...]
@@ -268,20 +278,18 @@ class Repair:
     _lock: Lock
 
     def close(self) -> None:
-        """Release the directory and all files; the next repair starts anew what was not
-        finished.
-        """
+        """Close all files and unlock the directory. Unfinished segments must be started again."""
         for segment_repair in self.segment_repairs:
             segment_repair.abandon()
         self._lock.release()
 
 
 def open_repair(files: FileSystem, directory: str, identity: Identity) -> Repair:
-    """Find what has to be rebuilt so that recovery accepts this directory; no segment if it does
-    already.
+    """Find the segments that must be rebuilt before recovery accepts this directory, if any.
 
-    **Blocks**: reads the whole log once, sequentially; changes nothing. **Raises** Corrupt for
-    damage that other members' bytes cannot repair; WrongIdentity, DirectoryInUse, OSError.
+    **Blocks** while it reads the whole log once, sequentially. It changes nothing. **Raises**
+    Corrupt for damage that other members cannot repair. Like `recover`, it also raises
+    WrongIdentity, DirectoryInUse and OSError.
     """
     lock = files.lock(f"{directory}/{LOCK_NAME}")
     try:
@@ -301,7 +309,7 @@ def open_repair(files: FileSystem, directory: str, identity: Identity) -> Repair
 
 @define(eq=False)
 class _Examination:
-    """One run of `open_repair`."""
+    """The state of one call to `open_repair`."""
 
     _files: FileSystem
     _directory: str
@@ -310,7 +318,8 @@ class _Examination:
     directory_id: int = field(init=False, default=0)
     configuration: bytes | None = field(init=False, default=None)
     _unfinished_segment: int = field(init=False, default=0)
-    _headless: dict[int, Corrupt] = field(init=False, factory=dict)  # by the name's position
+    # Keyed by the position in the file name.
+    _headless: dict[int, Corrupt] = field(init=False, factory=dict)
 
     def run(self) -> list[SegmentRepair]:
         found = self._segments()
@@ -318,7 +327,7 @@ class _Examination:
         self._check_identity(hard.identity)
         for segment in found:
             self._check_identity(segment.header.identity)
-        with suppress(FileNotFoundError):  # older than directory ids
+        with suppress(FileNotFoundError):  # The directory may predate directory ids.
             self.directory_id = read_directory_id(self._files, self._directory).number
         watermark = newest_watermark(found)
         last_goal = Goal(
@@ -348,7 +357,9 @@ class _Examination:
         first = found[0] if found else None
         if first is None or (first.start and not first.start_marks):
             start = first.start if first is not None else 0
-            reason = "the beginning of the log is missing, and only it says where the log begins"
+            reason = (
+                "the beginning of the log is missing, and nothing else records where the log starts"
+            )
             raise self._headless.get(min(self._headless, default=-1)) or Corrupt(
                 f"{self._directory}/{segment_name(start)}", 0, reason
             )
@@ -357,7 +368,7 @@ class _Examination:
         if any(start > last.start for start in self._headless):
             raise self._headless[max(self._headless)]
         if last.has_successor and not self._unfinished_segment:
-            reason = "it is marked as followed by another file: that one is lost"
+            reason = "the segment is marked as having a successor, but that file is missing"
             raise Corrupt(last.path, SUCCESSOR_OFFSET, reason)
         return found
 
@@ -417,7 +428,7 @@ class _Examination:
                     if kind == KIND_CONFIG:
                         self.configuration = bytes(view[start + ENTRY_HEADER_BYTES : stop])
         except Corrupt:
-            pass  # the disk cannot read it: damaged
+            pass  # A read error is treated as damage.
         finally:
             file.close()
         return end, stopped

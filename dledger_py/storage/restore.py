@@ -1,16 +1,18 @@
-"""Restoring: from a backup to the data directory of a member of a new group.
+"""Restores a backup as the data directory of a member of a new broker group.
 
-The entries of the backup stay as they are, byte for byte; behind them comes one entry of a new
-term, with the configuration of the new group. So all directories made of one backup with one
-configuration have the same log, and the new group begins with all its members at one place. The
-headers, which name the directory's owner, are written anew; the directory id is new, so that
-members of the old group take the restored one for an unknown peer.
+The entries of the backup are copied byte for byte, followed by one entry in a new term that
+contains the configuration of the new group. All directories that are restored from one backup with
+the same configuration therefore have identical logs, and all members of the new group start from
+the same point. The headers, which name the directory's owner, are rewritten. The directory gets a
+new id, so members of the old group treat the restored member as an unknown peer.
 
-Invariant: *term and vote come last.* The first segment has its header before anything else is
-there, and recovery refuses a log without a hard state: an interrupted restore is never opened, and
-can be removed. Until then each file need only be durable before the next is begun.
+Invariant: *the term and vote are written last.* The header of the first segment is written before
+anything else, and recovery rejects a log that has no hard state. An interrupted restore is
+therefore never opened, and can be removed. Until the hard state is written, each file only has to
+be durable before the next one is started.
 
-See also: what a backup is (`backup`), the members of the new group (`ledger.group_recovery`).
+See also: `backup` describes backups, and `ledger.group_recovery` chooses the members of the new
+group.
 """
 
 from __future__ import annotations
@@ -64,11 +66,11 @@ def restore(
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
 ) -> End:
-    """Make the directory of a member that does not exist yet; return where its log ends.
+    """Create the data directory of a new member from a backup, and return the end of its log.
 
-    **Blocks**: reads the backup twice. **Durability**: on disk on return. **Raises** BadBackup if
-    anything in the backup is not as it was written; NotEmpty if the directory is not; NoLog if
-    there is no backup; OSError.
+    **Blocks** while it reads the backup twice. **Durability**: the directory is on disk on return.
+    **Raises** BadBackup if the backup is damaged, NotEmpty if the target directory is not empty,
+    NoLog if the backup does not exist, and OSError if I/O fails.
     """
     check_empty(files, directory)
     checked = check_backup(files, backup, on_file, progress)
@@ -76,8 +78,8 @@ def restore(
         raise BadBackup("; ".join(checked.damage))
     manifest = checked.manifest
     files.make_directory(directory)
-    with ExitStack() as after:
-        after.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
+    with ExitStack() as cleanup:
+        cleanup.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
         end = _copy_log(files, backup, manifest, directory, identity, configuration, progress)
         if manifest.start.index:
             index, payload = read_start_configuration(files, backup)
@@ -114,7 +116,9 @@ def _copy_log(
             end = _copy_entries(files, segment, new, progress)
             if segment is found[-1]:
                 if end != manifest.end:
-                    raise BadBackup(f"{backup}: its log ends {end}, not {manifest.end}")
+                    raise BadBackup(
+                        f"{backup}: its log ends at {end}, but the manifest says {manifest.end}"
+                    )
                 end = _append(new, segment.start, end, manifest.term, configuration)
             if segment is found[-1]:
                 _write_watermark(new, watermark.seq + 2, end)
@@ -153,7 +157,7 @@ def _copy_entries(
 
 
 def _append(new: File, start: int, end: End, known_term: int, configuration: bytes) -> End:
-    """Append one entry of a new term, higher than any that the backup's member knew."""
+    """Append one entry with a term higher than any that the backed-up member knew."""
     term = max(known_term, end.term) + 1
     head, crc, after = encode_entry(end, term, KIND_CONFIG, configuration)
     new.pwrite(head + crc + configuration, HEADER_BLOCK_BYTES + end.position - start)
@@ -161,7 +165,7 @@ def _append(new: File, start: int, end: End, known_term: int, configuration: byt
 
 
 def _write_watermark(new: File, seq: int, end: End) -> None:
-    for each in (seq, seq + 1):
-        watermark = Watermark(each, end.position, end.index, end.term)
-        new.pwrite(encode_watermark(watermark), watermark_offset(each))
+    for slot_seq in (seq, seq + 1):
+        watermark = Watermark(slot_seq, end.position, end.index, end.term)
+        new.pwrite(encode_watermark(watermark), watermark_offset(slot_seq))
     new.fdatasync()

@@ -1,35 +1,40 @@
-"""The start of the log: how whole old segments are trimmed, and why that survives every crash.
+"""Trims whole segments from the start of the log, in a crash-safe way.
 
-The log begins where the *start mark* says: a record, twice, in sectors of its own, in the header
-block of the first segment kept. Everything before the mark was trimmed on purpose; without a mark
-the log begins at position 0. The same header has held, since the segment was created, what the log
-then continues (index, term, position and CRC of the entry before). Invariants:
+The *start mark* records where the log starts. It is stored twice, in separate sectors, in the
+header block of the first retained segment. Everything before the mark was trimmed deliberately, and
+without a mark the log starts at position 0. Since the segment's creation, the same header has also
+contained the index, term, position and CRC of the preceding entry.
 
-1. *The mark is durable before the first file is removed.* `Appender.trim` writes it, syncs, and
-   only then removes the files before it. So a first file at another position than 0 without a mark
-   has lost one before it, which is damage and refused.
-2. *The newest mark counts*, and what lies before it is no part of the log: not read, not judged,
-   removed at the next start. So the order in which the removals reach the disk does not matter, nor
-   which of the files a crash brings back.
-3. *A mark is written once and never changed.* If it is torn, it does not count, and all files are
-   still there. Rewriting it puts identical bytes there; it goes when its file is removed.
-4. *The active segment is never trimmed*, so the newest durable watermark (`formats.Watermark`) and
-   the end of the log stay where they are, and trimming does not change what may be removed at the
-   end.
+Invariants:
+1. *The mark is durable before the first file is removed.* `Appender.trim` writes and syncs the
+   mark, and only then removes the earlier files. If the first file has no mark and does not start
+   at position 0, an earlier file has been lost, and the directory is rejected as damaged.
+2. *Only the newest mark applies.* Files before it are not part of the log. They are neither read
+   nor checked, and the next startup removes them. It therefore does not matter in which order the
+   removals reach the disk, or which files reappear after a crash.
+3. *A mark is written once and never changed.* A torn mark is ignored, and all files still exist in
+   that case. Rewriting a mark writes identical bytes. A mark disappears only when its file is
+   removed.
+4. *The active segment is never trimmed.* The newest durable watermark (`formats.Watermark`) and the
+   end of the log therefore stay where they are, and trimming does not affect what recovery may
+   remove from the end.
 
-What a crash leaves of a trim up to segment S. Before the mark is durable: if the mark is readable,
-the next start finishes the trim; if not, all files are there. Before the directory is synced: any
-of the files may be back; the next start removes them. A readable mark may be in the page cache only
-(the process was killed, or its sync failed): the next start writes it again and syncs before it
-removes anything.
+A crash during a trim has one of these outcomes. If it happens before the mark is durable, either
+the mark is readable and the next startup finishes the trim, or it is not and all files still exist.
+If it happens before the directory is synced, any of the removed files may reappear, and the next
+startup removes them. A readable mark may exist only in the page cache, because the process was
+killed or its sync failed, so the next startup rewrites and syncs the mark before it removes
+anything.
 
-An older log store does not know the mark, and refuses such a directory: it misses the first file.
+An older version that does not know about the mark rejects a trimmed directory, because the first
+file is missing.
 
-Rejected: a file of its own, which needs either a rename, or slots that must survive being torn
-twice, and which can be lost apart from what it describes.
+Storing the mark in a separate file was rejected. That file would need either a rename or slots that
+survive being torn twice, and it could be lost independently of the segment that it describes.
 
-See also: which entries may go (the ledger: applied, and not wanted by consumers or peers), readers
-and positions (`log`), finishing an interrupted trim (`recovery`).
+See also: the ledger decides which entries may be trimmed (those that are applied and that no
+consumer or peer needs), `log` handles readers and positions, and `recovery` finishes an interrupted
+trim.
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ from dledger_py.storage.formats import START_OFFSETS, End, encode_start
 
 
 def mark_start(files: FileSystem, path: str, before: End) -> None:
-    """The log begins with this segment; durable on return. May be repeated."""
+    """Durably mark this segment as the start of the log. This function is idempotent."""
     file = files.open(path, write=True)
     try:
         for offset in START_OFFSETS:
@@ -52,7 +57,7 @@ def mark_start(files: FileSystem, path: str, before: End) -> None:
 
 
 def remove_trimmed(files: FileSystem, directory: str, paths: Sequence[str]) -> None:
-    """Remove the files before a durable mark; durable on return."""
+    """Durably remove the files that precede a durable start mark."""
     for path in paths:
         files.remove(path)
     files.fsync_directory(directory)

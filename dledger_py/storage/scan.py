@@ -1,7 +1,7 @@
-"""Reading a log's files and judging what is there: no function here changes anything.
+"""Reads and checks the files of a log, without changing them.
 
-Opening (`recovery`) and inspecting (`inspection`) share it, so that both come to the same verdict:
-header blocks, walks over entries, and the rule for what may be removed (see `recovery`).
+`recovery` and `inspection` share this module so that they reach the same conclusions. It reads
+header blocks, walks over entries, and decides what may be removed (see `recovery` for the rule).
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from dledger_py.storage.formats import (
 from dledger_py.storage.sparse_index import SparseIndex
 from dledger_py.storage.summaries import Summary, summarise
 
-# Read at a time while scanning: large enough to hide a seek, small enough for the CPU's cache.
+# The read size for scans. It is large enough to amortise a seek, and small enough for the CPU
+# cache.
 SCAN_BYTES = 1024 * 1024
 
 
@@ -48,7 +49,8 @@ class SegmentFound:
     header: SegmentHeader
     watermarks: list[Watermark]
     has_successor: bool
-    start_marks: int  # readable copies: the log begins here, what came before was trimmed
+    # The number of readable copies of the start mark, which marks a trimmed log's start.
+    start_marks: int
 
     @property
     def start(self) -> int:
@@ -56,13 +58,19 @@ class SegmentFound:
 
 
 def read_header_block(file: File, start: int) -> SegmentFound:
-    """The header block of the segment that its name says starts there. **Raises** Corrupt."""
+    """Read the header block of a segment whose file name says that it starts at `start`.
+
+    **Raises** Corrupt if the block is unreadable or has another start position.
+    """
     path = file.path
     block = read_at(file, HEADER_BLOCK_BYTES, 0)
     header = decode_segment_header(block, path)
     watermarks = decode_watermarks(block)
     if header.before.position != start:
-        reason = f"header says start position {header.before.position}"
+        reason = (
+            f"the header has start position {header.before.position}, which does not match the "
+            "file name"
+        )
         raise Corrupt(path, 0, reason)
     if not watermarks:
         raise Corrupt(path, watermark_offset(0), "no durable watermark is readable")
@@ -72,14 +80,14 @@ def read_header_block(file: File, start: int) -> SegmentFound:
 
 
 def newest_watermark(segments: Sequence[SegmentFound]) -> Watermark:
-    """The one with the highest number: it says up to where the log is durable."""
+    """Return the watermark with the highest sequence number, which marks the durable end."""
     return max((w for s in segments for w in s.watermarks), key=lambda watermark: watermark.seq)
 
 
 def find_segments(
     files: FileSystem, directory: str, names: Sequence[str]
 ) -> list[SegmentFound | Corrupt]:
-    """The segments of a log, in order, without those before a start mark."""
+    """Return the segments of a log in order, omitting those before a start mark."""
     found: list[SegmentFound | Corrupt] = []
     starts = segment_starts(names)
     for start in reversed(starts):
@@ -99,8 +107,10 @@ def find_segments(
 
 @define(eq=False)
 class LogScan:
-    """What a scan of entries learns. `bad.at` is an offset in the file; `configurations` are the
-    payloads of the CONFIG entries by index.
+    """The information that a scan of entries collects.
+
+    `bad.at` is an offset in the file. `configurations` contains the index and payload of each
+    CONFIG entry.
     """
 
     watermark: Watermark
@@ -111,18 +121,18 @@ class LogScan:
     configurations: list[tuple[int, bytes]] = field(factory=list)
 
     def take_summary(self, summary: Summary) -> None:
-        """Take a segment's summary in place of its entries."""
+        """Add a segment from its summary, instead of scanning its entries."""
         first = (summary.before.index + 1, summary.before.position)
         self.sparse_index.extend(first, summary.index_entries)
-        self.terms += (run for run in summary.terms if not self._goes_on(run))
+        self.terms += (run for run in summary.terms if not self._continues_last_term(run))
         self.configurations += summary.configurations
         self.end = summary.end
 
-    def _goes_on(self, run: tuple[int, int]) -> bool:
+    def _continues_last_term(self, run: tuple[int, int]) -> bool:
         return bool(self.terms) and self.terms[-1][1] == run[1]
 
     def summarise(self, before: End) -> Summary:
-        """Summarise what was taken since the log ended at `before`."""
+        """Summarise the entries that were scanned after `before`."""
         return summarise(before, self.end, self.sparse_index, self.terms, self.configurations)
 
     def take(self, walked: Walk, view: memoryview, path: str, offset: int) -> None:
@@ -144,27 +154,25 @@ class LogScan:
             _index, term, _kind, start, stop = entries[self.watermark.index - before.index - 1]
             if (term, before.position + stop) != (self.watermark.term, self.watermark.position):
                 reason = (
-                    f"entry {self.watermark.index} of term {term} where the durable one has term "
-                    f"{self.watermark.term}: an old version of these bytes is back"
+                    f"entry {self.watermark.index} has term {term}, but the durable entry had "
+                    f"term {self.watermark.term}, so an old version of these bytes has reappeared"
                 )
                 raise Corrupt(path, offset + start, reason)
 
 
 def survey_segment(
-    file: File, start: int, survey: LogScan, buffer: memoryview, progress: ProgressReporter = SILENT
+    file: File, start: int, scan: LogScan, buffer: memoryview, progress: ProgressReporter = SILENT
 ) -> None:
-    """Walk all entries of a segment; `survey.bad` says what stopped the walk before the file's
-    end.
-    """
-    for walked, view, offset, bad in walks(file, start, survey.end, buffer):
-        survey.take(walked, view, file.path, offset)
+    """Walk all entries of a segment. If the walk stops early, `scan.bad` gives the reason."""
+    for walked, view, offset, bad in walks(file, start, scan.end, buffer):
+        scan.take(walked, view, file.path, offset)
         progress.advance(walked.at)
         if bad is not None:
-            survey.bad = bad
+            scan.bad = bad
 
 
 def log_bytes(files: FileSystem, segments: Sequence[SegmentFound]) -> int:
-    """About how many bytes of entries these consecutive segments hold."""
+    """Return the approximate size of the entries in these consecutive segments."""
     if not segments:
         return 0
     with closing(files.open(segments[-1].path)) as last:
@@ -174,8 +182,10 @@ def log_bytes(files: FileSystem, segments: Sequence[SegmentFound]) -> int:
 def walks(
     file: File, start: int, end: End, buffer: memoryview
 ) -> Iterator[tuple[Walk, memoryview, int, Bad | None]]:
-    """Walk a segment from `end` on, one buffer (reused) after the other: (entries, the buffer
-    they are in, its offset in the file, what stops the walk before the file's end).
+    """Walk a segment from `end` on, one buffer at a time, reusing the buffer.
+
+    Yield the walk, the buffer that contains its entries, the buffer's offset in the file, and the
+    problem that stopped the walk before the end of the file, if any.
     """
     wanted = len(buffer)
     while True:
@@ -197,51 +207,54 @@ def walks(
 
 
 def check_continues(segment: SegmentFound, end: End) -> None:
-    """Check that this segment follows a log that ends there. **Raises** Corrupt."""
+    """Raise Corrupt unless this segment continues a log that ends at `end`."""
     before = segment.header.before
     if before.position != end.position:
         reason = (
-            f"starts at position {before.position}, but the log before it ends at "
-            f"{end.position}: a file is missing or too short"
+            f"the segment starts at position {before.position}, but the log before it ends at "
+            f"{end.position}, so a file is missing or too short"
         )
         raise Corrupt(segment.path, 0, reason)
     if before != end:
-        raise Corrupt(segment.path, 0, f"continues {before}, but the log before it is {end}")
+        raise Corrupt(
+            segment.path, 0, f"the segment continues {before}, but the log before it ends at {end}"
+        )
 
 
 def check_end(
-    last: SegmentFound, survey: LogScan, commit: int, unfinished_segment: int | None
+    last: SegmentFound, scan: LogScan, commit: int, unfinished_segment: int | None
 ) -> None:
-    """Check that what follows the last good entry may be removed. **Raises** Corrupt if not.
+    """Raise Corrupt unless everything after the last intact entry may be removed.
 
-    `unfinished_segment`: start of a last file that holds no entries and has no readable header.
+    `unfinished_segment` is the start position of a last file that has no entries and no readable
+    header.
     """
-    offset = HEADER_BLOCK_BYTES + survey.end.position - last.start
-    reason = survey.bad.reason if survey.bad else "the file ends"
+    offset = HEADER_BLOCK_BYTES + scan.end.position - last.start
+    reason = scan.bad.reason if scan.bad else "the file ends"
     if last.has_successor:
-        reason += ", but it is marked as followed by another file: that one is lost"
+        reason += ", but the segment is marked as having a successor, and that file is missing"
         raise Corrupt(last.path, offset, reason)
-    if survey.end.position < survey.watermark.position:
+    if scan.end.position < scan.watermark.position:
         reason += (
-            f", but everything up to position {survey.watermark.position} (entry "
-            f"{survey.watermark.index}) was durable once"
+            f", but everything up to position {scan.watermark.position} (entry "
+            f"{scan.watermark.index}) was durable"
         )
         raise Corrupt(last.path, offset, reason)
-    if survey.end.index < commit:
+    if scan.end.index < commit:
         reason += f", but entries up to {commit} were committed"
         raise Corrupt(last.path, offset, reason)
-    if unfinished_segment is not None and survey.end.position != unfinished_segment:
-        reason += f", but the next file was begun at position {unfinished_segment}"
+    if unfinished_segment is not None and scan.end.position != unfinished_segment:
+        reason += f", but the next file starts at position {unfinished_segment}"
         raise Corrupt(last.path, offset, reason)
 
 
 def has_no_entry(file: File) -> bool:
-    """Whether only zeros follow the header block."""
+    """Check whether only zeros follow the header block."""
     return is_zero(file, HEADER_BLOCK_BYTES)
 
 
 def missing_predecessor(path: str) -> Corrupt:
-    """The error for a log's only file that does not begin the log."""
+    """Return the error for a log whose only file is unreadable and is not its first segment."""
     reason = "the header is damaged or was never written, and no file comes before it"
     return Corrupt(path, 0, reason)
 
@@ -258,11 +271,11 @@ def read_at(file: File, size: int, offset: int) -> bytes:
     try:
         return file.pread(size, offset)
     except OSError as error:
-        raise Corrupt(file.path, offset, f"the disk cannot read it: {error}") from error
+        raise Corrupt(file.path, offset, f"reading from the disk failed: {error}") from error
 
 
 def read_into(file: File, buffer: memoryview, offset: int) -> int:
     try:
         return file.pread_into(buffer, offset)
     except OSError as error:
-        raise Corrupt(file.path, offset, f"the disk cannot read it: {error}") from error
+        raise Corrupt(file.path, offset, f"reading from the disk failed: {error}") from error

@@ -1,10 +1,10 @@
-"""The segment files of one log: which exist, and reading from them in any thread.
+"""Tracks the segment files of one log, and lets any thread read from them.
 
-Only the writer changes the list (`add`, `remove_last`, `remove_first`). Readers see it under a lock
-and hold a file open while they read from it, so that the descriptor of a removed segment is never
-closed, and its number reused, during a read.
+Only the writer changes the list (`add`, `remove_last`, `remove_first`). Readers access it under a
+lock and keep a file open while they read from it. The descriptor of a removed segment is therefore
+never closed, or its number reused, during a read.
 
-See also: writing (`appender`), what entries mean (`log`).
+See also: `appender` writes the segments, and `log` interprets their entries.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from attrs import define, field
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES, End, segment_name
 
-# Descriptors kept for reading: 64 segments of 64 MiB are the newest 4 GiB. Consumers that read
-# further back than that share the rest of the places; an open costs a few microseconds.
+# The number of descriptors that are cached for reading. 64 segments of 64 MiB cover the newest 4
+# GiB. Consumers that read older data share the same cache, and reopening a file costs a few
+# microseconds.
 READ_FILES_MAX = 64
 
 
 @define(eq=False)
-class _Opened:
+class _OpenFile:
     file: File
     users: int = 0
     evicted: bool = False
@@ -34,13 +35,13 @@ class _Opened:
 
 @define(eq=False)
 class Segments:
-    """The ordered segments of a directory; never empty once a log is open."""
+    """The ordered segments of a directory. An open log always has at least one."""
 
     _files: FileSystem
     directory: str
-    _befores: list[End]  # the end each segment continues, in order
+    _befores: list[End]  # The end of the log that each segment continues, in order.
     _starts: list[int] = field(init=False)
-    _opened: OrderedDict[int, _Opened] = field(init=False, factory=OrderedDict)
+    _opened: OrderedDict[int, _OpenFile] = field(init=False, factory=OrderedDict)
     _lock: threading.Lock = field(init=False, factory=threading.Lock)
 
     def __attrs_post_init__(self) -> None:
@@ -55,7 +56,7 @@ class Segments:
 
     @property
     def first(self) -> End:
-        """The end of the log that the first segment continues: EMPTY, or the last entry trimmed."""
+        """The end of the log that the first segment continues: the last trimmed entry, or EMPTY."""
         return self._befores[0]
 
     def add(self, before: End) -> None:
@@ -65,14 +66,14 @@ class Segments:
             self._starts.append(before.position)
 
     def remove_last(self) -> None:
-        """Forget the last segment; the caller removes its file."""
+        """Drop the last segment from the list. The caller removes its file."""
         with self._lock:
             assert len(self._starts) > 1
             self._befores.pop()
             self._forget(self._starts.pop())
 
     def remove_first(self) -> str:
-        """Forget the first segment and return its path; the caller removes the file."""
+        """Drop the first segment from the list and return its path. The caller removes the file."""
         with self._lock:
             assert len(self._starts) > 1
             del self._befores[0]
@@ -81,19 +82,20 @@ class Segments:
         return self.path(start)
 
     def boundaries(self) -> tuple[End, ...]:
-        """The end of the log that each segment but the first continues. Any thread."""
+        """Return the log's end before each segment except the first. Any thread may call this."""
         with self._lock:
             return tuple(self._befores[1:])
 
     def floor(self, index: int) -> End:
-        """What the last segment continues that begins with entry `index` or an earlier one; the
-        first segment's if there is none.
+        """Return the log's end before the last segment that starts at or before entry `index`.
+
+        If there is no such segment, use the first one.
         """
         at = bisect_left(self._befores, index, key=lambda before: before.index)
         return self._befores[max(0, at - 1)]
 
     def start_of(self, position: int) -> int:
-        """The start of the segment that `position` is, or would be written, in."""
+        """Return the start of the segment that contains `position`, or that would contain it."""
         return self._span(position)[0]
 
     def start_before_last(self) -> int:
@@ -105,9 +107,12 @@ class Segments:
     # -- reading (any thread)
 
     def read_into(self, buffer: memoryview, position: int, *, nowait: bool = False) -> int:
-        """Fill the buffer from log position on, across segments; less only where files end.
+        """Fill the buffer from the log at `position`, across segments, and return the byte count.
 
-        **Raises** BlockingIOError with nowait; FileNotFoundError when a segment was just removed.
+        The count is smaller than the buffer only if a file ends early.
+
+        **Raises** BlockingIOError if `nowait` is set and the data is not cached, and
+        FileNotFoundError if a segment was just removed.
         """
         done = 0
         while done < len(buffer):
@@ -128,7 +133,7 @@ class Segments:
         return done
 
     def locate(self, position: int) -> tuple[str, int]:
-        """(file, offset in it) of a log position, for messages about damage."""
+        """Return the file and offset of a log position, for error messages."""
         start, _stop = self._span(position)
         return self.path(start), HEADER_BLOCK_BYTES + position - start
 
@@ -145,22 +150,23 @@ class Segments:
             self._opened.clear()
 
     def _span(self, position: int) -> tuple[int, int | None]:
-        """Start of the segment with `position`, and of the next one if there is one."""
+        """Return the start of the segment that contains `position`, and of the next one, if any."""
         with self._lock:
             at = bisect_right(self._starts, position)
             if not at:
                 raise self._trimmed(position)
             return self._starts[at - 1], self._starts[at] if at < len(self._starts) else None
 
-    def _acquire(self, start: int) -> _Opened:
+    def _acquire(self, start: int) -> _OpenFile:
         with self._lock:
             opened = self._opened.get(start)
             if opened is None:
-                # Removed since `_span`: its file may still be there, but an open descriptor would
-                # hold the disk space, and pass for a later segment of the same name.
+                # The segment may have been removed since `_span`. Its file may still exist, but an
+                # open descriptor would pin the disk space and be mistaken for a later segment with
+                # the same name.
                 if start not in self._starts:
                     raise self._trimmed(start)
-                opened = _Opened(self._files.open(self.path(start)))
+                opened = _OpenFile(self._files.open(self.path(start)))
                 self._opened[start] = opened
                 if len(self._opened) > READ_FILES_MAX:
                     _start, oldest = self._opened.popitem(last=False)
@@ -170,7 +176,7 @@ class Segments:
             opened.users += 1
             return opened
 
-    def _release(self, opened: _Opened) -> None:
+    def _release(self, opened: _OpenFile) -> None:
         with self._lock:
             opened.users -= 1
             if opened.evicted and not opened.users:
@@ -184,7 +190,7 @@ class Segments:
         if opened is not None:
             self._evict(opened)
 
-    def _evict(self, opened: _Opened) -> None:
+    def _evict(self, opened: _OpenFile) -> None:
         opened.evicted = True
         if not opened.users:
             opened.file.close()

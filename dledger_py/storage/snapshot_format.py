@@ -1,22 +1,24 @@
-"""The header block of a snapshot file. Pure.
+"""The format of a snapshot file's header block. This module does no I/O.
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGSNP"
     8       2     version (1)
     10      2     flags (0)
-    12      8     index of the last entry the state stands for
+    12      8     index of the last entry that the snapshot covers
     20      8     its term
-    28      8     log position behind it
+    28      8     log position after it
     36      8     body length in bytes
     44      4     CRC-32C of the body
-    48      4     CRC of that last entry: what the next entry's chain begins with
+    48      4     CRC of that last entry, to which the next entry is chained
     52      192   cluster, group and member id, 64 bytes each, padded with zeros
     244     4     CRC-32C of bytes 0-243
 
-The same again at byte 512, in a sector of its own; the body follows at byte 4096. Invariants: the
-copies are written after the body is on disk, the second after the first is. So one readable copy
-says that the body was whole once. If neither is readable and the second was never begun, the first
-was torn: the snapshot was not finished, and nothing is lost with it. Otherwise it is damage.
+A second copy of the header is at byte 512, in a separate sector. The body starts at byte 4096.
+
+Invariants: the first copy is written after the body is on disk, and the second after the first is
+on disk. One readable copy therefore proves that the body was complete. If neither copy is readable
+and the second was never started, the first was torn, so the snapshot was never finished and nothing
+is lost. In any other case, the file is damaged.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ _SUFFIX: Final = ".snapshot"
 
 @frozen(kw_only=True)
 class SnapshotHeader:
-    """What a snapshot stands for, and how to check that its body is whole."""
+    """The last entry that a snapshot covers, and the size and CRC of its body."""
 
     identity: Identity
     index: int
@@ -56,12 +58,12 @@ class SnapshotHeader:
 
 
 def snapshot_name(index: int) -> str:
-    """The file of the snapshot at this index; names sort as indices do."""
+    """Return the file name of the snapshot at this index. Names sort in index order."""
     return f"{index:0{_NAME_DIGITS}d}{_SUFFIX}"
 
 
 def snapshot_index(name: str) -> int | None:
-    """The index in a file name, or None if it is no snapshot's name."""
+    """Return the index from a snapshot's file name, or None for any other name."""
     digits = name.removesuffix(_SUFFIX)
     if name == digits or len(digits) != _NAME_DIGITS or not digits.isdecimal():
         return None
@@ -69,7 +71,7 @@ def snapshot_index(name: str) -> int | None:
 
 
 def encode_header(header: SnapshotHeader) -> bytes:
-    """One copy."""
+    """Encode one copy of the header."""
     identity = header.identity
     packed = _HEADER.pack(
         MAGIC,
@@ -91,9 +93,9 @@ def encode_header(header: SnapshotHeader) -> bytes:
 
 
 def decode_header(block: bytes, file: str) -> SnapshotHeader | None:
-    """The header in the block a file begins with; None if the snapshot was never finished.
+    """Decode the header from a file's first block, or return None if the snapshot is unfinished.
 
-    **Raises** Corrupt if both copies are damaged, or of a version this program does not know.
+    **Raises** Corrupt if both copies are damaged, or if the version is unknown.
     """
     copies = [block[at : at + _HEADER.size] for at in COPIES]
     for at, copy in zip(COPIES, copies, strict=True):
@@ -107,14 +109,17 @@ def decode_header(block: bytes, file: str) -> SnapshotHeader | None:
 
 
 def _decode_copy(copy: bytes, file: str, at: int) -> SnapshotHeader:
-    """A copy whose CRC is right."""
+    """Decode a copy of the header whose CRC has been verified."""
     (magic, version, flags, index, term, position, length, body_crc, entry_crc, *names, _crc) = (
         _HEADER.unpack(copy)
     )
     if magic != MAGIC:
-        raise Corrupt(file, at, f"magic {magic!r} is not a snapshot's")
+        raise Corrupt(file, at, f"invalid magic {magic!r} in the snapshot header")
     if version != VERSION or flags:
-        reason = f"snapshot version {version}, flags {flags}: only version {VERSION} is known"
+        reason = (
+            f"unsupported snapshot version {version} with flags {flags} (expected version "
+            f"{VERSION})"
+        )
         raise Corrupt(file, at + 8, reason, ADVICE_UPGRADE)
     cluster, group, member = (padded.rstrip(b"\0").decode() for padded in names)
     return SnapshotHeader(

@@ -1,20 +1,19 @@
-"""The snapshots of one member: states at an index, each in a file of its own.
+"""Stores one member's snapshots. Each file contains the state at one log index.
 
-Invariants, and the crashes they cover:
-
-- *Body first, then the header, twice*, each synced before the next step. A crash before the header
-  is durable leaves a file without a header; the next start removes it.
-- *An older snapshot goes only after the newer one is durable*, its name included. `KEPT` stay, so
-  that one bad file does not cost the whole log's replay.
-- *A snapshot that was whole and no longer is, is corruption*: it is reported, never skipped in
-  silence. The caller decides whether an older one will do; it may, as long as the log still reaches
+Invariants:
+- *The body is written first, and then the two copies of the header*, with a sync after each step. A
+  crash before the header is durable leaves a file without a header, which the next startup removes.
+- *An older snapshot is removed only after the newer one and its name are durable.* `KEPT` snapshots
+  are retained, so that one bad file does not force a replay of the whole log.
+- *Damage to a finished snapshot is corruption.* It is always reported and never silently skipped.
+  The caller decides whether to use an older snapshot, which is possible if the log still reaches
   back to it.
-- After a failed write or sync every further write is refused: the process must end.
+- After a failed write or sync, all further writes are rejected, and the process must exit.
 
-Blocking; one thread at a time, except where a method says "any thread".
+All methods block. Only one thread at a time may call them, unless a method says otherwise.
 
-See also: the header's bytes (`snapshot_format`), what the body means (the state machine), when a
-snapshot is taken (`ledger.snapshotter`).
+See also: `snapshot_format` defines the header, the state machine defines the body, and
+`ledger.snapshotter` decides when to take a snapshot.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ READ_BYTES: Final = 1 << 20
 
 @frozen(kw_only=True)
 class SnapshotPlace:
-    """The last entry a state stands for. `position` is behind it; `crc` is the entry's own."""
+    """The last entry that a snapshot covers, with its CRC and the log position just after it."""
 
     index: int
     term: int
@@ -53,7 +52,7 @@ class SnapshotPlace:
 
 @frozen(kw_only=True)
 class StoredSnapshot:
-    """A whole, checked snapshot."""
+    """A complete, verified snapshot."""
 
     place: SnapshotPlace
     body: bytes
@@ -61,7 +60,7 @@ class StoredSnapshot:
 
 @frozen(kw_only=True)
 class SnapshotSummary:
-    """A finished snapshot without its body."""
+    """The metadata of a finished snapshot."""
 
     place: SnapshotPlace
     body_bytes: int
@@ -75,31 +74,32 @@ NO_SNAPSHOT: Final = SnapshotSummary(
 
 @define(eq=False)
 class Snapshots:
-    """Made by `open_snapshots`."""
+    """The snapshots in one directory, created by `open_snapshots`."""
 
     _files: FileSystem
     _directory: str
     _identity: Identity
     _indices: list[int]
-    """Of finished snapshots, ascending."""
+    """The indices of the finished snapshots, in ascending order."""
     _broken: bool = field(default=False, init=False)
 
     @property
     def newest_index(self) -> int:
-        """The index of the newest finished snapshot; 0 if there is none."""
+        """The index of the newest finished snapshot, or 0 if there is none."""
         return self._indices[-1] if self._indices else 0
 
     @property
     def indices(self) -> tuple[int, ...]:
-        """The indices of all finished snapshots, ascending."""
+        """The indices of all finished snapshots, in ascending order."""
         return tuple(self._indices)
 
     def write(self, place: SnapshotPlace, chunks: Iterable[bytes]) -> None:
-        """Keep a state. **Durability**: on disk on return.
+        """Store a snapshot.
 
-        **Raises** OSError, and LogFailed from then on: the process must end.
+        **Durability**: the snapshot is on disk on return. **Raises** OSError if I/O fails, and
+        LogFailed on every later call. The process must then exit.
         """
-        assert place.index > self.newest_index, "snapshots are taken of a growing log"
+        assert place.index > self.newest_index, "a new snapshot must have a higher index"
         if self._broken:
             raise LogFailed(f"{self._directory}: an earlier snapshot could not be written")
         self._broken = True
@@ -115,14 +115,19 @@ class Snapshots:
         self.drop_old()
 
     def read(self, index: int) -> StoredSnapshot:
-        """A finished snapshot, checked whole. **Raises** Corrupt, LookupError if there is none."""
+        """Read and verify a finished snapshot.
+
+        **Raises** Corrupt if it is damaged, and LookupError if it does not exist.
+        """
         if index not in self._indices:
-            raise LookupError(f"no snapshot at index {index}: there are {self._indices}")
+            raise LookupError(
+                f"no snapshot at index {index} (the stored indices are {self._indices})"
+            )
         path = self._path(index)
         file = self._files.open(path)
         try:
             header = decode_header(file.pread(HEADER_BLOCK_BYTES, 0), path)
-            assert header is not None, "it was there when the directory was opened"
+            assert header is not None, "the header was readable when the directory was opened"
             body = file.pread(header.body_bytes, HEADER_BLOCK_BYTES)
         finally:
             file.close()
@@ -130,43 +135,49 @@ class Snapshots:
             reason = f"the body ends after {len(body)} of {header.body_bytes} bytes"
             raise Corrupt(path, HEADER_BLOCK_BYTES + len(body), reason)
         if crc32c(body) != header.body_crc:
-            raise Corrupt(path, HEADER_BLOCK_BYTES, "crc of the body does not match")
+            raise Corrupt(path, HEADER_BLOCK_BYTES, "the crc of the body does not match")
         return StoredSnapshot(place=_place(header), body=body)
 
     def newest(self) -> SnapshotSummary:
-        """What the newest finished snapshot's header says, or `NO_SNAPSHOT`. Any thread.
+        """Return the newest finished snapshot's metadata, or `NO_SNAPSHOT`. Safe in any thread.
 
-        **Raises** Corrupt, LookupError if a newer one has replaced it meanwhile.
+        **Raises** Corrupt if its header is damaged, and LookupError if a newer snapshot has just
+        replaced it.
         """
         index = self.newest_index
         if not index:
             return NO_SNAPSHOT
-        header, _piece = self._look_into(index, 0, 0)
+        header, _piece = self._read_header_and_piece(index, 0, 0)
         return SnapshotSummary(
             place=_place(header), body_bytes=header.body_bytes, body_crc=header.body_crc
         )
 
     def read_piece(self, index: int, offset: int, max_bytes: int) -> bytes:
-        """Bytes of a finished snapshot's body, unchecked; at least one. Any thread.
+        """Return at least one unverified byte of a finished snapshot's body. Safe in any thread.
 
-        **Raises** Corrupt, LookupError if there is no such snapshot any more, or no such byte.
+        **Raises** Corrupt if the header is damaged, and LookupError if the snapshot no longer
+        exists or the offset is outside its body.
         """
-        header, piece = self._look_into(index, offset, max_bytes)
+        header, piece = self._read_header_and_piece(index, offset, max_bytes)
         if not piece:
-            raise LookupError(f"snapshot {index}: byte {offset} of {header.body_bytes}")
+            raise LookupError(
+                f"offset {offset} is outside snapshot {index}, which has {header.body_bytes} bytes"
+            )
         return piece
 
-    def _look_into(self, index: int, offset: int, max_bytes: int) -> tuple[SnapshotHeader, bytes]:
+    def _read_header_and_piece(
+        self, index: int, offset: int, max_bytes: int
+    ) -> tuple[SnapshotHeader, bytes]:
         path = self._path(index)
         try:
             if index not in self._indices:
                 raise FileNotFoundError(path)
             file = self._files.open(path)
         except FileNotFoundError as error:
-            raise LookupError(f"no snapshot at index {index} any more") from error
+            raise LookupError(f"the snapshot at index {index} no longer exists") from error
         try:
             header = decode_header(file.pread(HEADER_BLOCK_BYTES, 0), path)
-            assert header is not None, "it was finished once"
+            assert header is not None, "a finished snapshot has a header"
             size = min(max_bytes, header.body_bytes - offset)
             if offset < 0 or size <= 0:
                 return header, b""
@@ -197,7 +208,7 @@ class Snapshots:
             file.fdatasync()
 
     def drop_old(self) -> None:
-        """Keep the newest `KEPT`."""
+        """Remove all snapshots except the newest `KEPT`."""
         old, self._indices = self._indices[:-KEPT], self._indices[-KEPT:]
         for index in old:
             self._files.remove(self._path(index))
@@ -213,10 +224,12 @@ def _place(header: SnapshotHeader) -> SnapshotPlace:
 
 
 def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Snapshots:
-    """The snapshots in a directory, made if it is missing. Unfinished ones are removed, and old
-    ones that a crash left.
+    """Open the snapshots in a directory, and create the directory if it is missing.
 
-    **Raises** Corrupt for a damaged header, WrongIdentity for another member's snapshot, OSError.
+    Unfinished snapshots, and old ones that a crash left behind, are removed.
+
+    **Raises** Corrupt for a damaged header, WrongIdentity for another member's snapshot, and
+    OSError if I/O fails.
     """
     files.make_directory(directory)
     finished = []
@@ -236,10 +249,12 @@ def open_snapshots(files: FileSystem, directory: str, identity: Identity) -> Sna
         if header.identity != identity:
             raise WrongIdentity(f"{path} belongs to {header.identity}, not to {identity}")
         if header.index != index:
-            raise Corrupt(path, 12, f"the header says index {header.index}, the name {index}")
+            raise Corrupt(
+                path, 12, f"the header has index {header.index}, but the file name has {index}"
+            )
         finished.append(index)
     snapshots = Snapshots(files, directory, identity, finished)
     if len(finished) > KEPT:
-        files.fsync_directory(directory)  # the newest one's name may not be durable yet
+        files.fsync_directory(directory)  # The newest snapshot's name may not be durable yet.
         snapshots.drop_old()
     return snapshots

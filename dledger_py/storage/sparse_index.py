@@ -1,8 +1,8 @@
-"""A sparse index in memory: about one (index, position) per 64 KiB of log. Pure.
+"""An in-memory sparse index with about one (index, position) pair per 64 KiB of log.
 
-It takes 16 bytes an entry, so 25 MiB for 100 GiB of log. From an indexed entry one read of 64 KiB
-finds any other. Write groups of a busy broker are about that large, so there nearly every group has
-an indexed entry.
+Each pair takes 16 bytes, which is 25 MiB for 100 GiB of log. Any entry can be found with one 64 KiB
+read from an indexed entry. The write groups of a busy broker are about that size, so nearly every
+group has an indexed entry. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ def _numbers() -> array[int]:
 
 @define(eq=False)
 class SparseIndex:
-    """Not thread-safe; the log guards it."""
+    """Maps some entry indexes to positions. It is not thread-safe, so the log locks it."""
 
     _indexes: array[int] = field(init=False, factory=_numbers)
     _positions: array[int] = field(init=False, factory=_numbers)
-    due_position: int = field(init=False, default=0)  # from here on the next entry is indexed
+    # The next entry at or after this position is indexed.
+    due_position: int = field(init=False, default=0)
 
     def note(self, first_index: int, position: int, starts: Sequence[int]) -> None:
-        """Add entries from `first_index` on, which begin at `position` + each of `starts`."""
+        """Add the entries from `first_index` on, whose offsets from `position` are `starts`."""
         entry = 0
         while (entry := bisect_left(starts, self.due_position - position, entry)) < len(starts):
             self._indexes.append(first_index + entry)
@@ -37,33 +38,34 @@ class SparseIndex:
             self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES
 
     def between(self, start: int, stop: int) -> tuple[tuple[int, int], ...]:
-        """(index, position) of the indexed entries at positions from `start` up to, without,
-        `stop`.
-        """
-        first, behind = bisect_left(self._positions, start), bisect_left(self._positions, stop)
-        return tuple(zip(self._indexes[first:behind], self._positions[first:behind], strict=True))
+        """Return the indexed (index, position) pairs for which `start <= position < stop`."""
+        first, end = bisect_left(self._positions, start), bisect_left(self._positions, stop)
+        return tuple(zip(self._indexes[first:end], self._positions[first:end], strict=True))
 
     def extend(self, first: tuple[int, int], entries: Sequence[tuple[int, int]]) -> None:
-        """Add the (index, position) of entries behind all that are here. `first` is the lowest of
-        these entries, which must be indexed if the index is empty.
+        """Append (index, position) pairs that follow all existing ones.
+
+        `first` is the first entry of the range that they cover. It is also added if the index is
+        empty.
         """
         if not self._positions and tuple(entries[:1]) != (first,):
-            entries = (first, *entries)  # the lowest entry must have one
+            entries = (first, *entries)  # The log's first entry must be indexed.
         for index, position in entries:
             self._indexes.append(index)
             self._positions.append(position)
             self.due_position = position + INDEX_INTERVAL_BYTES
 
     def truncate(self, position: int) -> None:
-        """Forget entries from `position` on."""
+        """Remove the entries from `position` on."""
         keep = bisect_left(self._positions, position)
         del self._indexes[keep:]
         del self._positions[keep:]
         self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES if keep else 0
 
     def trim(self, index: int, position: int) -> None:
-        """Forget entries before `index`, which begins (or will begin) at `position`, and index that
-        entry: the lowest one must be.
+        """Remove the entries before `index`, which starts or will start at `position`.
+
+        That entry is added, because the log's first entry must be indexed.
         """
         keep = bisect_left(self._positions, position)
         del self._indexes[:keep]
@@ -74,13 +76,13 @@ class SparseIndex:
         self.due_position = self._positions[-1] + INDEX_INTERVAL_BYTES
 
     def floor(self, index: int) -> tuple[int, int]:
-        """(index, position) of the last index entry at or before an entry of the log."""
+        """Return the (index, position) of the last indexed entry at or before entry `index`."""
         at = bisect_right(self._indexes, index) - 1
         assert at >= 0
         return self._indexes[at], self._positions[at]
 
     def floor_position(self, position: int) -> tuple[int, int]:
-        """(index, position) of the last index entry at or before a position in the log."""
+        """Return the (index, position) of the last indexed entry at or before `position`."""
         at = bisect_right(self._positions, position) - 1
         assert at >= 0
         return self._indexes[at], self._positions[at]

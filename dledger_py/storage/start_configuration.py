@@ -1,20 +1,21 @@
-"""The configuration in force before the log's first entry, kept beside a log whose start was
-trimmed.
+"""Stores the configuration that was in effect before the first entry of a trimmed log.
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGCFG"
     8       2     version (1)
     10      2     flags (0)
-    12      8     index of the configuration; 0: the founders'
+    12      8     index of the configuration, or 0 for the initial one
     20      4     payload length
     24      4     CRC-32C of bytes 0-23 and the payload
-    28            payload: a configuration as its entry has it
+    28            payload: the configuration, encoded as in its log entry
 
-File `configuration-<index, 20 digits>`. Invariants: it is durable before the entries that it stands
-for are trimmed, and an older one goes only afterwards. So the one before makes up for a torn one,
-and a log that begins late has at least one that is whole.
+The file is named `configuration-<index, 20 digits>`.
 
-See also: what the payload means (raft).
+Invariants: the file is durable before the entries that it replaces are trimmed, and an older file
+is removed only after that. If a file is torn, the previous one can be used, so a trimmed log always
+has at least one intact file.
+
+See also: raft defines the payload.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ def configuration_name(index: int) -> str:
 
 
 def configuration_index(name: str) -> int | None:
-    """The index in a file name, or None if it is no such file's name."""
+    """Return the index from a configuration file's name, or None for any other name."""
     digits = name.removeprefix(_PREFIX)
     if name == digits or len(digits) != _NAME_DIGITS or not digits.isdecimal():
         return None
@@ -51,7 +52,7 @@ def configuration_index(name: str) -> int | None:
 def write_start_configuration(
     files: FileSystem, directory: str, index: int, payload: bytes
 ) -> None:
-    """Durable on return, its name too. May be repeated."""
+    """Write the file. It and its name are durable on return. This function is idempotent."""
     path = f"{directory}/{configuration_name(index)}"
     if configuration_name(index) in files.list(directory):
         if _read(files, path) == (index, payload):
@@ -67,24 +68,27 @@ def write_start_configuration(
 
 
 def remove_start_configurations(files: FileSystem, directory: str, *, below: int) -> None:
-    """Remove those of smaller indices. A crash may bring them back; they do no harm."""
+    """Remove the files with an index less than `below`. It is harmless if a crash restores them."""
     for index in _indices(files, directory):
         if index < below:
             files.remove(f"{directory}/{configuration_name(index)}")
 
 
 def read_start_configuration(files: FileSystem, directory: str) -> tuple[int, bytes]:
-    """(index, payload) of the newest that is whole. **Raises** Corrupt if none is."""
+    """Return the (index, payload) of the newest intact file.
+
+    **Raises** Corrupt if there is none.
+    """
     for index in reversed(_indices(files, directory)):
         found = _read(files, f"{directory}/{configuration_name(index)}")
         if found is not None:
             return found
-    reason = "the log's start was trimmed, and no file says who the members were before"
+    reason = "the log's start was trimmed, and no file records the members at that point"
     raise Corrupt(directory, 0, reason)
 
 
 def encode(index: int, payload: bytes) -> bytes:
-    """The bytes of the file."""
+    """Encode the content of the file."""
     head = _HEAD.pack(_MAGIC, _VERSION, 0, index, len(payload))
     return head + _CRC.pack(crc32c(payload, crc32c(head))) + payload
 
@@ -95,12 +99,12 @@ def _indices(files: FileSystem, directory: str) -> list[int]:
 
 
 def _read(files: FileSystem, path: str) -> tuple[int, bytes] | None:
-    """None if it is torn."""
+    """Return the file's (index, payload), or None if it is torn."""
     file = files.open(path)
     try:
         content = file.pread(file.size(), 0)
     except OSError as error:
-        raise Corrupt(path, 0, f"the disk cannot read it: {error}") from error
+        raise Corrupt(path, 0, f"reading from the disk failed: {error}") from error
     finally:
         file.close()
     if len(content) < _HEAD.size + _CRC.size:
@@ -113,6 +117,9 @@ def _read(files: FileSystem, path: str) -> tuple[int, bytes] | None:
     if crc32c(payload, crc32c(content[: _HEAD.size])) != crc:
         return None
     if version != _VERSION or flags:
-        reason = f"configuration file version {version}, flags {flags}: only {_VERSION} known"
+        reason = (
+            f"unsupported configuration file version {version} with flags {flags} (expected "
+            f"version {_VERSION})"
+        )
         raise Corrupt(path, 8, reason, ADVICE_UPGRADE)
     return index, payload

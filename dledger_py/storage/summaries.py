@@ -1,34 +1,37 @@
-"""Summaries of full segments, so that a start need not read these segments.
+"""Summaries of full segments, which let startup skip reading those segments.
 
-A segment that another one follows changes only by a truncation. Beside it lies a file with what a
-walk over its entries would find:
+A full segment changes only through a truncation. A file next to it records what a walk over its
+entries would find:
 
     offset  size  field                          integers are big-endian and unsigned
     0       8     magic "DLEDGSUM"
     8       2     version (1)
     10      2     flags (0)
     12      28    the end of the log before it: index, term, position (8 each), crc (4)
-    40      28    the end of the log behind it
+    40      28    the end of the log after it
     68      4     number of index entries
     72      4     number of runs of equal terms
     76      4     number of configurations
     80            index entries: index, position (8 each)
                   runs: first index, term (8 each)
                   configurations: index (8), length (4), payload
-    …       4     CRC-32C of all before
+    …       4     CRC-32C of all preceding bytes
 
-File `<start position, 20 digits>.summary`. Invariants:
+The file is named `<start position, 20 digits>.summary`.
 
-1. *It is a cache.* If it is missing, torn, of another version or does not fit, the start reads the
-   segment instead and writes a new one. So it is never synced, and no crash matters to it.
-2. *It describes the segment beside it only.* The header of the next segment, which is older than
-   the summary, says where this one ends, by the CRC of its last entry; the file has exactly that
-   size, and its last entries are read and end there (`fits`).
-3. *It vouches for what was written, not for what the disk still has.* When damage is found in a
-   log, all its summaries are removed (`forget_summaries`), so that the next start reads everything.
+Invariants:
+1. *A summary is a cache.* If it is missing, torn, of another version or inconsistent with the
+   segment, startup reads the segment and writes a new summary. It is therefore never synced, and
+   crashes do not matter to it.
+2. *A summary is used only if it matches its segment.* The header of the next segment, which is
+   older than the summary, identifies the end of this segment by the CRC of its last entry. The file
+   must have exactly that size, and its last entries are read and must end there (`fits`).
+3. *A summary describes what was written, not what is still on the disk.* When damage is found in a
+   log, all its summaries are removed (`forget_summaries`), so that the next startup reads
+   everything.
 
-See also: when a segment is full (`appender`), how a start uses summaries (`recovery`), the
-scrubber, which reads the segments again meanwhile (`ledger.scrubber`).
+See also: `appender` decides when a segment is full, `recovery` uses summaries at startup, and
+`ledger.scrubber` verifies the segments in the background.
 """
 
 from __future__ import annotations
@@ -68,8 +71,11 @@ assert _HEAD.size == 80
 
 @frozen(kw_only=True)
 class Summary:
-    """A full segment: the log's end before and behind it, (index, position) about every 64 KiB,
-    (first index, term) of each run of terms, (index, payload) of its CONFIG entries.
+    """The summary of a full segment.
+
+    It contains the end of the log before and after the segment, an (index, position) pair for about
+    every 64 KiB, the (first index, term) of each run of equal terms, and the (index, payload) of
+    each CONFIG entry.
     """
 
     before: End
@@ -86,7 +92,7 @@ def summarise(
     terms: Sequence[tuple[int, int]],
     configurations: Sequence[tuple[int, bytes]],
 ) -> Summary:
-    """Summarise the entries between two ends of a log, from what is known of the whole log."""
+    """Summarise the entries between `before` and `end`, using the metadata of the whole log."""
     first = before.index + 1
     runs = [(max(index, first), term) for index, term in terms if index <= end.index]
     begun = sum(index == first for index, _term in runs)
@@ -95,12 +101,12 @@ def summarise(
         end=end,
         index_entries=sparse_index.between(before.position, end.position),
         terms=tuple(runs[max(0, begun - 1) :]),
-        configurations=tuple(each for each in configurations if first <= each[0] <= end.index),
+        configurations=tuple(item for item in configurations if first <= item[0] <= end.index),
     )
 
 
 def encode(summary: Summary) -> bytes:
-    """The bytes of the file."""
+    """Encode the content of the file."""
     before, end = summary.before, summary.end
     parts = [
         _HEAD.pack(
@@ -120,7 +126,7 @@ def encode(summary: Summary) -> bytes:
 
 
 def decode(content: bytes) -> Summary | None:
-    """None for everything that is not whole and of this version."""
+    """Decode a summary, or return None if it is damaged or has another version."""
     if len(content) < _HEAD.size + _CRC.size:
         return None
     body, (crc,) = content[: -_CRC.size], _CRC.unpack(content[-_CRC.size :])
@@ -134,7 +140,7 @@ def decode(content: bytes) -> Summary | None:
     stop = at + _PAIR.size * terms
     configurations = []
     position = stop
-    for _each in range(count):
+    for _ in range(count):
         index, size = _CONFIGURATION.unpack_from(body, position)
         position += _CONFIGURATION.size + size
         configurations.append((index, body[position - size : position]))
@@ -151,18 +157,18 @@ def decode(content: bytes) -> Summary | None:
 
 
 def summary_name(start: int) -> str:
-    """Of the segment that starts at this position."""
+    """Return the name of the summary of the segment that starts at this position."""
     return segment_name(start).removesuffix(SEGMENT_SUFFIX) + _SUFFIX
 
 
 def summary_start(name: str) -> int | None:
-    """The start position in a file name, or None if it is no summary's name."""
+    """Return the start position from a summary's file name, or None for any other name."""
     digits = name.removesuffix(_SUFFIX)
     return None if digits == name else segment_start(digits + SEGMENT_SUFFIX)
 
 
 def write_summary(files: FileSystem, directory: str, summary: Summary) -> None:
-    """Replace the segment's summary. Not durable. **Raises** OSError."""
+    """Replace the segment's summary, without syncing. **Raises** OSError if I/O fails."""
     name = summary_name(summary.before.position)
     remove_summaries(files, directory, [summary.before.position])
     file = files.create(f"{directory}/{name}")
@@ -173,7 +179,7 @@ def write_summary(files: FileSystem, directory: str, summary: Summary) -> None:
 
 
 def read_summary(files: FileSystem, directory: str, start: int) -> Summary | None:
-    """None if there is none, or none that can be read."""
+    """Read a segment's summary, or return None if it is missing or unreadable."""
     try:
         file = files.open(f"{directory}/{summary_name(start)}")
     except OSError:
@@ -187,8 +193,11 @@ def read_summary(files: FileSystem, directory: str, start: int) -> Summary | Non
 
 
 def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
-    """Whether it describes this segment, which lies between these ends of the log: the file ends
-    where the summary says, and so do the entries from its last index entry on. **Raises** OSError.
+    """Check whether the summary describes this segment, which lies between `before` and `end`.
+
+    Both the file and the entries from the last indexed one on must end where the summary says.
+
+    **Raises** OSError if I/O fails.
     """
     if (summary.before, summary.end) != (before, end):
         return False
@@ -205,19 +214,22 @@ def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
 
 
 def remove_summaries(files: FileSystem, directory: str, starts: Sequence[int]) -> None:
-    """Remove the summaries of segments that start there. Not durable, nor need it be."""
+    """Remove the summaries of the segments with these start positions. No sync is needed."""
     names = {summary_name(start) for start in starts}
     for name in names.intersection(files.list(directory)):
         files.remove(f"{directory}/{name}")
 
 
 def summary_starts(files: FileSystem, directory: str) -> list[int]:
-    """The start positions of the segments that have one."""
+    """Return the start positions of the segments that have a summary."""
     found = (summary_start(name) for name in files.list(directory))
     return [start for start in found if start is not None]
 
 
 def forget_summaries(files: FileSystem, directory: str) -> None:
-    """The log is damaged somewhere: let the next start read all of it. The log must not be open."""
+    """Remove all summaries of a damaged log, so that the next startup reads all of it.
+
+    The log must not be open.
+    """
     remove_summaries(files, directory, summary_starts(files, directory))
     files.fsync_directory(directory)

@@ -114,7 +114,7 @@ def test_no_member_starts_on_a_backup() -> None:
     life = life_of(commit=9)
     taken(life)
 
-    with pytest.raises(Corrupt, match="term and vote are missing"):
+    with pytest.raises(Corrupt, match="the file with the term and vote is missing"):
         recover(life.files, TO, ME, 700)
 
 
@@ -161,7 +161,7 @@ def test_the_whole_log_of_a_stopped_member_can_be_copied() -> None:
 def test_the_whole_log_of_a_running_member_is_refused() -> None:
     life = life_of(commit=3)
 
-    with pytest.raises(NotBackedUp, match="a running member has it open"):
+    with pytest.raises(NotBackedUp, match="a running member has the directory open"):
         taken(life, whole=True)
     assert TO not in life.files._directories
 
@@ -221,7 +221,7 @@ def test_a_backup_of_a_trimmed_log_needs_a_snapshot() -> None:
     life = life_of(commit=9)
     life.drop(6)
 
-    with pytest.raises(NotBackedUp, match="no snapshot of what came before"):
+    with pytest.raises(NotBackedUp, match="no snapshot that covers the earlier entries"):
         taken(life)
 
 
@@ -250,7 +250,7 @@ def test_a_damaged_snapshot_is_not_copied() -> None:
     life = life_of(commit=9, snapshot=9, stop=True)
     life.files.flip_bit(f"{DIRECTORY}/snapshots/{9:020d}.snapshot", 4096 + 700)
 
-    with pytest.raises(Corrupt, match="crc of the body"):
+    with pytest.raises(Corrupt, match="CRC of the snapshot body"):
         taken(life)
 
 
@@ -262,7 +262,9 @@ def test_any_flipped_bit_of_a_backup_is_found() -> None:
             files = life.files.copy(offset)
             files.flip_bit(f"{TO}/{told.name}", offset)
             (line,) = check_backup(files, TO).damage
-            assert f"{TO}/{told.name}: its content is not what was written" == line
+            assert (
+                f"{TO}/{told.name}: its content does not match the checksum in the manifest" == line
+            )
 
 
 def test_missing_and_short_files_of_a_backup_are_reported() -> None:
@@ -274,7 +276,7 @@ def test_missing_and_short_files_of_a_backup_are_reported() -> None:
 
     assert (
         f"{TO}/{first}: it is missing",
-        f"{TO}/{second}: it has {len(content) - 1} bytes, {len(content)} were written",
+        f"{TO}/{second}: it has {len(content) - 1} bytes, but {len(content)} were written",
     ) == check_backup(life.files, TO).damage
 
 
@@ -284,10 +286,10 @@ def test_a_changed_manifest_is_no_manifest() -> None:
     path = f"{TO}/{MANIFEST_NAME}"
     content = life.files.content(path)
     for old, new, reason in [
-        (b'"committed": 9', b'"committed": 8', "was changed since the backup was taken"),
-        (b'"version": 1', b'"version": 2', "a backup of version 2, only 1 is known"),
-        (b'"index"', b'"inde"', "no manifest of a backup"),
-        (b"{", b"[", "no manifest of a backup"),
+        (b'"committed": 9', b'"committed": 8', "was changed after the backup was taken"),
+        (b'"version": 1', b'"version": 2', "unsupported backup version 2"),
+        (b'"index"', b'"inde"', "not a backup manifest"),
+        (b"{", b"[", "not a backup manifest"),
     ]:
         assert old in content
         life.files.put(path, content.replace(old, new))
@@ -342,7 +344,7 @@ def test_a_backup_needs_a_new_or_empty_directory() -> None:
         taken(life)
 
     life.files.rename(f"{TO}/{MANIFEST_NAME}", f"{TO}/{UNFINISHED_NAME}")
-    with pytest.raises(NotEmpty, match="a backup that was not finished; remove it"):
+    with pytest.raises(NotEmpty, match="an unfinished backup; remove it"):
         taken(life)
     with pytest.raises(BadBackup, match="the backup was not finished"):
         read_manifest(life.files, TO)
@@ -358,7 +360,7 @@ def test_a_log_without_committed_entries_is_not_backed_up() -> None:
     with pytest.raises(NoLog, match="no such directory"):
         back_up(life.files, "nowhere", TO, taken=TAKEN, members_of=lambda payload: ())
     life.files.make_directory("empty")
-    with pytest.raises(NoLog, match="no log in it"):
+    with pytest.raises(NoLog, match="the directory contains no log"):
         back_up(life.files, "empty", TO, taken=TAKEN, members_of=lambda payload: ())
 
 

@@ -216,6 +216,6 @@ def test_a_read_error_while_opening_is_refused() -> None:
     life.opened.close()
     for count in range(5):  # hard state; header, whether it is the end, entries, rewriting
         life.files.fail("pread", errno.EIO, after=count)
-        with pytest.raises(Corrupt, match="the disk cannot read it"):
+        with pytest.raises(Corrupt, match="reading from the disk failed"):
             open_log(life.files)
         life.files.kill()

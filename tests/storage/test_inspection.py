@@ -209,7 +209,7 @@ def test_damage_in_the_middle_names_the_entry_and_does_not_hide_what_follows() -
     assert (paths[0], HEADER_BLOCK_BYTES, 1) == (first.file, first.offset, first.index)
     assert [False, False, True] == [not s.findings for s in found.segments]
     assert [0, 0, 3] == [segment.entries for segment in found.segments]
-    assert "corruption, not a crash" in first.meaning
+    assert "corruption, not the result of a crash" in first.meaning
     assert first.advice.startswith("Keep a copy")
 
 
@@ -240,7 +240,7 @@ def test_a_directory_in_use_or_without_a_log_is_not_inspected(tmp_path: Path) ->
     opened.close()
     assert inspect(RealFiles(), str(tmp_path / "a")).sound
     (tmp_path / "empty").mkdir()
-    for name, reason in [("none", "no such directory"), ("empty", "no log in it")]:
+    for name, reason in [("none", "no such directory"), ("empty", "the directory contains no log")]:
         for look in (inspect, lambda files, path: list(dump(files, path))):
             with pytest.raises(NoLog, match=reason):
                 look(RealFiles(), str(tmp_path / name))

@@ -208,8 +208,8 @@ def test_a_missing_file_is_named_and_refused() -> None:
     for missing, reason in [
         (names[0], "starts at position 9"),
         (names[1], "a file is missing or too short"),
-        (names[2], "marked as followed by another file"),
-        (HARD_STATE, "term and vote are missing"),
+        (names[2], "marked as having a successor"),
+        (HARD_STATE, "the file with the term and vote is missing"),
     ]:
         life = small_life(persisted=True)
         life.files.forget(missing)
@@ -237,7 +237,7 @@ def test_a_file_begun_elsewhere_than_where_the_log_ends_is_a_gap() -> None:
     life.files.put(path_of(70), b"")
     life.files.forget(path_of(50))
 
-    with pytest.raises(Corrupt, match="next file was begun at position 70"):
+    with pytest.raises(Corrupt, match="next file starts at position 70"):
         open_log(life.files)
 
 
@@ -254,7 +254,9 @@ def test_a_file_must_continue_the_very_log_before_it() -> None:
     other = encode_segment_header(evolve(header, before=replace(header.before, term=2)))
     life.files.put(last, other + block[len(other) :])
 
-    with pytest.raises(Corrupt, match=r"continues End\(.*term=2.*but the log before it is End"):
+    with pytest.raises(
+        Corrupt, match=r"continues End\(.*term=2.*but the log before it ends at End"
+    ):
         open_log(life.files)
 
 
@@ -275,7 +277,7 @@ def test_a_log_that_was_deleted_beside_its_votes_is_refused() -> None:
     for path in segments_of(life):
         life.files.forget(path)
 
-    with pytest.raises(Corrupt, match="knows term 4, but its log has no readable segment"):
+    with pytest.raises(Corrupt, match="has term 4, but the log has no readable segment"):
         open_log(life.files)
 
 
@@ -294,7 +296,7 @@ def test_an_older_version_of_the_same_length_is_refused() -> None:
     assert len(now) == HEADER_BLOCK_BYTES + len(before)
     life.files.put(path_of(0), now[:HEADER_BLOCK_BYTES] + before)
 
-    with pytest.raises(Corrupt, match="an old version of these bytes is back"):
+    with pytest.raises(Corrupt, match="an old version of these bytes has reappeared"):
         open_log(life.files)
 
 
@@ -371,5 +373,5 @@ def test_one_corrupt_copy_of_term_and_vote_is_repaired_two_in_a_slot_are_refused
         files = life.files.copy(slot)
         files.flip_bit(HARD_STATE, slot + 20)
         files.flip_bit(HARD_STATE, slot + 2048 + 30)
-        with pytest.raises(Corrupt, match="no copy of term and vote"):
+        with pytest.raises(Corrupt, match="no copy of the term and vote"):
             open_log(files)

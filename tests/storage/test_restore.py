@@ -104,7 +104,9 @@ def test_a_damaged_backup_is_refused_before_anything_is_made() -> None:
     for told in manifest.files:
         damaged = files.copy(told.name)
         damaged.flip_bit(f"{TO}/{told.name}", told.size_bytes // 2)
-        with pytest.raises(BadBackup, match=f"{told.name}: its content is not what was written"):
+        with pytest.raises(
+            BadBackup, match=f"{told.name}: its content does not match the checksum in the manifest"
+        ):
             restore(damaged, TO, FOLDER, NEW, PAYLOAD, 77)
         assert FOLDER not in damaged._directories
 

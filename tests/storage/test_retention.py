@@ -142,7 +142,7 @@ def test_a_read_of_trimmed_entries_names_what_is_kept(
     if how == "scrub":
         assert (1480, 2220) == (log.scrub(0, 10).start_position, log.scrub(0, 10).stop_position)
         return
-    with pytest.raises(LookupError, match=r"only 3 to 4 exist|entry 3"):
+    with pytest.raises(LookupError, match=r"it has entries 3 to 4|entry 3"):
         log.read(1, 10) if how == "read" else log.read_bytes(10, 10)
 
 

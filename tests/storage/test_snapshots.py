@@ -188,5 +188,5 @@ def test_a_piece_of_a_removed_snapshot_is_a_lookup_error():
         write(snapshots, index)
 
     assert body(2)[:5] == snapshots.read_piece(2, 0, 5)
-    with pytest.raises(LookupError, match="no snapshot at index 1"):
+    with pytest.raises(LookupError, match="snapshot at index 1 no longer exists"):
         snapshots.read_piece(1, 0, 5)
