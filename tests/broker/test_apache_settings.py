@@ -92,7 +92,7 @@ def test_every_ignored_key_is_reported_with_its_replacement(load) -> None:
         "deleteWhen": "retention_hours",
         "brokerId, brokerRole": "the members of a group elect who leads",
         "sendMessageThreadPoolNums, useReentrantLockWhenPutMessage": "one event loop serves",
-        "RocketMQ's servers have no such key": "colour",
+        "keys that are not RocketMQ server settings": "colour",
     }.items():
         assert 1 == notes.count(key)
         assert reason in next(line for line in loaded.notes if key in line)
@@ -147,15 +147,15 @@ def test_name_servers_may_come_from_the_environment_as_with_rocketmq(load) -> No
         (MEMBER.replace("n0-", "n1-"), "'n1-10.0.0.2:40911' is no member, or is listed twice"),
         (MEMBER.replace("dLegerSelfId=n1", ""), "enableDLegerCommitLog needs dLegerSelfId"),
         ("brokerNmae=a\nlistenPort=1", "line 1: there is no key brokerNmae; did you mean brokerN"),
-        ("fileReservedTime=48 # h", "line 1: fileReservedTime = '48 # h': a comment needs a line"),
-        ("brokerClusterName=Orders  # ours", "a comment needs a line of its own"),
+        ("fileReservedTime=48 # h", "line 1: fileReservedTime = '48 # h': a comment must be on"),
+        ("brokerClusterName=Orders  # ours", "a comment must be on its own line"),
         ("brokerName=\nlistenPort=1", "line 1: brokerName has no value; remove the line"),
-        ("listenPort=ten", "listenPort = 'ten': a whole number is expected"),
-        ("autoCreateTopicEnable=yes", "true or false is expected"),
+        ("listenPort=ten", "listenPort = 'ten': expected a whole number"),
+        ("autoCreateTopicEnable=yes", "expected true or false"),
         ("flushDiskType=NEVER", "SYNC_FLUSH or ASYNC_FLUSH is expected"),
         ('brokerName="a"', r"'\"' cannot be in a name .* \(from .*broker.conf: brokerName\)"),
-        ("storePathRootDir=D:\\rocket", "a backslash changes the character behind it"),
-        ("storePathRootDir=${ROCKETMQ_HOME}/x", r"only \$\{user.home\} is replaced"),
+        ("storePathRootDir=D:\\rocket", "a backslash escapes the next character"),
+        ("storePathRootDir=${ROCKETMQ_HOME}/x", r"only supported variable is \$\{user.home\}"),
         ("maxMessageSize=99999999", "max_message_bytes = 99999999: 1 to"),
     ],
 )
@@ -188,7 +188,8 @@ def test_the_format_of_a_file_is_recognised_by_its_content(load) -> None:
 
 def test_a_mixture_of_both_formats_is_refused(load) -> None:
     with pytest.raises(
-        SettingsError, match="no setting listenPort; RocketMQ's listenPort is liste"
+        SettingsError,
+        match="no setting listenPort; the equivalent of RocketMQ's listenPort is liste",
     ):
         load('broker_name = "b"\nlistenPort = 1')
 
@@ -208,7 +209,9 @@ def test_a_repeated_key_is_reported(load) -> None:
     loaded = load("brokerName=a\nlistenPort=1\nbrokerName=b")
 
     assert "b" == loaded.config.broker_name
-    assert any("brokerName stands on lines 1, 3; the last one counts" in n for n in loaded.notes)
+    assert any(
+        "brokerName appears on lines 1, 3; the last value is used" in n for n in loaded.notes
+    )
 
 
 def test_the_prometheus_exporter_keeps_its_port(load) -> None:

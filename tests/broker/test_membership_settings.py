@@ -91,8 +91,8 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
     printed = print_config(load_with_origins(BrokerConfig, path))
     path.write_text(printed)
 
-    assert 'listen = "10.0.0.2:10911"  # follows from other settings\n' in printed
-    assert '"n2" = "10.0.0.3:10912"}  # follows from other settings\n' in printed
+    assert 'listen = "10.0.0.2:10911"  # derived from other settings\n' in printed
+    assert '"n2" = "10.0.0.3:10912"}  # derived from other settings\n' in printed
     assert 'listen = "127.0.0.1:10911"  # default\n' in print_config(
         load_with_origins(BrokerConfig)
     )

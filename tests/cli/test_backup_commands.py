@@ -85,7 +85,7 @@ def test_a_damaged_backup_is_code_1_and_is_not_restored(
     looked = dledger("log", "verify", str(to))
 
     assert 1 == looked.code
-    line = f"{damaged}: its content is not what was written"
+    line = f"{damaged}: its content does not match the checksum in the manifest"
     assert f"DAMAGED: {line}" == looked.out.splitlines()[-1]
     told = json.loads(dledger("log", "verify", "--json", str(to)).out)
     assert (False, [line]) == (told["sound"], told["damage"])
@@ -104,11 +104,23 @@ def test_a_refused_restore_gives_the_reason(dledger: Any, member: Path, tmp_path
     restored = ("--member", "n0", "--members", "n0,n1")
     running = opened(member)
     cases = [
-        (("backup", str(member), str(used)), 1, f"{used}: it is not empty (something)"),
-        (("backup", str(used), str(tmp_path / "x")), 3, f"{used}: no log in it (no hard-state)"),
-        (("backup", str(member), str(tmp_path / "x"), "--whole-log"), 1, "stop it for a copy"),
-        (("restore", str(to), str(used), *restored), 1, f"{used}: it is not empty (something)"),
-        (("restore", str(used), str(tmp_path / "x"), *restored), 1, f"{used}: no backup in it"),
+        (("backup", str(member), str(used)), 1, f"{used}: it is not empty (it contains something)"),
+        (
+            ("backup", str(used), str(tmp_path / "x")),
+            3,
+            f"{used}: the directory contains no log (hard-state is missing)",
+        ),
+        (("backup", str(member), str(tmp_path / "x"), "--whole-log"), 1, "stop the member to copy"),
+        (
+            ("restore", str(to), str(used), *restored),
+            1,
+            f"{used}: it is not empty (it contains something)",
+        ),
+        (
+            ("restore", str(used), str(tmp_path / "x"), *restored),
+            1,
+            f"{used}: the directory contains no backup",
+        ),
         (("restore", str(tmp_path / "y"), str(tmp_path / "x"), *restored), 3, "no such directory"),
         (
             ("restore", str(to), str(tmp_path / "x"), "--member", "n3", "--members", "n0,n1"),
@@ -116,7 +128,7 @@ def test_a_refused_restore_gives_the_reason(dledger: Any, member: Path, tmp_path
             "'n3' is not among the members n0, n1",
         ),
         (("rescue", str(member)), 1, f"{member}: a running member has it open; stop it first"),
-        (("rescue", str(used)), 3, f"{used}: no log in it"),
+        (("rescue", str(used)), 3, f"{used}: the directory contains no log"),
         (("rescue", "a", "b", "--accept-data-loss"), 2, "give the one DIR whose log reaches"),
     ]
     for arguments, code, reason in cases:

@@ -74,8 +74,8 @@ def test_damage_is_code_1_with_the_place_the_meaning_and_what_to_do(
     assert ended.code == 1
     *_, damaged, meaning, advice = ended.out.splitlines()
     at = HEADER_BLOCK_BYTES + 40
-    assert damaged == f"DAMAGED: {path}, byte {at}, entry 2: crc of entry 2 does not match"
-    assert "corruption, not a crash" in meaning
+    assert damaged == f"DAMAGED: {path}, byte {at}, entry 2: the crc of entry 2 does not match"
+    assert "corruption, not the result of a crash" in meaning
     assert "Keep a copy of this directory" in advice
 
 
@@ -87,8 +87,11 @@ def test_a_torn_tail_is_reported_and_is_code_0(dledger: Any, data: Path) -> None
     ended = dledger("log", "verify", str(data))
 
     assert ended.code == 0
-    assert f"torn tail: {path}, byte {size}, entry 7: ends inside an entry header" in ended.out
-    assert "the next start removes them" in ended.out
+    assert (
+        f"torn tail: {path}, byte {size}, entry 7: the data ends inside an entry header"
+        in ended.out
+    )
+    assert "the next startup removes them" in ended.out
     assert ended.out.splitlines()[-1] == "sound after the torn tail is truncated: 6 entries"
 
 
@@ -114,7 +117,7 @@ def test_verify_for_programs(dledger: Any, data: Path) -> None:
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
 def test_no_folder_or_no_log_in_it_is_code_3(dledger: Any, tmp_path: Path, command: str) -> None:
-    for name, reason in [("none", "no such directory"), ("", "no log in it")]:
+    for name, reason in [("none", "no such directory"), ("", "the directory contains no log")]:
         ended = dledger("log", command, f"{tmp_path / name}")
 
         assert ended.code == 3

@@ -126,12 +126,12 @@ async def test_members_with_and_without_tls_refuse_each_other_and_say_why_once(
         refusals = [each["reason"] for each in said(logs, "peer.refused")]
         dials = [each["reason"] for each in said(logs, "peer.dial_refused")]
         assert [
-            "does not speak TLS",
             "speaks TLS, and tls_certificate is not set here",
+            "the peer does not speak TLS",
         ] == sorted(refusals)
         assert [
-            "closed the connection in the handshake; does it speak TLS?",
             "only TLS is spoken here, and tls_certificate is not set there",
+            "the peer closed the connection during the handshake; check that it uses TLS",
         ] == sorted(dials)
         assert "leader" not in {m.ledger.view.role for m in group.members.values()}
 
@@ -146,12 +146,15 @@ async def test_a_member_of_a_foreign_ca_is_refused_and_both_sides_say_why(open_g
             while len(said(logs, "peer.dial_refused")) < 2:
                 await wait_next_poll()
             # A dialling member without time left closes the connection, and is refused for that.
-            told = "refuses us: unknown ca"
+            told = "the peer rejected the connection: unknown ca"
             while told not in {each["reason"] for each in said(logs, "peer.refused")}:
                 await wait_next_poll()
 
         dials = {each["peer"]: each["reason"] for each in said(logs, "peer.dial_refused")}
-        foreign = "its certificate does not pass: self-signed certificate in certificate chain"
+        foreign = (
+            "the peer's certificate failed verification:"
+            " self-signed certificate in certificate chain"
+        )
         assert {"n0": foreign, "n1": foreign} == dials
 
 
@@ -224,11 +227,15 @@ def expired():
 @pytest.mark.parametrize(
     ("how", "reason", "told"),
     [
-        (None, "shows no certificate", "certificate required"),
-        (expired, "its certificate does not pass: certificate has expired", "certificate expired"),
+        (None, "the peer did not present a certificate", "certificate required"),
+        (
+            expired,
+            "the peer's certificate failed verification: certificate has expired",
+            "certificate expired",
+        ),
         (
             lambda: {"ca": FOREIGN_CA},
-            "its certificate does not pass: unable to get local issuer certificate",
+            "the peer's certificate failed verification: unable to get local issuer certificate",
             "unknown ca",
         ),
     ],
@@ -239,7 +246,7 @@ async def test_a_peer_that_proves_nothing_is_refused_before_its_hello_is_read(
     async with listening(certified) as (listener, inbox, logs):
         tls = await dialled(listener, credulous(certified("a", **how()) if how else None))
         tls.send(HELLO)
-        with pytest.raises(OSError, match=f"refuses us: {told}"):
+        with pytest.raises(OSError, match=f"the peer rejected the connection: {told}"):
             await answer_of(tls)
         tls.close()
         (refused,) = said(logs, "peer.refused")
@@ -263,8 +270,8 @@ async def test_a_link_tells_the_alert_that_comes_after_its_handshake(certified):
             (told,) = said(logs, "peer.dial_refused")
             (refused,) = said(logs, "peer.refused")
 
-    assert "refuses us: unknown ca" == told["reason"]
-    assert refused["reason"].startswith("its certificate does not pass: ")
+    assert "the peer rejected the connection: unknown ca" == told["reason"]
+    assert refused["reason"].startswith("the peer's certificate failed verification: ")
 
 
 async def test_an_intercepted_hello_is_of_no_use(certified):
@@ -377,7 +384,7 @@ async def test_renewed_files_are_used_from_the_next_connection_on(certified, tmp
     assert serials[0] == serials[1] != serials[2]
     assert [serials[2]] * 2 == serials[3:]
     assert 1 == len(failed)
-    assert "are no certificate and its key" in failed[0]["reason"]
+    assert "are not a matching certificate and key" in failed[0]["reason"]
 
 
 async def test_a_dialler_shows_its_renewed_certificate(certified):
@@ -388,7 +395,7 @@ async def test_a_dialler_shows_its_renewed_certificate(certified):
         (await own.meet(sock, "b", HOST)).close()
         certified("a", ca=FOREIGN_CA)  # refused by all, which shows that it is in use
         sock = await HOST.dial(*listener.getsockname())
-        with pytest.raises(OSError, match="its certificate does not pass"):
+        with pytest.raises(OSError, match="the peer's certificate failed verification"):
             await own.meet(sock, "b", HOST)
 
     assert -1 == sock.fileno()

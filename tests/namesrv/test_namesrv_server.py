@@ -162,7 +162,7 @@ async def test_a_start_that_fails_says_why_in_one_line(
 @pytest.mark.parametrize(
     "settings, complaint",
     [
-        ({"log_level": "loud"}, "log_level = 'loud': one of debug, info"),
+        ({"log_level": "loud"}, "log_level = 'loud': expected one of debug, info"),
         ({"expiry_scan_ms": 10**9}, "expiry_scan_ms = 1000000000: 1 to 120000 are possible"),
         ({"listen": "9876"}, "listen = '9876': host:port"),
     ],
