@@ -1,14 +1,16 @@
-"""Measures how far each consumer group is behind in each topic, and notices those that are stuck.
+"""Measures the lag of each consumer group in each topic, and detects stuck groups.
 
-A group is stuck if one of its queues has had messages for `metrics.consumer_stuck_s`, and its
-offset has not moved. Only the leader measures, so sums over all members count each message once.
+A group is stuck if one of its queues has had unconsumed messages for `metrics.consumer_stuck_s` and
+the committed offset has not advanced in that time. Only the leader measures lag, so a sum over all
+members counts each message once.
 
-Invariants: a survey reads memory only, in slices, and keeps `metrics.names_max` results.
+Invariants: a survey reads only from memory, yields to the event loop regularly, and keeps at most
+`metrics.names_max` results.
 """
 
 from heapq import heappush, heappushpop
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from attrs import define, field
@@ -21,50 +23,61 @@ from dledger_py.monitoring.samples import Pacer
 from dledger_py.remoting.commands.heartbeats import MessageModel
 
 OTHER: Final = "(other)"
-"""Stands for all names beyond `metrics.names_max`; no topic or group can have it."""
+"""The label for all names beyond `metrics.names_max`. It is not a valid topic or group name."""
 
 REUSED_MS_PER_QUEUE: Final = 0.1
-"""Some twenty times what a queue costs, which limits the share of the loop that surveys take."""
+"""How long the results of a survey are reused, per queue surveyed.
+
+This is about twenty times the cost of surveying a queue, which limits the share of event loop time
+that surveys use.
+"""
 
 EVENTS_MAX: Final = 20
-"""Of each key in one survey; further groups are reported by the next ones."""
+"""The maximum number of events per key in one survey. Later surveys report the remaining groups."""
 
-Waiting = tuple[int, int, int, int]
-"""Of a queue with messages: since when its offset is the same, the offset, the first offset that
-was not handed out, and its id."""
+
+class QueueBacklog(NamedTuple):
+    """A queue with unconsumed messages. Sorting puts the longest-stalled queue first."""
+
+    since_ms: int
+    """The monotonic time since which `committed_offset` has not changed."""
+    committed_offset: int
+    next_offset: int
+    """The offset of the first message that has not been delivered."""
+    queue_id: int
 
 
 @define(eq=False)
 class Lag:
-    """Of one group in one topic."""
+    """The lag of one consumer group in one topic."""
 
     group: str
     topic: str
     ready: int = 0
     in_flight: int = 0
     stuck: bool = False
-    queues: tuple[Waiting, ...] = ()
+    queues: tuple[QueueBacklog, ...] = ()
 
 
 @define(eq=False)
 class LagSurvey:
-    """The lags that matter most: those of stuck groups, then the largest."""
+    """Collects the most important lags: those of stuck groups first, then the largest."""
 
     broker: BrokerContext
     events: Events
     lags: list[Lag] = field(factory=list, init=False)
-    _waiting: dict[tuple[str, str], tuple[Waiting, ...]] = field(factory=dict, init=False)
+    _backlogs: dict[tuple[str, str], tuple[QueueBacklog, ...]] = field(factory=dict, init=False)
     _reported: dict[str, None] = field(factory=dict, init=False)
     _reused_until_ms: int = field(default=0, init=False)
     _queues_seen: int = field(default=0, init=False)
     _surveying: trio.Lock = field(factory=trio.Lock, init=False)
 
     async def refresh(self) -> None:
-        """Update `lags`, unless that was done a moment ago."""
+        """Update `lags`, unless the last survey is recent enough to be reused."""
         broker = self.broker
         async with self._surveying:
             if not broker.leadership.leads:
-                self.lags, self._waiting, self._reported = [], {}, {}
+                self.lags, self._backlogs, self._reported = [], {}, {}
             elif broker.monotonic_ms() >= self._reused_until_ms:
                 self._queues_seen = 0
                 await self._survey()
@@ -75,13 +88,13 @@ class LagSurvey:
         broker, pacer = self.broker, Pacer()
         worst: list[tuple[bool, int, str, str, Lag]] = []
         others: Lag | None = None
-        waiting, stuck = {}, {}
+        backlogs, stuck = {}, {}
         for group in consumer_groups(broker):
             await pacer.step()
             for topic in consumed_topics(broker, group):
                 lag = await self._measure(group, topic, pacer)
                 if lag.queues:
-                    waiting[group, topic] = lag.queues
+                    backlogs[group, topic] = lag.queues
                 if lag.stuck:
                     stuck[group] = topic
                 ranked = (lag.stuck, lag.ready + lag.in_flight, group, topic, lag)
@@ -93,14 +106,14 @@ class LagSurvey:
                 others.ready += least.ready
                 others.in_flight += least.in_flight
                 others.stuck |= least.stuck
-        self.lags = [each[-1] for each in worst] + ([others] if others else [])
-        self._waiting = waiting
+        self.lags = [entry[-1] for entry in worst] + ([others] if others else [])
+        self._backlogs = backlogs
         self._report(stuck)
 
     async def _measure(self, group: str, topic: str, pacer: Pacer) -> Lag:
         broker, state = self.broker, self.broker.state
         now_ms, online = broker.monotonic_ms(), broker.client_table.consumer_group(group)
-        before = {each[-1]: each for each in self._waiting.get((group, topic), ())}
+        before = {queue.queue_id: queue for queue in self._backlogs.get((group, topic), ())}
         offsets, ends = state.offsets.of_topic(group, topic), state.queues.ends(topic)
         lag, queues = Lag(group, topic), []
         for queue_id, end in ends.items():
@@ -109,45 +122,52 @@ class LagSurvey:
             if offset >= end:
                 continue
             if (popped := state.pops.get((group, topic, queue_id))) is not None:
-                handed = popped.next_offset
+                next_offset = popped.next_offset
                 lag.in_flight += popped.in_flight
             else:
                 pulled = online.pulled.get((topic, queue_id), 0) if online else 0
-                handed = min(max(pulled, offset), end)
-                lag.in_flight += handed - offset
-            lag.ready += end - handed
+                next_offset = min(max(pulled, offset), end)
+                lag.in_flight += next_offset - offset
+            lag.ready += end - next_offset
             known = before.get(queue_id)
-            since_ms = known[0] if known and known[1] == committed else now_ms
-            queues.append((since_ms, committed, handed, queue_id))
+            since_ms = known.since_ms if known and known.committed_offset == committed else now_ms
+            queues.append(QueueBacklog(since_ms, committed, next_offset, queue_id))
         if queues:
             lag.queues = tuple(sorted(queues))
-            lag.stuck = now_ms - lag.queues[0][0] >= broker.config.metrics.consumer_stuck_s * 1000
+            lag.stuck = (
+                now_ms - lag.queues[0].since_ms >= broker.config.metrics.consumer_stuck_s * 1000
+            )
         self._queues_seen += max(1, len(ends))
         await pacer.step(2 + len(ends))
         return lag
 
     def _report(self, stuck: dict[str, str]) -> None:
         reported, after_s = self._reported, self.broker.config.metrics.consumer_stuck_s
-        for group in islice((each for each in stuck if each not in reported), EVENTS_MAX):
+        for group in islice((name for name in stuck if name not in reported), EVENTS_MAX):
             reported[group] = None
-            text = f"{group} has consumed nothing of a queue of {stuck[group]} for {after_s} s"
+            text = (
+                f"consumer group {group} has made no progress in a queue of topic {stuck[group]} "
+                f"for {after_s} s"
+            )
             self.events.report("consumer.stuck", group, text)
-        for group in [each for each in reported if each not in stuck][:EVENTS_MAX]:
+        for group in [name for name in reported if name not in stuck][:EVENTS_MAX]:
             del reported[group]
-            self.events.report("consumer.resumed", group, f"{group} is not stuck any more")
+            self.events.report(
+                "consumer.resumed", group, f"consumer group {group} is no longer stuck"
+            )
 
 
 def consumer_groups(broker: BrokerContext) -> list[str]:
-    """The consumer groups that have an offset or a connected consumer."""
+    """Return the consumer groups that have a committed offset or a connected consumer."""
     online = (group.name for group in broker.client_table.consumer_groups())
     return list(dict.fromkeys((*broker.state.offsets.groups(), *online)))
 
 
 def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
-    """The topics that a consumer group reads, including its retry topics."""
+    """Return the topics that a consumer group reads, including its retry topics."""
     state, online = broker.state, broker.client_table.consumer_group(group)
     if online is not None and online.message_model is MessageModel.BROADCASTING:
-        return []  # its consumers keep their offsets themselves
+        return []  # Broadcasting consumers store their offsets locally.
     topics = [*state.offsets.topics_of(group), *(online.subscriptions if online else ())]
     topics += [names.pop_retry_topic_name(group, topic) for topic in topics]
     return [

@@ -1,6 +1,8 @@
-"""The metrics that have a series for each topic or consumer group, up to `metrics.names_max`.
+"""Collects the metrics that have one series per topic or consumer group.
 
-Source: RocketMQ's BrokerMetricsManager.java and ConsumerLagCalculator.java.
+The number of series in each metric is limited by `metrics.names_max`.
+
+**Source**: RocketMQ's BrokerMetricsManager.java and ConsumerLagCalculator.java.
 """
 
 from collections.abc import Iterable, Sequence
@@ -24,18 +26,21 @@ from dledger_py.remoting.wire.codes import LanguageCode
 KeyT = TypeVar("KeyT")
 
 AGED_QUEUES_MAX: Final = 1000
-"""Queues of which a scrape reads the time of a message, if that leaves one for each group."""
+"""The maximum number of queues from which a scrape reads message timestamps.
+
+A scrape always reads at least one queue for each consumer group.
+"""
 READ_STEPS: Final = 25
 SERIES_STEPS: Final = 3
 
-CONSUME_MODES: Final = ("pull", "push", "pop")  # by ConsumeType
+CONSUME_MODES: Final = ("pull", "push", "pop")  # Indexed by ConsumeType.
 CLIENT_LABELS: Final = ("language", "version", "protocol_type")
 VERSION_4_0_0: Final = 213
 
 
 @define(eq=False)
 class NameMetrics:
-    """Adds them to one scrape."""
+    """Adds the per-topic and per-group series to one scrape."""
 
     broker: BrokerContext
     out: Samples
@@ -43,68 +48,100 @@ class NameMetrics:
 
     async def add_topics(self) -> None:
         rates = self.broker.rates
-        for name, meaning, tally in (
+        for name, help_text, tally in (
             ("rocketmq_messages_in_total", "Messages stored.", rates.put_by_topic),
-            ("rocketmq_throughput_in_total", "Bytes of bodies stored.", rates.put_bytes_by_topic),
+            (
+                "rocketmq_throughput_in_total",
+                "Bytes of message bodies stored.",
+                rates.put_bytes_by_topic,
+            ),
         ):
             for key, count in await self._totals(tally):
                 topic = key or OTHER
-                if topic != names.HALF_TOPIC:  # a transaction counts when it is committed
+                if topic != names.HALF_TOPIC:  # A transaction is counted when it commits.
                     kind, system = self._type_of(topic), self._is_system(topic)
                     labels = {"topic": topic, "message_type": kind, "is_system": system}
-                    self.out.counter(name, meaning, count, **labels)
+                    self.out.counter(name, help_text, count, **labels)
                 await self._pacer.step(SERIES_STEPS)
-        for name, meaning, tally in (
-            ("rocketmq_commit_messages_total", "Commits.", rates.committed_by_topic),
-            ("rocketmq_rollback_messages_total", "Rollbacks.", rates.rolled_back_by_topic),
+        for name, help_text, tally in (
+            ("rocketmq_commit_messages_total", "Transactions committed.", rates.committed_by_topic),
+            (
+                "rocketmq_rollback_messages_total",
+                "Transactions rolled back.",
+                rates.rolled_back_by_topic,
+            ),
         ):
             for key, count in await self._totals(tally):
-                self.out.counter(name, meaning, count, topic=key or OTHER)
+                self.out.counter(name, help_text, count, topic=key or OTHER)
                 await self._pacer.step()
 
     async def add_groups(self) -> None:
         rates = self.broker.rates
-        for name, meaning, tally in (
-            ("rocketmq_messages_out_total", "Messages handed out.", rates.got_by_group),
-            ("rocketmq_throughput_out_total", "Bytes handed out.", rates.got_bytes_by_group),
-            ("rocketmq_send_to_dlq_messages_total", "Dead letters.", rates.dead_letters_by_group),
-            ("dledger_expired_unread_total", "Deleted unread.", rates.expired_unread_by_group),
+        for name, help_text, tally in (
+            ("rocketmq_messages_out_total", "Messages delivered.", rates.got_by_group),
+            ("rocketmq_throughput_out_total", "Bytes delivered.", rates.got_bytes_by_group),
+            (
+                "rocketmq_send_to_dlq_messages_total",
+                "Messages sent to the dead-letter queue.",
+                rates.dead_letters_by_group,
+            ),
+            (
+                "dledger_expired_unread_total",
+                "Messages deleted before they were consumed.",
+                rates.expired_unread_by_group,
+            ),
         ):
             for key, count in await self._totals(tally):
-                self._of_group(*key or (OTHER, OTHER)).counter(name, meaning, count)
+                self._group_samples(*key or (OTHER, OTHER)).counter(name, help_text, count)
                 await self._pacer.step(SERIES_STEPS)
 
     async def add_lags(self, lags: Sequence[Lag]) -> None:
         for lag in lags:
-            gauge = self._of_group(lag.topic, lag.group).gauge
-            gauge("rocketmq_consumer_lag_messages", "Not consumed.", lag.ready + lag.in_flight)
-            gauge("rocketmq_consumer_ready_messages", "Not handed out.", lag.ready)
-            gauge("rocketmq_consumer_inflight_messages", "Being consumed.", lag.in_flight)
-            gauge("dledger_consumer_stuck", "1 if the offset of a queue stands still.", lag.stuck)
+            gauge = self._group_samples(lag.topic, lag.group).gauge
+            gauge(
+                "rocketmq_consumer_lag_messages",
+                "Messages that have not been consumed.",
+                lag.ready + lag.in_flight,
+            )
+            gauge(
+                "rocketmq_consumer_ready_messages",
+                "Messages that have not been delivered.",
+                lag.ready,
+            )
+            gauge(
+                "rocketmq_consumer_inflight_messages",
+                "Messages that were delivered but not yet acknowledged.",
+                lag.in_flight,
+            )
+            gauge(
+                "dledger_consumer_stuck",
+                "1 if the group's offset in a queue has stopped advancing.",
+                lag.stuck,
+            )
             await self._pacer.step(4 * SERIES_STEPS)
 
     async def add_ages(self, lags: Sequence[Lag]) -> None:
-        """**Blocks** for the disk."""
-        share = max(1, AGED_QUEUES_MAX // max(1, sum(bool(each.queues) for each in lags)))
+        """Add the age of the oldest unconsumed messages. **Blocks** on disk reads."""
+        share = max(1, AGED_QUEUES_MAX // max(1, sum(bool(lag.queues) for lag in lags)))
         for lag in lags:
             if lag.group == OTHER:
                 continue
             lag_ms = queueing_ms = 0
-            for _since_ms, offset, handed, queue_id in lag.queues[:share]:
-                age_ms = await self._age_ms(lag.topic, queue_id, offset)
+            for queue in lag.queues[:share]:
+                age_ms = await self._age_ms(lag.topic, queue.queue_id, queue.committed_offset)
                 lag_ms = max(lag_ms, age_ms)
-                if handed != offset:
-                    age_ms = await self._age_ms(lag.topic, queue_id, handed)
+                if queue.next_offset != queue.committed_offset:
+                    age_ms = await self._age_ms(lag.topic, queue.queue_id, queue.next_offset)
                 queueing_ms = max(queueing_ms, age_ms)
-            gauge = self._of_group(lag.topic, lag.group).gauge
+            gauge = self._group_samples(lag.topic, lag.group).gauge
             gauge(
                 "rocketmq_consumer_lag_latency_milliseconds",
-                "Age of the oldest message that is not consumed.",
+                "The age of the oldest unconsumed message.",
                 lag_ms,
             )
             gauge(
                 "rocketmq_consumer_queueing_latency_milliseconds",
-                "Age of the oldest message that is not handed out.",
+                "The age of the oldest undelivered message.",
                 queueing_ms,
             )
             await self._pacer.step(2 * SERIES_STEPS)
@@ -136,7 +173,7 @@ class NameMetrics:
     ) -> None:
         for key, count in totals.counts.items():
             values = dict(zip(labels, key, strict=True)) if key else dict.fromkeys(labels, OTHER)
-            self.out.gauge(name, "Clients that send heartbeats.", count, **values)
+            self.out.gauge(name, "The number of connected clients.", count, **values)
             await self._pacer.step()
 
     async def _totals(self, tally: Tally[KeyT]) -> list[tuple[KeyT | None, int]]:
@@ -154,7 +191,7 @@ class NameMetrics:
             stored_ms = await broker.stored_times.of(topic, queue_id, offset)
         return 0 if stored_ms is None else max(0, broker.now_ms() - stored_ms)
 
-    def _of_group(self, topic: str, group: str) -> Samples:
+    def _group_samples(self, topic: str, group: str) -> Samples:
         return self.out.labelled(
             topic=names.popped_topic(group, topic),
             consumer_group=group,
@@ -177,7 +214,10 @@ class NameMetrics:
 
 
 def version_text(number: int) -> str:
-    """`v5_3_3` for 479. In MQVersion.java each release from 4.0.0 to 5.9.9 follows its snapshot."""
+    """Format a version number as a label, such as `v5_3_3` for 479.
+
+    In MQVersion.java, each release from 4.0.0 to 5.9.9 comes directly after its snapshot version.
+    """
     release, is_final = divmod(number - VERSION_4_0_0 + 1, 2)
     if not 0 <= release < 200:
         return "other"
