@@ -1,7 +1,7 @@
-"""The name server: brokers register here, and clients ask it which broker leads each group.
+"""The name server, where brokers register and clients look up the leader of each broker group.
 
-app        the server, and the task that removes silent brokers
-handlers   one method for each request
-routes     the route table (pure)
-kv         configuration entries, kept in a file
+- `app` runs the server and the task that removes expired brokers.
+- `handlers` has one method for each request.
+- `routes` contains the route table, which does no I/O.
+- `kv` and `kv_file` store configuration entries.
 """

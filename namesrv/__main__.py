@@ -1,4 +1,4 @@
-"""`python -m namesrv [--config F] [--set key=value]… [--print-config]`"""
+"""Runs a name server: `python -m namesrv [--config F] [--set key=value]… [--print-config]`."""
 
 import sys
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from dledger_py.runtime.program import run_server
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a name server until SIGTERM or SIGINT; the exit code."""
+    """Run a name server until SIGTERM or SIGINT, and return the exit code."""
     return run_server(
         "namesrv", "A RocketMQ name server.", NamesrvConfig, serve, arguments, NAMESRV_CONF
     )

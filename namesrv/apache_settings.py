@@ -1,7 +1,7 @@
 """Reads the `namesrv.conf` of a RocketMQ name server.
 
-As in RocketMQ, the name server listens at every address of its machine unless `bindAddress` names
-one. `kvConfigPath` names the file of configuration entries; its folder becomes `data_dir`.
+As in RocketMQ, the name server listens on all interfaces unless `bindAddress` is set.
+`kvConfigPath` is the file of configuration entries, and its directory becomes `data_dir`.
 
 **Source**: RocketMQ 5.3's `NamesrvConfig.java`, `NamesrvStartup.java`.
 """
@@ -45,7 +45,7 @@ COMBINED: Final[Mapping[str, str]] = {
 
 INSTEAD: Final = (
     instead(
-        "groups of brokers elect their leaders themselves, without a controller",
+        "broker groups elect their own leaders and do not use a controller",
         *(
             "(enable)?[cC]ontroller.*",
             "jraft.*",
@@ -71,14 +71,14 @@ INSTEAD: Final = (
 def _combine(given: Properties) -> None:
     port = given.read("listenPort", number, LISTEN_PORT)
     bind_host = given.text("bindAddress", "0.0.0.0")
-    if bind_host == "0.0.0.0":  # in Java it includes IPv6
+    if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(own_address())
     given.give("listen", f"{bind_host}:{port}", "listenPort")
     file = given.read("kvConfigPath", path, "")
     if not file:
         return
     if Path(file).name != FILE_NAME:
-        raise ValueError(f"kvConfigPath = {file!r}: the file is always named {FILE_NAME}")
+        raise ValueError(f"kvConfigPath = {file!r}: the file must be named {FILE_NAME}")
     given.give("data_dir", str(Path(file).parent), "kvConfigPath")
 
 

@@ -1,4 +1,4 @@
-"""The name server: the route table, its handlers, a server, and the removal of silent brokers."""
+"""Assembles and runs a name server, including the task that removes expired brokers."""
 
 import socket
 from collections.abc import Callable
@@ -36,16 +36,16 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, check_li
 log = structlog.get_logger()
 
 ROUTE_CODES = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
-METRICS_PORT = 5558  # beside that of a broker on the same machine
+METRICS_PORT = 5558  # The broker's default is 5557, so both can run on one machine.
 
 
 @define(eq=False)
 class NameServer:
-    """One name server. Its routes are not stored: brokers register again within 30 s."""
+    """A name server. Routes are not persisted, because brokers register again within 30 s."""
 
     config: NamesrvConfig
     clock: Callable[[], int] | None = None
-    """Monotonic, in ms; by default the environment's."""
+    """A monotonic clock in ms. The default is the host's clock."""
     host: Host = field(factory=RealHost)
     table: RouteTable = field(init=False)
     server: Server = field(init=False)
@@ -96,9 +96,9 @@ class NameServer:
     async def run(
         self, task_status: trio.TaskStatus[tuple[tuple[str, int], ...]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled; reports the addresses it listens on once it does.
+        """Serve until cancelled. Report the listening addresses through `task_status`.
 
-        **Raises** AddressUnavailable, in an exception group.
+        **Raises** AddressUnavailable, inside an exception group, if it cannot listen.
         """
         async with trio.open_nursery() as nursery:
             addresses = await nursery.start(self.server.run)
@@ -126,20 +126,21 @@ class NameServer:
 
 
 async def serve(config: NamesrvConfig) -> None:
-    """Run one name server, and announce when it serves.
+    """Run a name server, and announce when it is ready.
 
-    **Raises** FailStop if it cannot listen, or use its folder.
+    **Raises** FailStop if it cannot listen or cannot use its data directory.
     """
-    trio.lowlevel.spawn_system_task(process.return_freed_memory)  # it ends with the process
+    # This task runs until the process exits.
+    trio.lowlevel.spawn_system_task(process.return_freed_memory)
     host, port = config.listen_address
-    wanted = ListenAddress(setting="listen", host=host, port=port)
+    listen = ListenAddress(setting="listen", host=host, port=port)
     descriptors.reserve()
     async with open_name_waiter(partial(_open_metrics_port, config)) as names:
-        for address in (wanted, *config.metrics.given_addresses()):
+        for address in (listen, *config.metrics.given_addresses()):
             await names.wait_local(address)
     try:
-        await trio.to_thread.run_sync(check_listening, [wanted], abandon_on_cancel=True)
-    except CannotListen as error:  # before the folder is created
+        await trio.to_thread.run_sync(check_listening, [listen], abandon_on_cancel=True)
+    except CannotListen as error:  # Fail before the data directory is created.
         raise FailStop(f"the name server {error}") from error
     await trio.to_thread.run_sync(config.access.check_start, host, port)
     try:

@@ -1,4 +1,4 @@
-"""The configuration of a name server; `dledger namesrv --print-config` shows it."""
+"""The configuration of a name server, as shown by `dledger namesrv --print-config`."""
 
 from pathlib import Path
 from typing import Final
@@ -15,28 +15,37 @@ from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import setting
 
 EXPIRY_SCAN_MS_MAX: Final = 120_000
-"""Brokers are removed after two minutes of silence; a longer period would keep them longer."""
+"""The limit for `expiry_scan_ms`. A longer interval would keep brokers past their 2 min expiry."""
 
 
 @frozen(kw_only=True)
 class NamesrvConfig:
-    """One name server. Name servers do not replicate: brokers register with each of them."""
+    """The settings of a name server.
 
-    listen: str = setting("127.0.0.1:9876", doc="host:port for brokers and clients")
+    Name servers do not replicate to each other, so brokers register with each of them.
+    """
+
+    listen: str = setting(
+        "127.0.0.1:9876", doc="the host:port to listen on for brokers and clients"
+    )
     data_dir: Path = setting(
-        Path("data/namesrv"), doc="folder of kvConfig.json and of settings changed while it runs"
+        Path("data/namesrv"),
+        doc="the directory for kvConfig.json and for settings that are changed at runtime",
     )
     expiry_scan_ms: int = setting(
-        5000, doc="how often silent brokers are removed, in ms (Java: the same)"
+        5000, doc="the interval between scans for expired brokers, in ms (the same as in RocketMQ)"
     )
     anonymous_routes: bool = setting(
-        False, doc="under access control, give routes to clients that do not sign the request"
+        False, doc="serve routes to unauthenticated clients even when access control is enabled"
     )
     loopback_brokers_as: str = setting(
-        "", doc="host that clients from outside get for brokers at 127.0.0.1; auto: the one reached"
+        "",
+        doc="the host that remote clients are given for brokers registered at 127.0.0.1; "
+        "auto means the address at which the client reached the name server",
     )
     write_only_names: bool = setting(
-        False, doc="let Apache's producers retry at a follower if a group has no stable_address"
+        False,
+        doc="let Apache's producers retry at a follower if a broker group has no stable_address",
     )
     proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")
@@ -48,13 +57,14 @@ class NamesrvConfig:
     def __attrs_post_init__(self) -> None:
         host, _, port = self.listen.rpartition(":")
         if not host or not port.isdecimal() or int(port) > 65535:
-            raise ValueError(f"listen = {self.listen!r}: host:port is expected")
+            raise ValueError(f"listen = {self.listen!r}: expected host:port")
         if not 1 <= self.expiry_scan_ms <= EXPIRY_SCAN_MS_MAX:
             raise ValueError(
-                f"expiry_scan_ms = {self.expiry_scan_ms}: 1 to {EXPIRY_SCAN_MS_MAX} are possible"
+                f"expiry_scan_ms = {self.expiry_scan_ms}: must be between 1 and "
+                f"{EXPIRY_SCAN_MS_MAX}"
             )
         check_shown_as(self.loopback_brokers_as)
-        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # raises
+        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # Raises ValueError if invalid.
         check_level("log_level", self.log_level)
 
     @property

@@ -1,6 +1,6 @@
-"""The name server's handlers: registrations, routes, configuration entries, operators' requests.
+"""The name server's handlers for registrations, routes, configuration entries and admin requests.
 
-A handler decodes a request, calls the route table, and returns an answer.
+Each handler decodes a request, calls the route table and returns a response.
 
 Source: RocketMQ `namesrv/processor/{DefaultRequestProcessor,ClientRequestProcessor}.java`.
 """
@@ -71,21 +71,24 @@ Clock = Callable[[], int]
 """A monotonic clock, in ms."""
 
 UNIT_FLAG = 1
-"""Bit of a topic's `topicSysFlag`: it belongs to a unit (one of several sites with clients)."""
+"""The `topicSysFlag` bit for a topic that belongs to a unit, which is one of several sites."""
 
 UNIT_SUBSCRIBED_FLAG = 2
-"""Bit of a topic's `topicSysFlag`: consumers of a unit read it."""
+"""The `topicSysFlag` bit for a topic that the consumers in a unit subscribe to."""
 
 SERVICE_WAIT_MS = 45_000
-"""How long `need_wait_for_service` refuses routes after the start: 1.5 register periods."""
+"""How long `need_wait_for_service` rejects route requests after startup: 1.5 register periods."""
 
 _IS_TOOL = "is_tool"
-"""Attribute of a connection that has listed all brokers or topics, which producers never do."""
+"""The attribute that marks a connection as a tool's.
+
+It is set when the client lists all brokers or topics, which producers never do.
+"""
 
 
 @define
 class RegistrationHandler:
-    """Requests of brokers."""
+    """Handles requests from brokers."""
 
     table: RouteTable
     entries: "ConfigEntryHandler"
@@ -112,7 +115,7 @@ class RegistrationHandler:
         if registration.is_partial and not self.table.can_update(
             registration, connection=context.connection.id
         ):
-            return Answer(RegisterReply())  # the broker sends a complete one next
+            return Answer(RegisterReply())  # The broker will send a full registration next.
         self._remove_when_closed(context.connection)
         try:
             outcome = self.table.register(
@@ -120,7 +123,7 @@ class RegistrationHandler:
             )
         except RegistrationRefused as error:
             reason = str(error)
-            if context.connection.attributes.get("refused") != reason:  # log repeated refusals once
+            if context.connection.attributes.get("refused") != reason:  # Log each reason only once.
                 log.warning("broker.refused", **_log_fields(request), reason=reason)
             context.connection.attributes["refused"] = reason
             raise Refused(reason) from error
@@ -141,24 +144,24 @@ class RegistrationHandler:
 
     @handles(UnregisterBroker)
     def unregister(self, request: UnregisterBroker, context: RequestContext) -> Answer[None]:
-        gone = self.table.unregister(
+        removed = self.table.unregister(
             cluster=request.cluster_name,
             broker_name=request.broker_name,
             address=request.broker_addr,
         )
-        log_removed((gone,) if gone else (), reason="unregistered")
+        log_removed((removed,) if removed else (), reason="unregistered")
         return Answer()
 
     @handles(QueryDataVersion)
     def query_data_version(
         self, request: QueryDataVersion, context: RequestContext
     ) -> Answer[QueryDataVersionReply]:
-        asked = decode_body(DataVersion, context.frame.body)
-        where = {"cluster": request.cluster_name, "address": request.broker_addr}
-        known = self.table.data_version(**where)
-        self.table.refresh(**where, now_ms=self.clock())
+        reported = decode_body(DataVersion, context.frame.body)
+        member = {"cluster": request.cluster_name, "address": request.broker_addr}
+        known = self.table.data_version(**member)
+        self.table.refresh(**member, now_ms=self.clock())
         body = b"" if known is None else encode_body(known)
-        return Answer(QueryDataVersionReply(changed=known != asked), body=body)
+        return Answer(QueryDataVersionReply(changed=known != reported), body=body)
 
     @handles(BrokerHeartbeat)
     def heartbeat(self, request: BrokerHeartbeat, context: RequestContext) -> Answer[None]:
@@ -183,21 +186,21 @@ class RegistrationHandler:
         return b"" if orders is None else encode_body(KeyValueTable(table=orders))
 
     def _remove_when_closed(self, connection: Connection) -> None:
-        """Remove the members that this connection registers when it closes."""
+        """Arrange to remove the members that register over this connection when it closes."""
         if connection.attributes.setdefault("brokers", False):
             return
         connection.attributes["brokers"] = True
-        number = connection.id
+        connection_id = connection.id
 
         def remove() -> None:
-            log_removed(self.table.remove_connection(number), reason="connection closed")
+            log_removed(self.table.remove_connection(connection_id), reason="connection closed")
 
         connection.on_close(remove)
 
 
 @define
 class RouteQueryHandler:
-    """Requests of clients and tools."""
+    """Handles route queries from clients and tools."""
 
     table: RouteTable
     entries: "ConfigEntryHandler"
@@ -281,9 +284,9 @@ class RouteQueryHandler:
         both = UNIT_FLAG | UNIT_SUBSCRIBED_FLAG
         return self._marked_topics(lambda flags: flags & both == UNIT_SUBSCRIBED_FLAG)
 
-    def _marked_topics(self, wanted: Callable[[int], bool]) -> Answer[None]:
+    def _marked_topics(self, matches: Callable[[int], bool]) -> Answer[None]:
         self._check_topic_list()
-        return Answer(body=encode_body(TopicList(topic_list=self.table.marked_topics(wanted))))
+        return Answer(body=encode_body(TopicList(topic_list=self.table.marked_topics(matches))))
 
     @handles(GetBrokerMembers)
     def members(self, request: GetBrokerMembers, context: RequestContext) -> Answer[None]:
@@ -308,11 +311,11 @@ class RouteQueryHandler:
 
 @define
 class ConfigEntryHandler:
-    """Requests that read and change configuration entries."""
+    """Handles requests that read and change configuration entries."""
 
     table: KvTable
     file: KvFile
-    """A change is saved there before it is in force."""
+    """The file to which each change is saved before it takes effect."""
 
     @handles(PutSetting)
     def put(self, request: PutSetting, context: RequestContext) -> Answer[None]:
@@ -362,7 +365,7 @@ class ConfigEntryHandler:
 
 @frozen
 class OperatorHandler:
-    """Requests of operators that change routes."""
+    """Handles admin requests that change routes."""
 
     table: RouteTable
 
@@ -389,20 +392,20 @@ class OperatorHandler:
         return Answer()
 
 
-def log_removed(gone: tuple[RemovedMember, ...], *, reason: str) -> None:
+def log_removed(removed: tuple[RemovedMember, ...], *, reason: str) -> None:
     """Log each removed member."""
-    for one in gone:
+    for member in removed:
         log.info(
             "broker.forgotten",
-            cluster=one.cluster,
-            broker_name=one.broker_name,
-            address=one.address,
+            cluster=member.cluster,
+            broker_name=member.broker_name,
+            address=member.address,
             reason=reason,
         )
 
 
 def _may_be_apache_producer(context: RequestContext) -> bool:
-    """False for tools, and for this project's programs, which find the leader by themselves."""
+    """Return False for tools and for this project's clients, which find the leader themselves."""
     is_ours = context.language == LanguageCode.PYTHON.name
     return not is_ours and _IS_TOOL not in context.connection.attributes
 

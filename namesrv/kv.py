@@ -1,7 +1,8 @@
-"""The name server's configuration entries: namespace → key → value.
+"""The name server's configuration entries, which are stored by namespace and key.
 
-Brokers and tools use the namespace ORDER_TOPIC_CONFIG (key: topic, value: `broker-a:4;broker-b:4`);
-other namespaces are free. Pure; the file has the format of RocketMQ's `kvConfig.json`.
+Brokers and tools use the namespace ORDER_TOPIC_CONFIG, in which the key is a topic and the value
+looks like `broker-a:4;broker-b:4`. Other namespaces have no special meaning. The serialised form is
+that of RocketMQ's `kvConfig.json`. This module does no I/O.
 
 Source: RocketMQ `namesrv/kvconfig/KVConfigManager.java`.
 """
@@ -15,28 +16,28 @@ from dledger_py.runtime.json_text import parse_json
 ORDER_TOPIC_CONFIG = "ORDER_TOPIC_CONFIG"
 
 ENTRIES_MAX = 10_000
-"""Of all namespaces together; an ordered topic has one."""
+"""The maximum number of entries across all namespaces. Each ordered topic needs one."""
 
 ENTRY_MAX_BYTES = 64 * 1024
-"""Namespace, key and value together; a larger header value is a mistake."""
+"""The maximum combined size of a namespace, key and value. A larger entry is surely a mistake."""
 
 
 class EntryRefused(Exception):
-    """Refused: the table is full or the entry too large; nothing changed."""
+    """Refused: the table is full or the entry is too large. Nothing was changed."""
 
 
 @define
 class KvTable:
-    """Entries by namespace and key."""
+    """The table of configuration entries."""
 
     _namespaces: dict[str, dict[str, str]] = field(factory=dict)
 
     def put(self, namespace: str, key: str, value: str) -> None:
         if len(namespace) + len(key) + len(value) > ENTRY_MAX_BYTES:
-            raise EntryRefused(f"an entry has at most {ENTRY_MAX_BYTES} bytes")
+            raise EntryRefused(f"the entry is too large; the limit is {ENTRY_MAX_BYTES} bytes")
         known = key in self._namespaces.get(namespace, ())
         if not known and self.size >= ENTRIES_MAX:
-            raise EntryRefused(f"there are {ENTRIES_MAX} entries already")
+            raise EntryRefused(f"the table is full; the limit is {ENTRIES_MAX} entries")
         self._namespaces.setdefault(namespace, {})[key] = value
 
     def get(self, namespace: str, key: str) -> str | None:
@@ -49,7 +50,7 @@ class KvTable:
             self._namespaces.pop(namespace, None)
 
     def namespace(self, namespace: str) -> dict[str, str] | None:
-        """All entries of a namespace, or None if it has none."""
+        """Return all entries in a namespace, or None if it has none."""
         entries = self._namespaces.get(namespace)
         return None if entries is None else dict(entries)
 
@@ -65,11 +66,11 @@ class KvTable:
 
     @classmethod
     def from_text(cls, text: str) -> "KvTable":
-        """The table of a file's text. **Raises** ValueError for any other text."""
+        """Parse the contents of `kvConfig.json`. **Raises** ValueError if they are invalid."""
         document = parse_json(text)
         table = document.get("configTable") if isinstance(document, dict) else None
         if not isinstance(table, dict):
-            raise ValueError("no member configTable")
+            raise ValueError("expected a JSON object with the key configTable")
         kv = cls()
         for namespace, entries in table.items():
             if not isinstance(entries, dict):

@@ -1,4 +1,4 @@
-"""The file of configuration entries: replaced as a whole, durable when `save` returns."""
+"""Stores configuration entries in a file, which is replaced atomically and durably on each save."""
 
 import os
 from collections.abc import Iterator
@@ -13,15 +13,15 @@ from dledger_py.runtime.text_files import read_text
 from dledger_py.storage import DirectoryInUse, RealFiles
 
 FILE_NAME = "kvConfig.json"
-"""As in RocketMQ, so that an existing file can be copied here."""
+"""The same name as in RocketMQ, so that an existing file can be copied."""
 
 LOCK_NAME = "namesrv.lock"
-"""Differs from a broker's, because a broker may use the same folder."""
+"""The lock file's name. It differs from a broker's, because both may use the same directory."""
 
 
 @frozen
 class KvFile:
-    """The file in a folder, which one name server uses at a time."""
+    """The file of configuration entries. Only one name server at a time may use its directory."""
 
     directory: Path
 
@@ -31,24 +31,26 @@ class KvFile:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Create and lock the folder: two name servers would overwrite each other's entries.
+        """Create and lock the directory, so that two name servers cannot overwrite each other.
 
-        **Raises** FailStop if it is in use, or cannot be created or written to.
+        **Raises** FailStop if the directory is in use, or cannot be created or written to.
         """
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
             lock = RealFiles().lock(str(self.directory / LOCK_NAME))
         except (OSError, DirectoryInUse) as error:
-            raise FailStop(f"the data folder {self.directory} cannot be used: {error}") from error
+            raise FailStop(
+                f"the data directory {self.directory} cannot be used: {error}"
+            ) from error
         try:
             yield
         finally:
             lock.release()
 
     def load(self) -> KvTable:
-        """The entries of the file; an empty table if there is no file.
+        """Return the entries in the file, or an empty table if the file does not exist.
 
-        **Raises** FailStop if it cannot be read: the next change would overwrite it.
+        **Raises** FailStop if the file cannot be read, because the next change would overwrite it.
         """
         try:
             return KvTable.from_text(read_text(self.path))
@@ -58,7 +60,7 @@ class KvFile:
             raise FailStop(f"{self.path} cannot be read: {error}") from error
 
     def save(self, text: str) -> None:
-        """Replace the file. **Blocks** for some milliseconds; entries change rarely."""
+        """Replace the file. **Blocks** for a few milliseconds, but entries rarely change."""
         self.directory.mkdir(parents=True, exist_ok=True)
         new = self.path.with_suffix(".new")
         with new.open("w", encoding="utf-8") as file:
@@ -66,8 +68,8 @@ class KvFile:
             file.flush()
             os.fsync(file.fileno())
         os.replace(new, self.path)
-        folder = os.open(self.directory, os.O_RDONLY)
+        directory_fd = os.open(self.directory, os.O_RDONLY)
         try:
-            os.fsync(folder)
+            os.fsync(directory_fd)
         finally:
-            os.close(folder)
+            os.close(directory_fd)

@@ -1,4 +1,4 @@
-"""A name server as a source of metrics and readiness."""
+"""Provides a name server's metrics and readiness."""
 
 from attrs import frozen
 
@@ -23,14 +23,24 @@ class NameServerMonitor:
     async def collect(self, samples: Samples) -> None:
         out, pacer = samples.labelled(node_type="nameserver"), Pacer()
         collect_server(out, self.server.statistics(), ready=not self.why_not_ready())
-        out.gauge("dledger_route_topics", "Topics with a route.", self.table.statistics().topics)
+        out.gauge(
+            "dledger_route_topics",
+            "The number of topics that have a route.",
+            self.table.statistics().topics,
+        )
         if self.tls and self.tls.files.loaded and (expiry := self.tls.files.loaded.expires):
             collect_expiry(out, "clients", expiry.at.timestamp())
-        registered = {each.broker_name: each for each in self.table.broker_groups()}
-        lost = {each.broker_name: each for each in self.table.lost_groups()}
+        registered = {group.broker_name: group for group in self.table.broker_groups()}
+        lost = {group.broker_name: group for group in self.table.lost_groups()}
         for name, group in (lost | registered).items():
             ids = group.broker_addrs if name in registered else {}
             gauge = out.labelled(cluster=group.cluster, node_id=name).gauge
-            gauge("dledger_route_members", "Registered members of the group.", len(ids))
-            gauge("dledger_route_has_leader", "1 if sends are routed to the group.", 0 in ids)
+            gauge(
+                "dledger_route_members",
+                "The number of registered members in the broker group.",
+                len(ids),
+            )
+            gauge(
+                "dledger_route_has_leader", "1 if sends are routed to the broker group.", 0 in ids
+            )
             await pacer.step(2)

@@ -1,7 +1,7 @@
-"""The name server's own settings: shown, and changed while it runs.
+"""Shows the name server's settings and changes them at runtime.
 
-Changes are stored in a file beside the entries. After a restart they override the configuration
-file; an empty value returns a setting to the configuration file.
+Changes are saved in the data directory, and override the configuration file after a restart. An
+empty value restores the value from the configuration file.
 
 Source: RocketMQ `namesrv/processor/DefaultRequestProcessor.java`, `NamesrvConfig.java`.
 """
@@ -28,10 +28,10 @@ from dledger_py.storage.files import replace_file
 log = structlog.get_logger()
 
 FILE_NAME: Final = "namesrv-settings.json"
-"""Differs from a broker's, because a broker may use the same folder."""
+"""The file's name. It differs from a broker's, because both may use the same directory."""
 
 VERSION_KEY: Final = "dledgerVersion"
-"""The name under which a name server shows its version among its settings."""
+"""The key under which a name server reports its version, alongside its settings."""
 
 
 def _camel(name: str) -> str:
@@ -40,19 +40,19 @@ def _camel(name: str) -> str:
 
 
 CHANGEABLE: Final[Mapping[str, str]] = {_camel(name): name for name in asdict(RoutePolicy())}
-"""The settings of `RoutePolicy` by RocketMQ's names."""
+"""The fields of `RoutePolicy`, keyed by their RocketMQ names."""
 
 FLAGS: Final[Mapping[str, bool]] = {"true": True, "false": False}
 
 
 @frozen
 class PolicyFile:
-    """The file of changed settings: RocketMQ's names and `true` or `false`."""
+    """The file of changed settings, which maps RocketMQ's names to `true` or `false`."""
 
     directory: Path
 
     def load(self) -> dict[str, bool]:
-        """The changes of the file. Entries that cannot be read are logged and ignored."""
+        """Return the saved changes. Entries that cannot be read are logged and ignored."""
         try:
             text = read_text(self.directory / FILE_NAME)
             saved = msgspec.json.decode(text, type=dict[str, bool])
@@ -66,9 +66,9 @@ class PolicyFile:
         return {name: value for name, value in saved.items() if name in CHANGEABLE}
 
     def save(self, changed: Mapping[str, bool]) -> None:
-        """Replace the file. **Blocks** for some milliseconds. **Durability**: durable on return.
+        """Replace the file. **Blocks** for a few milliseconds.
 
-        **Raises** OSError.
+        **Durability**: the file is durable on return. **Raises** OSError if it cannot be written.
         """
         self.directory.mkdir(parents=True, exist_ok=True)
         content = msgspec.json.encode(dict(sorted(changed.items())))
@@ -80,20 +80,20 @@ class PolicySettings:
     """Handles requests that show and change the settings (codes 319 and 318)."""
 
     table: RouteTable
-    """Its policy is in force."""
+    """The route table, whose policy contains the settings that are in effect."""
     file: PolicyFile
-    """A change is saved there before it is in force."""
+    """The file to which each change is saved before it takes effect."""
     changed: dict[str, bool] = field(init=False)
-    """Settings that differ from the configuration file, by RocketMQ's names."""
+    """The settings that override the configuration file, keyed by their RocketMQ names."""
     fixed: Mapping[str, object] = field(factory=dict)
-    """Settings that are shown, but cannot be changed."""
+    """The settings that are shown but cannot be changed."""
     _start: RoutePolicy = field(init=False)
-    """The policy of file, environment and command line."""
+    """The policy from the file, the environment and the command line."""
 
     def __attrs_post_init__(self) -> None:
         self.changed = self.file.load()
         self._start = self.table.policy
-        self.table.policy = self._with(self.changed)
+        self.table.policy = self._policy_with(self.changed)
         if self.changed:
             log.info("settings.changed_before", **self.changed)
 
@@ -104,14 +104,14 @@ class PolicySettings:
 
     @handles(UpdateNamesrvConfig)
     def change(self, request: UpdateNamesrvConfig, context: RequestContext) -> Answer[None]:
-        """**Raises** Refused; then nothing was changed."""
+        """Change settings. **Raises** Refused, without changing any, if one cannot be applied."""
         changed = dict(self.changed)
         given = decode_settings(context.frame.body)
         for name, text in given.items():
             if name not in CHANGEABLE:
                 raise Refused(
-                    f"{name!r:.80} cannot be changed while the name server runs; these can be:"
-                    f" {', '.join(CHANGEABLE)}",
+                    f"{name!r:.80} cannot be changed while the name server is running; the "
+                    f"settings that can be changed are: {', '.join(CHANGEABLE)}",
                     code=ResponseCode.NO_PERMISSION,
                 )
             if not text:
@@ -120,7 +120,7 @@ class PolicySettings:
                 changed[name] = value
             else:
                 raise Refused(
-                    f"{name} = {text!r:.40}: true or false is expected",
+                    f"{name} = {text!r:.40}: expected true or false",
                     code=ResponseCode.INVALID_PARAMETER,
                 )
         try:
@@ -129,9 +129,9 @@ class PolicySettings:
             log.warning("settings.save_failed", error=str(error))
             raise Refused(f"the change cannot be saved: {error}") from error
         self.changed = changed
-        self.table.policy = self._with(changed)
+        self.table.policy = self._policy_with(changed)
         log.info("settings.changed", **given)
         return Answer()
 
-    def _with(self, changed: Mapping[str, bool]) -> RoutePolicy:
+    def _policy_with(self, changed: Mapping[str, bool]) -> RoutePolicy:
         return evolve(self._start, **{CHANGEABLE[name]: value for name, value in changed.items()})

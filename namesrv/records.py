@@ -1,6 +1,6 @@
-"""Records that the route table takes and returns. Pure.
+"""The records that the route table accepts and returns. This module does no I/O.
 
-See also: topics, queues, routes and versions, as they are on the wire (`remoting.commands`).
+See also: `remoting.commands` defines the wire format of topics, queues, routes and versions.
 """
 
 from typing import Final
@@ -14,48 +14,52 @@ MASTER_ID: Final = 0
 """The broker id of a group's only writable member: the leader of the Raft group."""
 
 _PLACED_DIGITS: Final = 16
-"""Of a hexadecimal number from 2**63 on (`dledger_py.ledger.members.PLACED`)."""
+"""The hexadecimal length of an id that includes an address. Such ids are at least 2**63.
+
+See also: `dledger_py.ledger.members.PLACED`.
+"""
 
 ConnectionId = int
 
 
 @frozen(kw_only=True)
 class RegistrationOrigin:
-    """Identifies the group of a member: two groups may have the same cluster and broker name.
+    """Identifies a member's broker group, since two groups may share a cluster and broker name.
 
-    The members of a group need not know the same data directories: one may be behind. Directories
-    are replaced one at a time, and members move one at a time, so the ids that any two members know
-    overlap. A copied group has the same directories at other addresses.
+    The members of a group may know different sets of data directories, because one of them may be
+    lagging. However, directories are replaced and members are moved one at a time, so the sets of
+    ids that any two members know always overlap. A copy of a group has the same directories at
+    different addresses.
     """
 
     cluster: str
-    """`cluster_id`, which all members share."""
+    """The `cluster_id`, which all members share."""
     directory_ids: frozenset[str] = frozenset()
-    """The ids of the members' data directories; empty until the member knows them."""
+    """The ids of the members' data directories. It is empty until the member has learned them."""
     placed: frozenset[str] = frozenset()
-    """The ids that include the address of the member; older members send none."""
+    """The ids that also cover a member's address. Older releases do not send any."""
 
     @classmethod
     def of(cls, cluster: str | None, directory_ids: str) -> "RegistrationOrigin | None":
-        """From the fields of a registration; None for RocketMQ's brokers and for older members."""
+        """Parse a registration's fields. Return None for RocketMQ's brokers and older releases."""
         if cluster is None:
             return None
         ids = frozenset(filter(None, directory_ids.split(",")))
-        placed = frozenset(each for each in ids if len(each) == _PLACED_DIGITS and each >= "8")
+        placed = frozenset(id_ for id_ in ids if len(id_) == _PLACED_DIGITS and id_ >= "8")
         return cls(cluster=cluster, directory_ids=ids - placed, placed=placed)
 
     def is_same_group(self, other: "RegistrationOrigin") -> bool:
-        """Whether the two are certainly of one group."""
+        """Check whether both origins definitely belong to the same broker group."""
         return self.cluster == other.cluster and self._overlaps(other)
 
     def is_other_group(self, other: "RegistrationOrigin") -> bool:
-        """Whether the two are certainly of different groups."""
+        """Check whether the origins definitely belong to different broker groups."""
         if self.cluster != other.cluster:
             return True
         return bool(self.directory_ids and other.directory_ids) and not self._overlaps(other)
 
     def is_copy(self, other: "RegistrationOrigin") -> bool:
-        """Whether the two have the same data directories at different addresses."""
+        """Check whether both origins have the same data directories at different addresses."""
         return not self.directory_ids.isdisjoint(other.directory_ids) and not self._overlaps(other)
 
     def _overlaps(self, other: "RegistrationOrigin") -> bool:
@@ -66,7 +70,7 @@ class RegistrationOrigin:
 
 @frozen(kw_only=True)
 class Registration:
-    """A member of a broker group registers with its id and its topics."""
+    """The registration of one member of a broker group, with its id and its topics."""
 
     cluster: str
     broker_name: str
@@ -75,11 +79,11 @@ class Registration:
     ha_server_address: str = ""
     heartbeat_timeout_ms: int | None = None
     enable_acting_master: bool | None = None
-    """None if the broker does not support acting masters: its slaves register no topics."""
+    """None if the broker does not support acting masters. Its slaves' topics are then ignored."""
     zone_name: str | None = None
     origin: RegistrationOrigin | None = None
     stable_address: str | None = None
-    """The address at which clients reach the group, whichever member leads it."""
+    """The address at which clients reach the broker group, whichever member is the leader."""
     body: RegisterBody = RegisterBody()
 
     @property
@@ -88,7 +92,7 @@ class Registration:
 
     @property
     def is_partial(self) -> bool:
-        """Whether it has only the topics that changed since the member's last registration."""
+        """Whether it contains only the topics that changed since the member last registered."""
         return self.body.changed_topics is not None
 
     @property
@@ -98,11 +102,11 @@ class Registration:
 
 @frozen(kw_only=True)
 class Registered:
-    """The answer to a registration. If not `accepted`, a newer registration holds the id."""
+    """The result of a registration. `accepted` is false if a newer registration has the id."""
 
     accepted: bool = True
     is_new: bool = False
-    """Whether this address did not have this id before."""
+    """Whether the id is new for this address."""
     master_address: str | None = None
     ha_server_address: str | None = None
 
@@ -118,28 +122,32 @@ def _option(default: bool, doc: str) -> bool:
 
 @frozen(kw_only=True)
 class RoutePolicy:
-    """RocketMQ's optional behaviour, with its defaults; UPDATE_NAMESRV_CONFIG changes them."""
+    """RocketMQ's optional behaviours, with its defaults. UPDATE_NAMESRV_CONFIG changes them."""
 
     support_acting_master: bool = _option(
-        False, "show the smallest slave of a group without master as its master, for reading"
+        False,
+        "if a broker group has no master, present the slave with the lowest id as a "
+        "read-only master",
     )
     delete_topic_with_broker_registration: bool = _option(
-        False, "remove a group's topics that are missing from its next registration"
+        False, "remove a broker group's topics if they are missing from its next registration"
     )
-    order_message_enable: bool = _option(False, "put ORDER_TOPIC_CONFIG entries into routes")
+    order_message_enable: bool = _option(False, "include ORDER_TOPIC_CONFIG entries in routes")
     return_order_topic_config_to_broker: bool = _option(
-        True, "answer registrations with ORDER_TOPIC_CONFIG entries"
+        True, "include ORDER_TOPIC_CONFIG entries in responses to registrations"
     )
-    enable_topic_list: bool = _option(True, "list the topics of a cluster, and system topics")
-    enable_all_topic_list: bool = _option(True, "list all topics")
+    enable_topic_list: bool = _option(
+        True, "allow clients to list a cluster's topics and the system topics"
+    )
+    enable_all_topic_list: bool = _option(True, "allow clients to list all topics")
     need_wait_for_service: bool = _option(
-        False, "refuse routes for 45 s after the start, while brokers have yet to register"
+        False, "reject route requests for 45 s after startup, to give brokers time to register"
     )
 
 
 @frozen(kw_only=True)
 class RemovedMember:
-    """A member that was removed, and the connection that had registered it."""
+    """A member that was removed, and the connection over which it had registered."""
 
     cluster: str
     broker_name: str
@@ -149,7 +157,7 @@ class RemovedMember:
 
 @frozen(kw_only=True)
 class RouteStatistics:
-    """How much is registered."""
+    """The numbers of registered clusters, broker groups, members and topics."""
 
     clusters: int
     groups: int

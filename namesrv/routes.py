@@ -1,23 +1,26 @@
-"""The route table: the registered broker groups, their leaders, and their topics.
+"""The route table, which contains the registered broker groups, their leaders and their topics.
 
-Pure: no clock, no I/O; callers pass the time as `now_ms`. One task changes it, between two awaits.
+This module does no I/O and reads no clock; callers pass the time as `now_ms`. No method awaits, so
+every change is atomic with respect to other tasks.
 
 Invariants:
-- Within a group an address has one id and an id has one address.
-- A member takes an id from a live member only with a `DataVersion.state_version` at least as high.
-  Brokers register with state_version = term, so a deposed leader cannot take id 0 back.
-- A refused registration changes nothing, except that a member that turns out to be of another group
-  is removed. (RocketMQ adds the cluster and an empty group first.)
-- A name belongs to the group that has a live member of that name, if members say which group they
-  are of (`RegistrationOrigin`); RocketMQ's brokers do not.
-- A topic exists as long as a registered group has it; a topic that is missing from a later
-  registration stays.
-- A partial registration leaves the same routes as a complete one would (`can_update`).
-- A member is removed when the connection closes that registered it.
-- Clients see a group as one broker at its stable address only if all its members have registered
-  one, because only those members share their clients with each other.
+- Within a broker group, each address has one id and each id has one address.
+- A member can take over an id from a live member only if its `DataVersion.state_version` is at
+  least as high. Brokers register with their term as the state version, so a deposed leader cannot
+  reclaim id 0.
+- A refused registration changes nothing, except that a member that turns out to belong to another
+  group is removed. (RocketMQ adds the cluster and an empty group before it refuses.)
+- A broker name belongs to the group that has a live member with that name. This applies only to
+  members that identify their group (`RegistrationOrigin`), which RocketMQ's brokers do not.
+- A topic exists as long as a registered group has it. It is not removed when it is missing from a
+  later registration.
+- A partial registration results in the same routes as a full one would (`can_update`).
+- A member is removed when the connection over which it registered is closed.
+- Clients see a group as one broker at its stable address only if all its members have registered a
+  stable address, because only such members share their clients with each other.
 
-See also: bytes (`remoting.commands`), configuration entries (`kv`), requests (`handlers`).
+See also: `remoting.commands` for the wire format, `kv` for configuration entries, and `handlers`
+for requests.
 
 Source: RocketMQ `namesrv/routeinfo/RouteInfoManager.java`.
 """
@@ -44,23 +47,30 @@ from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRout
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 
 DEFAULT_EXPIRY_MS = 120_000
-"""A member that is silent for so long is removed; brokers register every 30 s (as in RocketMQ)."""
+"""How long a member may be silent before it is removed. As in RocketMQ, it registers every 30 s."""
 
 MAX_EXPIRY_MS = 3_600_000
-"""The longest time that a registration may ask for; a mistake must not keep a dead member."""
+"""The longest expiry that a registration may request, so that a mistake cannot keep a dead member.
+"""
 
 GROUPS_MAX = 4096
-"""Broker groups of one name server; real installations have tens."""
+"""The maximum number of broker groups per name server. Real installations have a few dozen."""
 
 TOPICS_MAX = 200_000
-"""Topics of one name server; RocketMQ's stays usable to some 50,000."""
+"""The maximum number of topics per name server. RocketMQ's remains usable up to about 50,000."""
 
 LEADERLESS_SCANS: Final = 2
-"""A stable address stays the master's address during an election, because clients keep a route for
-30 s. It becomes a slave's once this many calls of `expire` in a row have found no leader."""
+"""How many consecutive calls of `expire` must find no leader before a group has no master.
+
+Until then, a stable address is still shown as the master's address, because clients cache a route
+for 30 s and an election is much shorter. After that, it is shown as a slave's address.
+"""
 
 SYNC_MEMBER_GROUP_PREFIX = "rmq_sys_SYNC_BROKER_MEMBER_"
-"""Topics by which the members of a group find each other: shown without acting masters."""
+"""The prefix of the topics through which the members of a group find each other.
+
+Their routes never show an acting master.
+"""
 
 
 @define
@@ -73,7 +83,7 @@ class _Group:
     leaderless_scans: int = 0
 
     def id_of(self, address: str) -> int | None:
-        return next((id_ for id_, held in self.addresses.items() if held == address), None)
+        return next((id_ for id_, assigned in self.addresses.items() if assigned == address), None)
 
     def shown(self) -> BrokerData:
         return BrokerData(
@@ -87,10 +97,10 @@ class _Group:
 
 @define
 class _Member:
-    """A live address. It has no id if another member has taken that."""
+    """A live member. It has no id if another member has taken over its id."""
 
     broker_name: str
-    heard_ms: int
+    last_contact_ms: int
     expiry_ms: int
     version: DataVersion
     connection: ConnectionId
@@ -99,38 +109,45 @@ class _Member:
     origin: RegistrationOrigin | None
     stable_address: str | None
     perms_overridden: bool = False
-    """Whether an operator has changed the permissions of its group since it last registered."""
+    """Whether an operator has changed the group's permissions since this member last registered."""
 
 
 _MemberKey = tuple[str, str]  # (cluster, address)
 
 
 LOST_GROUPS_MAX: Final = 1_000
-"""Kept to show operators that a whole group is down; the oldest are removed first."""
+"""The maximum number of lost groups, which are kept to show operators that a whole group is down.
+
+The oldest are removed first.
+"""
 
 
 @define
 class RouteTable:
-    """The table. Not thread-safe."""
+    """The registered broker groups and their topics. This class is not thread-safe."""
 
     policy: RoutePolicy = RoutePolicy()
-    """May be replaced at any time; later calls use it."""
+    """The optional behaviours. The policy may be replaced at any time and applies to later calls.
+    """
     _groups: dict[str, _Group] = field(factory=dict, init=False)
     _topics: dict[str, dict[str, QueueData]] = field(factory=dict, init=False)
     _members: dict[_MemberKey, _Member] = field(factory=dict, init=False)
     _lost: dict[str, dict[str, str]] = field(factory=dict, init=False, eq=False)
-    """Group → address → cluster, of members that did not unregister; they are in no route."""
+    """The members that disappeared without unregistering, as group → address → cluster.
+
+    They do not appear in any route.
+    """
 
     # -- for brokers -----------------------------------------------------------------------------
 
     def register(
         self, registration: Registration, *, connection: ConnectionId, now_ms: int
     ) -> Registered:
-        """Add or update a member, or ignore it because a newer registration holds the id.
+        """Add or update a member, unless a newer registration already has its id.
 
-        **Raises** RegistrationRefused if the name belongs to another group, if a table is full, or
-        if an id that is not registered sends exactly one topic: an update that overtook its first
-        full registration.
+        **Raises** RegistrationRefused if the broker name belongs to another group or a table is
+        full. It is also raised if an unregistered id sends exactly one topic, because that is an
+        update that has overtaken the member's first full registration.
         """
         key = (registration.cluster, registration.address)
         if registration.origin is not None:
@@ -154,17 +171,17 @@ class RouteTable:
         group.addresses[registration.broker_id] = registration.address
         if registration.broker_id == MASTER_ID:
             group.leaderless_scans = 0
-        if self._brings_topics(group, registration):
+        if self._provides_topics(group, registration):
             known = self._members.get(key)
             unchanged = (
                 holder == registration.address
                 and known is not None
                 and known.version == registration.version
             )
-            self._take_topics(group, registration, keep_known=unchanged)
+            self._store_topics(group, registration, keep_known=unchanged)
         self._members[key] = _Member(
             broker_name=registration.broker_name,
-            heard_ms=now_ms,
+            last_contact_ms=now_ms,
             expiry_ms=_expiry_ms(registration.heartbeat_timeout_ms),
             version=registration.version,
             connection=connection,
@@ -173,11 +190,14 @@ class RouteTable:
             origin=registration.origin,
             stable_address=registration.stable_address,
         )
-        return self._answer(group, registration, is_new=holder != registration.address)
+        return self._result(group, registration, is_new=holder != registration.address)
 
     def can_update(self, registration: Registration, *, connection: ConnectionId) -> bool:
-        """Whether a partial registration may be passed to `register`: the member's last one came
-        over this connection and had the same id, and the table still has what it brought."""
+        """Check whether a partial registration may be passed to `register`.
+
+        It may if the member's previous registration used the same connection and id, and the table
+        still reflects that registration.
+        """
         member = self._members.get((registration.cluster, registration.address))
         group = self._groups.get(registration.broker_name)
         return (
@@ -189,7 +209,7 @@ class RouteTable:
         )
 
     def unregister(self, *, cluster: str, broker_name: str, address: str) -> RemovedMember | None:
-        """Remove a member; None if it was not registered."""
+        """Remove a member and return it, or return None if it was not registered."""
         member = self._members.pop((cluster, address), None)
         group = self._groups.get(broker_name)
         if group is not None:
@@ -204,32 +224,32 @@ class RouteTable:
         )
 
     def remove_connection(self, connection: ConnectionId) -> tuple[RemovedMember, ...]:
-        """Remove the members that registered through a closed connection."""
+        """Remove the members that registered over a connection that has closed."""
         return self._remove(lambda member: member.connection == connection)
 
     def expire(self, *, now_ms: int) -> tuple[RemovedMember, ...]:
-        """Remove members that were silent for too long."""
+        """Remove the members that have been silent for longer than their expiry time."""
         for group in self._groups.values():
             group.leaderless_scans += MASTER_ID not in group.addresses
-        return self._remove(lambda member: now_ms - member.heard_ms > member.expiry_ms)
+        return self._remove(lambda member: now_ms - member.last_contact_ms > member.expiry_ms)
 
     def refresh(self, *, cluster: str, address: str, now_ms: int) -> bool:
-        """Note that a member is alive; False if it is not registered."""
+        """Record that a member is alive. Return False if it is not registered."""
         member = self._members.get((cluster, address))
         if member is None:
             return False
-        member.heard_ms = now_ms
+        member.last_contact_ms = now_ms
         return True
 
     def data_version(self, *, cluster: str, address: str) -> DataVersion | None:
-        """The data version of the member's last registration."""
+        """Return the data version of the member's latest registration."""
         member = self._members.get((cluster, address))
         return None if member is None else member.version
 
     # -- for clients -----------------------------------------------------------------------------
 
     def topic_route(self, topic: str) -> TopicRoute | None:
-        """Queues and brokers of a topic; None if no registered group has it."""
+        """Return a topic's queues and brokers, or None if no registered group has the topic."""
         queues = self._topics.get(topic)
         if not queues:
             return None
@@ -247,22 +267,27 @@ class RouteTable:
         )
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
-        """Whether the name is free, and the group's followers can forward sends to a leader."""
+        """Check that the write-only name is unused and the group's followers can forward sends."""
         group = self._groups[broker_name]
-        members = (self._members.get((group.cluster, a)) for a in group.addresses.values())
+        members = (
+            self._members.get((group.cluster, address)) for address in group.addresses.values()
+        )
         return (
             broker_name + SUFFIX not in self._groups
             and self._stable_address(group) is None
             and group.leaderless_scans < LEADERLESS_SCANS
-            and all(member and member.origin for member in members)  # RocketMQ's slaves cannot
+            and all(member and member.origin for member in members)  # RocketMQ's slaves cannot.
         )
 
     def broker_groups(self) -> tuple[BrokerData, ...]:
-        """All groups, with the addresses of their members."""
+        """Return all broker groups, with the addresses of their members."""
         return tuple(self._groups[name].shown() for name in sorted(self._groups))
 
     def groups_for_clients(self) -> tuple[BrokerData, ...]:
-        """All groups as routes show them, with the members that a stable address stands for."""
+        """Return all broker groups as they appear in routes.
+
+        Groups with a stable address also list the addresses of their members.
+        """
         return tuple(
             evolve(self._routed(group), member_addrs=group.shown().broker_addrs)
             if self._stable_address(group)
@@ -275,7 +300,7 @@ class RouteTable:
         return None if group is None else group.shown()
 
     def lost_groups(self) -> tuple[BrokerData, ...]:
-        """Groups whose members have all disappeared without unregistering."""
+        """Return the broker groups whose members have all disappeared without unregistering."""
         return tuple(
             BrokerData(
                 broker_name=name,
@@ -295,16 +320,22 @@ class RouteTable:
             topic for topic, queues in self._topics.items() if not names.isdisjoint(queues)
         )
 
-    def marked_topics(self, wanted: Callable[[int], bool]) -> tuple[str, ...]:
-        """Topics with a wanted `topicSysFlag`; the first group that registered a topic decides."""
+    def marked_topics(self, matches: Callable[[int], bool]) -> tuple[str, ...]:
+        """Return the topics whose `topicSysFlag` satisfies `matches`.
+
+        The flag is taken from the first broker group that registered the topic.
+        """
         return tuple(
             topic
             for topic, queues in self._topics.items()
-            if wanted(next(iter(queues.values())).topic_sys_flag)
+            if matches(next(iter(queues.values())).topic_sys_flag)
         )
 
     def system_topics(self) -> tuple[tuple[str, ...], str | None]:
-        """Cluster and broker names, which are topics; and a broker that knows the others."""
+        """Return the system topics, and the address of a broker that can list more of them.
+
+        The system topics known here are those named after clusters and broker groups.
+        """
         names = dict.fromkeys(group.cluster for group in self._groups.values())
         names.update(dict.fromkeys(sorted(self._groups)))
         addresses = (
@@ -325,18 +356,18 @@ class RouteTable:
     # -- for operators ---------------------------------------------------------------------------
 
     def wipe_write_perm(self, broker_name: str) -> int:
-        """Make every topic of a group read-only. Returns the number of topics.
+        """Make every topic of a broker group read-only, and return the number of topics.
 
-        It lasts until the group registers with another data version.
+        The change lasts until the group registers with a different data version.
         """
         return self._set_perms(broker_name, lambda perm: perm & ~PERM_WRITE)
 
     def add_write_perm(self, broker_name: str) -> int:
-        """Make every topic of a group readable and writable. Returns the number of topics."""
+        """Make every topic of a broker group readable and writable, and return their number."""
         return self._set_perms(broker_name, lambda perm: PERM_READ | PERM_WRITE)
 
     def delete_topic(self, topic: str, *, cluster: str | None = None) -> None:
-        """Remove a topic from all groups, or from those of one cluster."""
+        """Remove a topic from all broker groups, or only from those in `cluster`."""
         if cluster is None:
             self._topics.pop(topic, None)
             return
@@ -345,7 +376,7 @@ class RouteTable:
             self._drop_queues(topic, name)
 
     def register_topic(self, topic: str, queues: Iterable[QueueData]) -> None:
-        """Add queues of a topic; queues of unknown groups are ignored."""
+        """Add queues to a topic, ignoring the queues of unknown broker groups."""
         known = {queue.broker_name: queue for queue in queues if queue.broker_name in self._groups}
         if known:
             self._check_topics_max([topic])
@@ -356,43 +387,46 @@ class RouteTable:
     def _check_origin(
         self, registration: Registration, origin: RegistrationOrigin, connection: ConnectionId
     ) -> None:
-        """Refuse a broker whose name belongs to another group.
+        """Reject a broker whose name belongs to another broker group.
 
-        A member that was registered at this broker's address is ignored: it is gone.
+        A member that was previously registered at the same address is ignored, because it cannot
+        still be running.
         """
-        name, me = registration.broker_name, registration.address
+        name, own_address = registration.broker_name, registration.address
         others = {
             address: member.origin
             for (_, address), member in self._members.items()
-            if member.broker_name == name and address != me and member.origin is not None
+            if member.broker_name == name and address != own_address and member.origin is not None
         }
         if any(origin.is_same_group(other) for other in others.values()):
             return
         for address, other in others.items():
             if origin.is_other_group(other):
-                known = self._members.get((registration.cluster, me))
+                known = self._members.get((registration.cluster, own_address))
                 if known is not None and known.connection == connection:
-                    # It registered before it knew its data directories.
-                    self.unregister(cluster=registration.cluster, broker_name=name, address=me)
+                    # The broker had registered before it learned its data directory ids.
+                    self.unregister(
+                        cluster=registration.cluster, broker_name=name, address=own_address
+                    )
                 raise RegistrationRefused(_name_taken(name, address, origin, other))
         if not origin.directory_ids:
-            self._check_takes_nothing(registration, others)
+            self._check_replaces_no_member(registration, others)
 
-    def _check_takes_nothing(
+    def _check_replaces_no_member(
         self, registration: Registration, others: Mapping[str, RegistrationOrigin]
     ) -> None:
-        """Refuse a broker that does not know its group yet, if it would replace a member."""
+        """Reject a broker that does not know its group yet, if it would replace a member."""
         group = self._groups.get(registration.broker_name)
-        held = group.addresses.get(registration.broker_id) if group else None
+        holder = group.addresses.get(registration.broker_id) if group else None
         for address, other in others.items():
-            if other.directory_ids and (registration.broker_id == MASTER_ID or address == held):
+            if other.directory_ids and (registration.broker_id == MASTER_ID or address == holder):
                 raise RegistrationRefused(
-                    f"broker name {registration.broker_name!r} is that of {address}, and this"
-                    " broker cannot tell yet whether it is of the same group"
+                    f"broker name {registration.broker_name!r} is in use by {address}, and this "
+                    "broker cannot tell yet whether it belongs to the same group"
                 )
 
     def _is_fenced(self, holder: str | None, registration: Registration) -> bool:
-        """Whether the id belongs to another live member with a higher state version."""
+        """Check whether the id belongs to another live member with a higher state version."""
         if holder is None or holder == registration.address:
             return False
         incumbent = next(
@@ -409,10 +443,10 @@ class RouteTable:
     def _check_admission(self, registration: Registration, group: _Group | None) -> None:
         known = group is not None and registration.broker_id in group.addresses
         if not known and len(registration.topics) == 1:
-            raise RegistrationRefused("register broker failed")  # RocketMQ's message
+            raise RegistrationRefused("register broker failed")  # The remark is RocketMQ's.
         if group is None and len(self._groups) >= GROUPS_MAX:
             raise RegistrationRefused(
-                f"too many broker groups: {GROUPS_MAX} are registered already"
+                f"too many broker groups: the limit of {GROUPS_MAX} has been reached"
             )
         self._check_topics_max([topic.topic_name for topic in registration.topics])
 
@@ -422,7 +456,7 @@ class RouteTable:
         new = sum(1 for topic in set(topics) if topic not in self._topics)
         if len(self._topics) + new > TOPICS_MAX:
             raise RegistrationRefused(
-                f"{new} more topics are too many: at most {TOPICS_MAX} can be registered"
+                f"cannot register {new} more topics: the limit is {TOPICS_MAX}"
             )
 
     def _leave_other_group(self, key: _MemberKey, broker_name: str) -> None:
@@ -434,28 +468,30 @@ class RouteTable:
 
     @staticmethod
     def _release_other_ids(group: _Group, registration: Registration) -> None:
-        """Release the old id of a member that changed its role: it keeps its address."""
+        """Release the previous id of a member that has changed its role but kept its address."""
         for id_, address in list(group.addresses.items()):
             if address == registration.address and id_ != registration.broker_id:
                 del group.addresses[id_]
 
     @staticmethod
-    def _brings_topics(group: _Group, registration: Registration) -> bool:
-        """True for the master, and for the smallest slave if it supports acting masters."""
+    def _provides_topics(group: _Group, registration: Registration) -> bool:
+        """Return True for the master, and for the lowest slave id if it supports acting masters."""
         if registration.broker_id == MASTER_ID:
             return True
         return registration.enable_acting_master is not None and registration.broker_id == min(
             group.addresses
         )
 
-    def _take_topics(self, group: _Group, registration: Registration, *, keep_known: bool) -> None:
+    def _store_topics(self, group: _Group, registration: Registration, *, keep_known: bool) -> None:
         name = group.broker_name
         acting = registration.broker_id != MASTER_ID and group.enable_acting_master
         if self.policy.delete_topic_with_broker_registration:
             kept = {topic.topic_name for topic in registration.topics}
             changed = registration.body.changed_topics
             for topic in [
-                t for t in (self._topics if changed is None else changed) if t not in kept
+                candidate
+                for candidate in (self._topics if changed is None else changed)
+                if candidate not in kept
             ]:
                 self._drop_queues(topic, name)
         for config in registration.topics:
@@ -465,7 +501,7 @@ class RouteTable:
             data = _queue_data(name, config)
             queues[name] = evolve(data, perm=data.perm & ~PERM_WRITE) if acting else data
 
-    def _answer(self, group: _Group, registration: Registration, *, is_new: bool) -> Registered:
+    def _result(self, group: _Group, registration: Registration, *, is_new: bool) -> Registered:
         master = group.addresses.get(MASTER_ID)
         if registration.broker_id == MASTER_ID or master is None:
             return Registered(is_new=is_new)
@@ -480,18 +516,18 @@ class RouteTable:
 
     # -- removal ---------------------------------------------------------------------------------
 
-    def _remove(self, is_gone: Callable[[_Member], bool]) -> tuple[RemovedMember, ...]:
+    def _remove(self, should_remove: Callable[[_Member], bool]) -> tuple[RemovedMember, ...]:
         keys = [
             (cluster, member.broker_name, address)
             for (cluster, address), member in self._members.items()
-            if is_gone(member)
+            if should_remove(member)
         ]
-        gone = [self.unregister(cluster=c, broker_name=b, address=a) for c, b, a in keys]
+        removed = [self.unregister(cluster=c, broker_name=b, address=a) for c, b, a in keys]
         for cluster, broker_name, address in keys:
             self._lost.setdefault(broker_name, {})[address] = cluster
         while len(self._lost) > LOST_GROUPS_MAX:
             del self._lost[next(iter(self._lost))]
-        return tuple(one for one in gone if one is not None)
+        return tuple(entry for entry in removed if entry is not None)
 
     def _tidy_group(self, group: _Group) -> None:
         if not group.addresses:
@@ -509,10 +545,10 @@ class RouteTable:
         if not queues:
             del self._topics[topic]
 
-    # -- small parts -----------------------------------------------------------------------------
+    # -- helpers ---------------------------------------------------------------------------------
 
     def _routed(self, group: _Group) -> BrokerData:
-        """The group as routes show it."""
+        """Return the broker group as it appears in routes."""
         stable_address = self._stable_address(group)
         if stable_address is None:
             return group.shown()
@@ -520,9 +556,10 @@ class RouteTable:
         return evolve(group.shown(), broker_addrs={shown_id: stable_address})
 
     def _stable_address(self, group: _Group) -> str | None:
-        """The group's stable address. If the members disagree, the smallest id decides."""
+        """Return the group's stable address. If members disagree, the lowest id wins."""
         members = (
-            self._members.get((group.cluster, a)) for _, a in sorted(group.addresses.items())
+            self._members.get((group.cluster, address))
+            for _, address in sorted(group.addresses.items())
         )
         addresses = [member.stable_address if member else None for member in members]
         return addresses[0] if addresses and all(addresses) else None
@@ -540,34 +577,36 @@ class RouteTable:
         return changed
 
     def _filter_servers(self, brokers: Iterable[BrokerData]) -> dict[str, tuple[str, ...]]:
-        found = {}
+        servers = {}
         for broker in brokers:
             for address in broker.broker_addrs.values():
                 member = self._members.get((broker.cluster, address))
                 if member is not None and member.filter_servers:
-                    found[address] = member.filter_servers
-        return found
+                    servers[address] = member.filter_servers
+        return servers
 
 
 def _name_taken(
     name: str, address: str, origin: RegistrationOrigin, other: RegistrationOrigin
 ) -> str:
     if origin.cluster != other.cluster:
-        what = f"of cluster_id {other.cluster!r}, not {origin.cluster!r}"
+        detail = f"with cluster_id {other.cluster!r} instead of {origin.cluster!r}"
     elif origin.is_copy(other):
-        what = (
-            "which has the same data folders elsewhere: one of the two groups is a copy (if this"
-            " one was moved, stop what is left at the old addresses)"
+        detail = (
+            "which has the same data directories at other addresses, so one of the two groups "
+            "is a copy (if this group was moved, stop the members that are still running at the "
+            "old addresses)"
         )
     else:
-        what = (
-            "which was founded apart from this one's (if the two are to be one group, all need the"
-            " same list of members, and this one an empty data folder)"
+        detail = (
+            "which was created separately from this broker's group (to make them one group, "
+            "give all members the same list of members, and give this one an empty data "
+            "directory)"
         )
     return (
-        f"broker name {name!r} is taken by {address}, a member of another group, {what}: give one"
-        " of the two another broker_name or other name servers; or stop the other, if this one is"
-        " to take its place"
+        f"broker name {name!r} is taken by {address}, a member of another group, {detail}; give "
+        "one of the two groups a different broker_name or different name servers, or stop the "
+        "other group if this one should replace it"
     )
 
 
@@ -581,7 +620,7 @@ def _queue_data(broker_name: str, config: TopicConfig) -> QueueData:
     )
 
 
-def _expiry_ms(asked_ms: int | None) -> int:
-    if asked_ms is None or asked_ms <= 0:
+def _expiry_ms(requested_ms: int | None) -> int:
+    if requested_ms is None or requested_ms <= 0:
         return DEFAULT_EXPIRY_MS
-    return min(asked_ms, MAX_EXPIRY_MS)
+    return min(requested_ms, MAX_EXPIRY_MS)

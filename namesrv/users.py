@@ -1,7 +1,8 @@
-"""The users that a name server knows: brokers register theirs, as they do their topics.
+"""The users that a name server knows, which brokers register just as they register their topics.
 
-Of each group the newest table of a connected member counts. So a group that has left takes its
-users along; only when the last broker leaves, its users stay until another one registers.
+For each broker group, the newest table from a connected member is used. A group's users are
+therefore removed when the group disconnects. The exception is the last broker to disconnect, whose
+users remain until another broker registers.
 """
 
 from collections.abc import Sequence
@@ -27,7 +28,7 @@ class _Registration:
 
 @define(eq=False)
 class RegisteredUsers:
-    """The `Directory` of a name server."""
+    """The name server's `Directory` of users."""
 
     _keys: ClusterKeys | None
     _by_connection: dict[int, _Registration] = field(factory=dict)
@@ -53,13 +54,13 @@ class RegisteredUsers:
             self._choose_newest()
 
     def _choose_newest(self) -> None:
-        oldest_first = sorted(self._by_connection.values(), key=lambda each: each.request.version)
-        self._by_group = {each.request.broker_name: each.accounts for each in oldest_first}
+        oldest_first = sorted(self._by_connection.values(), key=lambda entry: entry.request.version)
+        self._by_group = {entry.request.broker_name: entry.accounts for entry in oldest_first}
 
 
 @define(eq=False)
 class UserRegistrations:
-    """Code 59003."""
+    """Handles user registrations from brokers (code 59003)."""
 
     guard: Guard
     registered: RegisteredUsers
@@ -69,12 +70,12 @@ class UserRegistrations:
         if not self.guard.checks:
             return Answer()
         if self.guard.caller(context).name != SERVER_USER:
-            raise Refused("only brokers register users", code=ResponseCode.NO_PERMISSION)
+            raise Refused("only brokers may register users", code=ResponseCode.NO_PERMISSION)
         users = Users()
         try:
             for user in msgspec.json.decode(context.frame.body, type=list[User]):
                 users.put(user)
         except msgspec.DecodeError as error:
-            raise Refused(f"the body is no list of users: {error}") from error
+            raise Refused(f"the body is not a list of users: {error}") from error
         self.registered.register(context.connection, request, users)
         return Answer()

@@ -1,4 +1,4 @@
-"""Routes for clients of one zone, and for groups without a master. Pure."""
+"""Adapts routes for clients in a zone and for groups without a master. This module does no I/O."""
 
 from attrs import evolve
 
@@ -8,30 +8,39 @@ from dledger_py.remoting.commands.topics import PERM_WRITE
 
 
 def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
-    """The groups of a route in a client's zone, and those without a master, for reading."""
-    far = {
+    """Restrict a route to the broker groups in `zone`.
+
+    Groups without a master are also kept, so that clients can still read from them.
+    """
+    other_zones = {
         broker.broker_name
         for broker in route.broker_datas
         if MASTER_ID in broker.broker_addrs and (broker.zone_name or "").lower() != zone.lower()
     }
-    gone = {
+    excluded = {
         address
         for broker in route.broker_datas
-        if broker.broker_name in far
+        if broker.broker_name in other_zones
         for address in broker.broker_addrs.values()
     }
     return evolve(
         route,
         broker_datas=tuple(
-            broker for broker in route.broker_datas if broker.broker_name not in far
+            broker for broker in route.broker_datas if broker.broker_name not in other_zones
         ),
-        queue_datas=tuple(queue for queue in route.queue_datas if queue.broker_name not in far),
-        filter_server_table={a: s for a, s in route.filter_server_table.items() if a not in gone},
+        queue_datas=tuple(
+            queue for queue in route.queue_datas if queue.broker_name not in other_zones
+        ),
+        filter_server_table={
+            address: servers
+            for address, servers in route.filter_server_table.items()
+            if address not in excluded
+        },
     )
 
 
 def with_acting_master(broker: BrokerData, queue: QueueData) -> BrokerData:
-    """Show the slave with the smallest id as the master of a group that has none, for reading."""
+    """If a broker group has no master, present its lowest slave id as a read-only master."""
     if (
         MASTER_ID in broker.broker_addrs
         or not broker.enable_acting_master

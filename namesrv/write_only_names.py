@@ -1,15 +1,16 @@
-"""A second, write-only broker name for a group, at the address of a follower. Pure.
+"""Adds a second, write-only broker name for a group, which points to a follower.
 
-Apache's producers retry a failed send at another broker name of their route. A topic on one broker
-group has no other name, so they call a dead leader until they refresh the route. Followers forward
-sends, so the second name gives the retry a way to whichever member leads.
+Apache's producers retry a failed send on another broker name in the route. A topic on a single
+broker group has no other name, so they keep sending to a dead leader until they refresh the route.
+Because followers forward sends, the second name lets the retry reach whichever member is the
+leader. This module does no I/O.
 
 Invariants:
 - The second name has as many write queues as the group. A selector that computes
-  `hash % len(queues)` therefore gives each key the same queue id with and without it.
-- There are two writable names, whichever members are registered. A failure changes only their
-  addresses, so it moves no key under any selector, and a queue that a client has kept stays valid.
-- The group's own name comes first, also in sorted order: `mqadmin` reads the first entry.
+  `hash % len(queues)` therefore maps each key to the same queue id with or without it.
+- There are always two writable names, whichever members are registered. A failure changes only
+  their addresses, so no selector moves a key, and a queue that a client has cached stays valid.
+- The group's real name comes first, even when sorted, because `mqadmin` reads the first entry.
 
 See also: docs/decisions/write-only-names.md.
 """
@@ -24,19 +25,23 @@ from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRout
 from dledger_py.remoting.commands.topics import PERM_INHERIT, PERM_WRITE
 
 SUFFIX: Final = "~write-only"
-"""No client uses the tilde as a separator, as they do with `@`, `:`, `;` and the space."""
+"""The suffix of the second name. Clients split on `@`, `:`, `;` and spaces, but not on a tilde."""
 
 _INTERNAL_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_", "RMQ_SYS_")
-"""Tools ask every name in the routes of these topics, and would count twice what they find."""
+"""The prefixes of topics that get no second name.
+
+Tools query every broker name in the routes of these topics, and would count the results twice.
+"""
 
 
 def with_write_only_name(
     topic: str, route: TopicRoute, can_have_name: Callable[[str], bool]
 ) -> TopicRoute:
-    """The route with a second name for its only writable group, if `can_have_name` accepts it.
+    """Add a second name for the route's only writable group, if `can_have_name` allows it.
 
-    Other routes are returned unchanged: with several writable groups a producer already has
-    another name, and an order configuration lists the names that producers may use.
+    Other routes are returned unchanged. With several writable groups, a producer already has
+    another name to retry on. With an order configuration, producers may use only the names that it
+    lists.
     """
     writable = [queues for queues in route.queue_datas if queues.perm & PERM_WRITE]
     if len(writable) != 1 or route.order_topic_conf or topic.startswith(_INTERNAL_PREFIXES):
@@ -45,7 +50,7 @@ def with_write_only_name(
     if not can_have_name(queues.broker_name):
         return route
     group = next(group for group in route.broker_datas if group.broker_name == queues.broker_name)
-    if topic in (group.cluster, group.broker_name):  # tools and proxies list brokers with these
+    if topic in (group.cluster, group.broker_name):  # Tools and proxies use these to list brokers.
         return route
     own, second = _with_two_masters(group)
     return evolve(
@@ -56,10 +61,10 @@ def with_write_only_name(
 
 
 def _with_two_masters(group: BrokerData) -> tuple[BrokerData, BrokerData]:
-    """The group under its own name and under the second one, at different members if it has two.
+    """Return the group under its real name and its second name, at different members if possible.
 
-    During an election a follower is shown as the master, because a client keeps the route for 30 s
-    and the follower holds a send until there is a leader.
+    During an election a follower is shown as the master, because clients cache the route for 30 s
+    and the follower suspends a send until there is a leader.
     """
     (_, first), *others = sorted(group.broker_addrs.items())
     second = others[0][1] if others else first

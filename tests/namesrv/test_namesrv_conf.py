@@ -36,5 +36,5 @@ def test_keys_of_namesrv_conf_take_effect_or_are_reported(tmp_path: Path) -> Non
 
 
 def test_another_name_for_the_file_of_entries_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(SettingsError, match=r"the file is always named kvConfig\.json"):
+    with pytest.raises(SettingsError, match=r"the file must be named kvConfig\.json"):
         load(tmp_path / "namesrv.conf", "kvConfigPath=/data/ns/entries.json")

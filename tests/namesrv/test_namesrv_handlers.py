@@ -533,7 +533,7 @@ def test_a_setting_that_is_neither_true_nor_false_changes_nothing(server: NameSe
         routing.UpdateNamesrvConfig(), b"orderMessageEnable=true\nenableTopicList=no"
     )
 
-    assert (answer.code, answer.remark) == (29, "enableTopicList = 'no': true or false is expected")
+    assert (answer.code, answer.remark) == (29, "enableTopicList = 'no': expected true or false")
     assert not server.table.policy.order_message_enable
 
 

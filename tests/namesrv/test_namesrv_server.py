@@ -127,7 +127,7 @@ def test_the_process_announces_that_it_serves_and_stops_on_a_signal(tmp_path: Pa
     "settings, code, words",
     [
         (["listen=127.0.0.1:{taken}"], 70, "is in use"),
-        (["listen=nonsense"], 78, "host:port is expected"),
+        (["listen=nonsense"], 78, "expected host:port"),
         (["liten=x:1"], 78, "did you mean listen"),
         (["log_level=loud"], 78, "log_level = 'loud'"),
         (["listen=127.0.0.1:0", "data_dir={used}"], 70, "another process is running"),
@@ -163,8 +163,8 @@ async def test_a_start_that_fails_says_why_in_one_line(
     "settings, complaint",
     [
         ({"log_level": "loud"}, "log_level = 'loud': one of debug, info"),
-        ({"expiry_scan_ms": 10**9}, "expiry_scan_ms = 1000000000: 1 to 120000 are possible"),
-        ({"listen": "9876"}, "listen = '9876': host:port"),
+        ({"expiry_scan_ms": 10**9}, "expiry_scan_ms = 1000000000: must be between 1 and 120000"),
+        ({"listen": "9876"}, "listen = '9876': expected host:port"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(settings, complaint) -> None:

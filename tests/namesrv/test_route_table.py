@@ -176,9 +176,9 @@ UNSURE = founded()
 @pytest.mark.parametrize(
     "stray, remark",
     [
-        (founded("b0"), "which was founded apart from this one's"),
-        (founded("a0", cluster="other"), "of cluster_id 'dledger', not 'other'"),
-        (founded(cluster="other"), "of cluster_id 'dledger', not 'other'"),
+        (founded("b0"), "which was created separately from this broker's group"),
+        (founded("a0", cluster="other"), "with cluster_id 'dledger' instead of 'other'"),
+        (founded(cluster="other"), "with cluster_id 'dledger' instead of 'other'"),
         (UNSURE, "cannot tell yet"),
     ],
 )
