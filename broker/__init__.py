@@ -1,6 +1,24 @@
-"""A RocketMQ-compatible broker on a replicated log.
+"""A RocketMQ-compatible broker that stores messages in a replicated log.
 
-`state` and `formats` are pure: what every member must compute alike. `store` keeps the files
-derived from it. Each feature has a folder, from its requests to its commands: `produce`, `consume`,
-`pop`, `delay`, `transaction`, `clients`, `admin`, `replication`. `app` wires them.
+The packages form layers, and each imports only from the layers below it (see the import contracts
+in pyproject.toml). From top to bottom:
+
+- `node` runs a process, `app` assembles one member, and `handlers` builds its request routes.
+- `context` holds the components that handlers and tasks share. Lower layers receive it as an
+  argument.
+- `admin` handles requests from operators, and `heartbeats` handles those from clients.
+- `retention` deletes old messages.
+- `monitoring` provides metrics, readiness checks and events.
+- `pop` and `transaction` implement pop consumption and transactional messages.
+- `consume` implements pulls, offsets, queue locks and queue assignment.
+- `produce` implements sends.
+- `delay` delivers delayed messages, and `clients` tracks connected clients.
+- `proposing` appends commands to the replicated log.
+- `registration` registers the member with the name servers.
+- `leadership` forwards writes to the leader, transfers leadership and schedules the leader's work.
+- `clock` keeps the group time, `store` indexes and reads messages, and `statistics` counts traffic.
+- `settings` defines and validates the configuration.
+- `state` is the replicated state machine, which every member must compute identically. `filters`
+  evaluates SQL92 expressions.
+- `formats` defines the consume queue file format.
 """

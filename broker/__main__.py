@@ -1,4 +1,4 @@
-"""`python -m broker --config F [--set key=value]… [--print-config]`"""
+"""Runs a broker: `python -m broker --config F [--set key=value]… [--print-config]`."""
 
 import os
 import sys
@@ -14,10 +14,10 @@ from dledger_py.runtime.program import run_server
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a member of a broker group, or of several, until SIGTERM or SIGINT; the exit code."""
+    """Run a broker process until SIGTERM or SIGINT, and return the exit code."""
     return run_server(
         "broker",
-        "A member of a broker group, or of several.",
+        "Run a member of one or more broker groups.",
         BrokerConfig,
         serve,
         arguments,

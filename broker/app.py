@@ -1,36 +1,37 @@
-"""One member of a broker group: its supervision tree.
+"""Assembles one member of a broker group and its supervision tree.
 
-In the order of dependency: a crash restarts what was started after it. What endangers a promise (a
-failed write, a damaged log, a command that this release does not understand) ends the process.
+Tasks start in dependency order, and a crash also restarts all tasks that started later. A failure
+that threatens the broker's guarantees stops the process. Examples are a failed write, a corrupt
+log, and a command that this release does not understand. Tasks marked * work only on the leader.
 
     broker
-    ├─ ledger               the replicated log; applies it to the replicated state before it is used
-    ├─ clock watch          compares the members' clocks, and keeps the group time
-    ├─ deduplication cache  loads the newest messages, to detect duplicates, if it leads
-    ├─ cold reads           reads that wait for the disk
+    ├─ ledger               runs the replicated log and applies it to the replicated state
+    ├─ clock watch          compares the members' clocks and maintains the group time
+    ├─ deduplication cache  * loads recent messages so that duplicates can be detected
+    ├─ cold reads           performs reads that have to wait for the disk
     ├─ leadership           forwards writes to the leader
-    ├─ deliveries           moves delayed messages to their topics, if this member leads
-    ├─ redelivery           moves popped messages whose invisible time is over, if it leads
-    ├─ future pops          ends invisible times that a wrong clock has computed, if it leads
-    ├─ clock                deadlines of held pulls, silent clients, gathered offsets, rates
-    ├─ server               the listeners, once the log is replayed
+    ├─ deliveries           * moves delayed messages to their topics
+    ├─ redelivery           * moves popped messages whose invisible time has expired
+    ├─ future pops          * ends invisible times that were computed with a wrong clock
+    ├─ clock                expires long polls and clients, flushes offsets and samples rates
+    ├─ server               listens for clients once the log has been replayed
     ├─ registrar            registers this member with the name servers
-    ├─ retention            trims the oldest messages, if this member leads
-    ├─ key index            reads the log in the background, to find messages by key
-    ├─ check back           asks producers what became of their transactions, if it leads
-    ├─ feature level        raises the group's feature level once all members know it, if it leads
-    ├─ preferred leader     hands leadership to the preferred member, if that is another one
+    ├─ retention            * trims the oldest messages
+    ├─ key index            indexes the log in the background for lookups by key
+    ├─ check back           * checks the state of open transactions with their producers
+    ├─ feature level        * raises the group's feature level once all members support it
+    ├─ preferred leader     * transfers leadership to the preferred member
     ├─ client sharing       copies the other members' clients, if the group has a stable address
     ├─ lost pulls           restarts consumers that have reconnected to a stable address
-    ├─ shared listeners     accepts connections at a stable address on this machine, if it leads
-    ├─ monitor              looks for events: members, disk, certificates, stuck consumers
-    └─ handover             hands leadership over before a planned stop
+    ├─ shared listeners     accepts connections at a stable address on this machine
+    ├─ monitor              reports events about members, disk, certificates and stuck consumers
+    └─ handover             transfers leadership before a graceful shutdown
 
-Only the ledger is never restarted: its state has applied the log and cannot do so again. If it
-ends, the process ends.
+The ledger is the only task that is never restarted, because the log cannot be applied to the same
+state twice. If the ledger stops, the process exits.
 
-See also: what all of them share (`context`), what answers requests (`handlers`), what follows from
-applied entries (`effects`), several members in one process (`node`).
+See also: `context` for the shared components, `handlers` for the request handlers, `effects` for
+the effects of applied entries, and `node` for running several members in one process.
 """
 
 from collections.abc import Callable, Iterator
@@ -85,7 +86,7 @@ log = structlog.get_logger()
 
 
 class Broker:
-    """One member; `run` runs it."""
+    """One member of a broker group. Call `run` to start it."""
 
     def __init__(
         self,
@@ -98,9 +99,12 @@ class Broker:
         context: BrokerContext | None = None,
         components: Components | None = None,
     ) -> None:
-        """`on_ready` is called when the member answers clients; `context.server.addresses` are
-        known then. Members of several groups in one process share a `peer_acceptor`, and its
-        `peer_credentials`. Tests pass a `context` with fakes in it."""
+        """Assemble a member without starting it.
+
+        `on_ready` is called when the member starts serving clients, at which point
+        `context.server.addresses` is known. Members of several groups in one process share a
+        `peer_acceptor` and its `peer_credentials`. Tests can pass a `context` that contains fakes.
+        """
         self.context = context = context or open_context(
             config,
             environment or Environment(),
@@ -110,8 +114,8 @@ class Broker:
         )
         components = components or Components()
         self._ledger_ran = False
-        self._led = False
-        self._told: RoleView | None = None
+        self._was_leading = False
+        self._last_view: RoleView | None = None
         self.deliveries = components.deliveries(context)
         self.redelivery = components.redelivery(context)
         self.future_pops = FuturePops(context)
@@ -141,7 +145,7 @@ class Broker:
                 events=self.monitor.events,
             )
         )
-        self._listening = ClientListener(context, on_ready or _nothing)
+        self._client_listener = ClientListener(context, on_ready or _nothing)
         context.settings.on_change(self._settings_changed)
         context.ledger.on_role_change(self._ledger_role_changed)
         context.leadership.on_handover = self._leading_changed
@@ -164,7 +168,7 @@ class Broker:
             Child("redelivery", lambda: self.redelivery),
             Child("future pops", lambda: self.future_pops),
             Child("clock", lambda: Ticker(context, self.heartbeats)),
-            Child("server", lambda: self._listening),
+            Child("server", lambda: self._client_listener),
             Child("registrar", lambda: context.registrar),
             Child("retention", lambda: self.retention),
             Child("key index", lambda: self.key_index),
@@ -179,33 +183,36 @@ class Broker:
         if listeners_of(context):
             children.append(Child("shared listeners", lambda: SharedListeners(context)))
         children.append(Child("monitor", lambda: self.monitor))
-        if alone:  # several members of a process hand over together (`node`)
+        if alone:  # Several members in one process hand over together; see `node`.
             children.append(handover_child((context,)))
         return Supervisor("broker", children, Strategy.REST_FOR_ONE)
 
     def tree(self) -> TreeNode:
-        """The supervision tree as it is now."""
+        """Return the current supervision tree."""
         return self.supervisor.tree()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled, which is a planned stop. `task_status` is started once this member
-        answers clients.
+        """Run the member until it is cancelled, which triggers a graceful shutdown.
 
-        Raises: FailStop, RestartsExhausted.
+        `task_status.started` is called once the member is serving clients.
+
+        **Raises** FailStop after a fatal error, and RestartsExhausted if a task keeps crashing.
         """
-        with self._ending():
+        with self._cleanup_on_exit():
             await self.supervisor.serve(task_status=task_status)
 
     async def live(self, inbox: Inbox[Never]) -> None:
-        """The same, as an actor of a process that has several members: until its inbox is
-        closed."""
-        with self._ending():
+        """Run the member as an actor of a multi-member process, until its inbox is closed."""
+        with self._cleanup_on_exit():
             await self.supervisor.run(inbox)
 
     @contextmanager
-    def _ending(self) -> Iterator[None]:
-        """If a reader found corruption in the log, delete the segment summaries, so that the next
-        start checks all of it."""
+    def _cleanup_on_exit(self) -> Iterator[None]:
+        """Close the consume queues on exit.
+
+        If a reader found corruption in the log, also delete the segment summaries, so that the next
+        startup checks the whole log.
+        """
         context = self.context
         try:
             yield
@@ -218,11 +225,13 @@ class Broker:
 
     def _ledger(self) -> Ledger:
         if self._ledger_ran:
-            raise FailStop("the ledger ended by itself; the log above this line says why")
+            raise FailStop(
+                "the ledger stopped unexpectedly; see the preceding log lines for the cause"
+            )
         self._ledger_ran = True
         return self.context.ledger
 
-    # --- what changes in the group ---------------------------------------------------------------
+    # --- reacting to changes in the group --------------------------------------------------------
 
     def _perform(self, committed: Committed, applied: Applied) -> None:
         self.effects.perform(committed, applied)
@@ -234,7 +243,7 @@ class Broker:
         self._role_changed()
 
     def _may_be_ready(self) -> None:
-        """Something that a new leader waits for has happened (`BrokerContext.view`)."""
+        """Re-evaluate the role when a readiness condition is met (`BrokerContext.view`)."""
         self._role_changed()
         self.context.flush()
 
@@ -250,12 +259,12 @@ class Broker:
         self.future_pops.role_changed()
 
     def _role_changed(self) -> None:
-        """Tell the parts that depend on this member's role, if it is another one."""
+        """Notify the components that depend on this member's role, if the role has changed."""
         context = self.context
         view = context.view()
-        if view == self._told:
+        if view == self._last_view:
             return
-        self._told = view
+        self._last_view = view
         log.info(
             "broker.role_changed",
             group=context.config.broker_name,
@@ -272,12 +281,12 @@ class Broker:
         self._leading_changed()
 
     def _leading_changed(self) -> None:
-        """Start or stop the work of a leader, also around a handover."""
+        """Start or stop the leader's work after a role change, or at either end of a handover."""
         context = self.context
         leads = context.leadership.leads
-        if leads != self._led:
-            self._led = leads
-            context.long_polls.wake_all()  # their clients may have to ask another member now
+        if leads != self._was_leading:
+            self._was_leading = leads
+            context.long_polls.wake_all()  # Their clients may need to pull from another member.
             self.pop_queues.selection.forget()
             self._reschedule()
         if leads:
@@ -287,8 +296,9 @@ class Broker:
 
     def _settings_changed(self, config: BrokerConfig) -> None:
         if self.context.leadership.leads:
-            create_standard_tables(self.context)  # the template of topics that are created on use
+            # Creates the template for automatically created topics.
+            create_standard_tables(self.context)
 
 
 def _nothing() -> None:
-    """No caller waits to hear that the member is ready."""
+    """Do nothing. This is the default `on_ready` callback."""

@@ -1,17 +1,20 @@
-"""The listener for clients, as an actor of a member, and how it parts with them at a planned stop.
+"""The actor that listens for clients, and drains their connections during a graceful shutdown.
 
-Several clients do not notice that a connection has ended while they wait for a response on it. They
-wait for their timeout instead: 3 s for a send, 30 s for a pull. So a member that stops first gets
-its clients to have no request open, and only then closes their connections:
+Several client libraries do not notice that a connection has closed while they are waiting for a
+response on it. They wait for their timeout instead, which is 3 s for a send and 30 s for a pull. A
+member that is shutting down therefore tries to close each connection when it has no outstanding
+request:
 
-1. It refuses pulls and pops, which makes consumers pause for their retry delay. Clients that know
-   GO_AWAY get that for every request, and repeat it on a new connection immediately. C++ has no
-   retry delay, so its pulls are held until the next step.
-2. It closes a connection directly after a response, when the next request is furthest away.
-3. It closes the other connections as soon as they have no open request.
+1. It rejects pulls and pops, which makes consumers pause for their retry delay. Clients that
+   support GO_AWAY receive that code for every request, and immediately retry on a new connection.
+   The C++ client has no retry delay, so its pulls stay suspended until the next step.
+2. It closes each connection directly after a response, when the next request is least likely to be
+   in flight.
+3. It closes the remaining connections as soon as they have no outstanding request.
 
-Without a stable address clients have nowhere to go, so the first two steps take no time. With one,
-a member that is cut off from its group parts with its clients in the same way.
+Without a stable address, clients cannot reconnect elsewhere, so the first two steps do not wait.
+With a stable address, a member also drains its connections in this way when it is cut off from its
+group.
 """
 
 from collections.abc import Callable
@@ -32,19 +35,25 @@ from dledger_py.remoting.wire.frame import Frame
 log = structlog.get_logger()
 
 STEP_S: Final = 0.25
-"""The length of the first two steps. Together they are shorter than any client's retry delay."""
+"""The duration of each of the first two steps. Their sum is less than any client's retry delay."""
 
-OPEN_REQUESTS_S: Final = 1.0  # the longest that the third step takes
-LOOK_S: Final = 0.02  # for connections that become idle without a response
+OPEN_REQUESTS_S: Final = 1.0  # The time limit for the third step.
+LOOK_S: Final = 0.02  # How often to check for connections that became idle without a response.
 
 ISOLATED_S: Final = (2, 6, 15, 30)
-"""After so many seconds without contact to its group, a member closes its connections. It repeats
-that for load balancers that notice late, but not for ever: it may be the last member left."""
+"""The numbers of seconds without contact with its group after which a member drains its clients.
+
+It drains several times, because some load balancers are slow to notice. It eventually stops,
+because it may be the only member left.
+"""
 
 GO_AWAY_VERSION: Final = 477
-"""Java 5.3.2. Earlier clients do not reconnect reliably, so RocketMQ does not send it to them."""
+"""The first Java client version (5.3.2) that is sent GO_AWAY, as in RocketMQ.
 
-_HELD: Final = frozenset(
+Earlier versions do not reconnect reliably.
+"""
+
+_LONG_POLL_CODES: Final = frozenset(
     {
         RequestCode.PULL_MESSAGE,
         RequestCode.LITE_PULL_MESSAGE,
@@ -56,17 +65,17 @@ _HELD: Final = frozenset(
 
 @define(eq=False)
 class ClientListener:
-    """Listens once this member has applied what its group had committed: before that, it would tell
-    consumers that their topics do not exist.
+    """Listens for clients once this member has applied the entries that its group had committed.
 
-    Without a majority it listens all the same after `join_wait_ms`, so that what was replayed can
+    If it listened earlier, it could tell consumers that their topics do not exist. If no majority
+    is reachable, it starts listening anyway after `join_wait_ms`, so that the replayed messages can
     be read.
     """
 
     broker: BrokerContext
     on_ready: Callable[[], None]
-    """Called once, when clients are answered for the first time."""
-    _told: bool = False
+    """Called once, when the member first starts serving clients."""
+    _ready_reported: bool = False
 
     async def run(self, inbox: Inbox[Never]) -> None:
         broker = self.broker
@@ -80,8 +89,8 @@ class ClientListener:
             except AddressUnavailable as error:
                 raise FailStop(str(error)) from error
             inbox.ready()
-            if not self._told:
-                self._told = True
+            if not self._ready_reported:
+                self._ready_reported = True
                 self.on_ready()
             async with trio.open_nursery() as watching:
                 if broker.config.stable_address:
@@ -93,14 +102,17 @@ class ClientListener:
             nursery.cancel_scope.cancel()
 
     async def _drain_when_isolated(self) -> None:
-        """Not every load balancer cuts the connections of a member whose probes fail."""
+        """Drain clients while this member is cut off from its group.
+
+        Not every load balancer drops the connections of a member whose probes fail.
+        """
         broker, isolated_s = self.broker, 0
         while True:
             await trio.sleep(1)
             is_isolated = broker.view().leader is None and broker.ledger.alone
             isolated_s = isolated_s + 1 if is_isolated else 0
             if isolated_s in ISOLATED_S:
-                log.info("broker.clients_sent_away", reason="no other member is in reach")
+                log.info("broker.clients_sent_away", reason="no other member is reachable")
                 await self._drain()
                 broker.server.closes_after_responses = False
                 broker.server.use_routes(broker.routes)
@@ -109,11 +121,11 @@ class ClientListener:
         broker, server = self.broker, self.broker.server
         step_s = STEP_S if broker.config.stable_address else 0.0
         server.use_routes(evolve(broker.routes, admit=self._admit_while_draining, bulk=None))
-        self._end_held_requests()
+        self._end_long_polls()
         with trio.move_on_after(step_s):
             await server.wait_no_connections()
         server.closes_after_responses = True
-        self._end_held_requests()
+        self._end_long_polls()
         with trio.move_on_after(step_s):
             await server.wait_no_connections()
         for _ in range(round(OPEN_REQUESTS_S / LOOK_S)):
@@ -122,7 +134,7 @@ class ClientListener:
                 await server.wait_no_connections()
                 return
 
-    def _end_held_requests(self) -> None:
+    def _end_long_polls(self) -> None:
         self.broker.long_polls.end_all()
         self.broker.held_pops.end_all()
         self.broker.flush()
@@ -134,7 +146,7 @@ class ClientListener:
         remark = f"member {broker.config.node} is closing this connection; try again"
         if broker.config.stable_address and _follows_go_away(frame):
             raise Refused(remark, code=ResponseCode.GO_AWAY)
-        if frame.code in _HELD and (
+        if frame.code in _LONG_POLL_CODES and (
             frame.language != "CPP" or broker.server.closes_after_responses
         ):
             raise ConnectionClosing(remark)

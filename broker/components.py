@@ -1,4 +1,4 @@
-"""The factories for the parts of a broker that depend on the wall clock.
+"""The factories for the components of a broker that depend on the wall clock.
 
 The embedded cluster replaces them with subclasses that support virtual time
 (`dledger_py.embedded.virtual_time`). A production broker always uses the defaults.
@@ -19,7 +19,7 @@ from dledger_py.broker.transaction.check_back import CheckBack
 
 @frozen(kw_only=True)
 class Components:
-    """The classes that a `Broker` instantiates for these parts."""
+    """The classes that a `Broker` instantiates for its replaceable components."""
 
     message_encoder: Callable[[BrokerContext], MessageEncoder] = MessageEncoder
     pop_selection: type[PopSelection] = PopSelection

@@ -1,4 +1,4 @@
-"""Checks what a pull or a pop names: its group, its queue, and its filter by tags or by SQL92.
+"""Validates the consumer group, queue and filter (tags or SQL92) of a pull or pop request.
 
 Source: docs/development/protocol/consuming.md; FilterAPI.java, FilterFactory.java.
 """
@@ -26,13 +26,16 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 
 MessageFilter = frozenset[int] | SqlFilter | None
-"""The hashes of tags, or an expression; None for all messages."""
+"""A set of tag hashes, an SQL92 expression, or None to match all messages."""
 
-_REMEMBERED_MAX: Final = 1024  # characters; an expression may have millions
+_CACHED_LENGTH_MAX: Final = 1024  # Longer expressions are not cached; one can be megabytes long.
 
 
 def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:
-    """The group's settings; None if it has yet to be created. **Raises** the refusal."""
+    """Return a consumer group's settings, or None if it has not been created yet.
+
+    **Raises** GroupNotFound if the name is invalid, and NotPermitted if the group may not consume.
+    """
     group = state.groups.get(name)
     if group is None:
         error = names.group_name_error(name)
@@ -44,7 +47,11 @@ def consuming_group(state: ReplicatedState, name: str) -> GroupConfig | None:
 
 
 def check_readable(state: ReplicatedState, name: str, queue_id: int | None, *, verb: str) -> None:
-    """**Raises** the refusal unless this queue of the topic may be read; None means any queue."""
+    """Check that a queue of a topic may be read. A `queue_id` of None means any queue.
+
+    **Raises** TopicNotFound or QueueNotFound if it does not exist, and NotPermitted if the topic is
+    not readable.
+    """
     topic = state.topics.get(name)
     if topic is None:
         raise TopicNotFound(name)
@@ -55,30 +62,34 @@ def check_readable(state: ReplicatedState, name: str, queue_id: int | None, *, v
 
 
 def filter_of(expression_type: str | None, expression: str | None) -> MessageFilter:
-    """The filter that a subscription describes. **Raises** the refusal, which says what is wrong
-    with it."""
+    """Return the filter that a subscription describes.
+
+    **Raises** ExpressionUnreadable or SubscriptionUnreadable if the expression is invalid.
+    """
     if expression_type == SQL_EXPRESSION:
         try:
             return compile_sql(expression or "")
         except FilterError as error:
             raise ExpressionUnreadable(str(error)) from error
-    if len(expression or "") > _REMEMBERED_MAX:
+    if len(expression or "") > _CACHED_LENGTH_MAX:
         return _codes_of(expression_type, expression)
     return _codes(expression_type, expression)
 
 
 def is_by_tag(expression_type: str | None) -> bool:
-    """Whether it is a tag filter, which clients apply to the messages once more."""
+    """Check whether this is a tag filter, which clients apply again to the messages they get."""
     return expression_type in (None, "", TAG_EXPRESSION)
 
 
 def _codes_of(expression_type: str | None, expression: str | None) -> frozenset[int] | None:
-    """The hashes of the tags; None for all messages.
+    """Return the hashes of the tags in an expression, or None if it matches all messages.
 
-    Computed here from the text, as Go's own hashes differ from Java's for tags outside ASCII.
+    The broker computes the hashes itself, because Go's differ from Java's for non-ASCII tags.
     """
     if not is_by_tag(expression_type):
-        raise ExpressionUnreadable(f"expressions are of type TAG or SQL92, not {expression_type}")
+        raise ExpressionUnreadable(
+            f"the expression type must be TAG or SQL92, not {expression_type}"
+        )
     if expression in (None, "", "*"):
         return None
     codes = frozenset(tag_subscription("", expression).code_set)
@@ -87,4 +98,4 @@ def _codes_of(expression_type: str | None, expression: str | None) -> frozenset[
     return codes
 
 
-_codes = lru_cache(maxsize=4096)(_codes_of)  # each pull of each queue needs it
+_codes = lru_cache(maxsize=4096)(_codes_of)  # Every pull needs the hashes.

@@ -1,9 +1,10 @@
-"""What every handler and background task of a member may use: one record, made once.
+"""The components that all handlers and background tasks of a member share.
 
-A handler is `Topics(broker)`, and reads what it needs when it needs it: `self.broker.state` is the
-replicated state as it is now, `self.broker.config` are the settings in force.
+The context is created once and passed to each handler, as in `TopicHandler(broker)`. Handlers read
+from it on every use: `self.broker.state` is the current replicated state, and `self.broker.config`
+contains the current settings.
 
-See also: the handlers and tasks that are made of it, and what follows from applied entries (`app`).
+See also: `app` creates the handlers and tasks, and `effects` reacts to applied entries.
 """
 
 from collections.abc import Callable
@@ -64,11 +65,11 @@ log = structlog.get_logger()
 
 
 class BrokerContext:
-    """The shared parts of one member. Tests give it fakes of those that reach outside."""
+    """The shared components of one member. Tests can replace those that do I/O with fakes."""
 
     routes: Routes
     server: Server
-    """Set by `serve`; after a restart it is another one."""
+    """The server for clients. It is created by `serve`, and replaced when the listener restarts."""
 
     def __init__(
         self,
@@ -91,27 +92,27 @@ class BrokerContext:
 
         self.settings = settings
         self.environment = environment
-        self.now_ms = now_ms  # the group time: stamped into entries
-        self.monotonic_ms = monotonic_ms  # for deadlines of this process
-        self.run_in_thread = environment.host.run_in_thread  # what may block
-        self.store_host = store_host  # the routed address, as stored messages hold it
-        self.stopping = False  # whether a planned stop has begun
+        self.now_ms = now_ms  # The group time, used for timestamps in entries.
+        self.monotonic_ms = monotonic_ms  # For deadlines within this process.
+        self.run_in_thread = environment.host.run_in_thread  # For calls that may block.
+        self.store_host = store_host  # The routed address, encoded as in stored messages.
+        self.stopping = False  # Whether a graceful shutdown has started.
 
-        # The replicated log and what was computed from it.
+        # The replicated log and the state derived from it.
         self.ledger = ledger
         self.state = state
         self.queues = queues
-        self.deduplication_cache = deduplication_cache  # None if the settings want none
+        self.deduplication_cache = deduplication_cache  # None if deduplication is disabled.
         self.deduplication_loader = deduplication_loader
 
         # Reading messages.
-        self.log_reader = log_reader or LogReader(ledger)  # at positions that clients name
-        self.indexed_reader = IndexedReader(self.log_reader)  # at positions from our own index
+        self.log_reader = log_reader or LogReader(ledger)  # For positions supplied by clients.
+        self.indexed_reader = IndexedReader(self.log_reader)  # For positions from our own index.
         self.reader = MessageReader(self.indexed_reader)
         self.stored_times = StoredTimes(queues, self.reader, environment.host)
         self.cold_reads = cold_reads or ColdReads(self.flush, environment.host)
 
-        # Clients, and the requests of theirs that wait for messages.
+        # Clients, and their requests that are waiting for messages.
         self.client_table = ClientTable()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls()
@@ -127,7 +128,7 @@ class BrokerContext:
         self.rates = Rates(names_max=config.metrics.names_max)
         self.put_durations = Durations(monotonic_ms)
 
-        # The group: who leads it, who is told, whether there is room.
+        # Leadership, registration and disk space.
         self.leadership = leadership or Leadership(
             node=config.node,
             broker=self,
@@ -143,7 +144,7 @@ class BrokerContext:
         )
         self.disk = DiskMonitor(settings, environment.files, ledger)
 
-        # Ways into the log: what is gathered in one event-loop iteration is proposed together.
+        # Proposals. Commands from one event loop iteration are batched and proposed together.
         self.proposer = proposer = Proposer(ledger, self.registrar)
         self.put_batch = PutBatch(proposer, now_ms, deduplication_cache, self.put_durations)
         proposer.messages = self.put_batch
@@ -166,12 +167,12 @@ class BrokerContext:
         )
 
     def serve(self, routes: Routes) -> None:
-        """Have requests answered by these handlers, once the server listens."""
+        """Install the request handlers, which are used once the server is listening."""
         self.routes = self.guard.protect(routes)
         self.renew_server()
 
     def renew_server(self) -> None:
-        """Make a new server, because a server object can listen only once."""
+        """Create a new server, because a server object can listen only once."""
         self.server = Server(
             self.routes,
             self.config.listen_addresses(),
@@ -185,12 +186,15 @@ class BrokerContext:
 
     @property
     def config(self) -> BrokerConfig:
-        """The settings in force."""
+        """The settings that are currently in effect."""
         return self.settings.config
 
     def view(self) -> RoleView:
-        """This member's role. A leader is ready only when it knows the group time, and when its
-        deduplication cache is loaded, so that it detects a message that is sent again."""
+        """Return this member's role.
+
+        A leader is not ready until it knows the group time and has loaded its deduplication cache,
+        which it needs to detect resent messages.
+        """
         view = self.ledger.view
         loader = self.deduplication_loader
         if not view.ready or (self.clock.chosen and (loader is None or loader.loaded)):
@@ -198,25 +202,24 @@ class BrokerContext:
         return evolve(view, ready=False)
 
     def has_caught_up(self) -> bool:
-        """Whether this member has applied what its group had committed when it started."""
+        """Check whether this member has applied all entries committed before it started."""
         return self.ledger.current
 
     def other_members(self) -> list[str]:
-        """The names of the other members of the group, learners too."""
+        """Return the names of the other members of the broker group, including learners."""
         node = self.config.node
         return [name for name in self.ledger.members.names if name != node]
 
     def client_address_of(self, node: str) -> str | None:
-        """The host:port where clients reach a member: from the settings, or as the member itself
-        announces it."""
+        """Return a member's client address, as configured or as announced by that member."""
         return self.config.members.get(node) or self.ledger.members.contact_of(node)
 
     def applied_place(self) -> tuple[int, int]:
-        """The last entry applied, and the log position behind it."""
+        """Return the index of the last applied entry and the log position after it."""
         return self.ledger.applied_index, self.ledger.committed_position
 
     def propose_gathered(self) -> None:
-        """Propose what was gathered in this event-loop iteration."""
+        """Propose the commands that were batched during this event loop iteration."""
         if self.put_batch.messages:
             self.put_batch.propose_if_due()
         if self.pop_batch.is_due:
@@ -225,21 +228,23 @@ class BrokerContext:
             self.offset_commits.propose_if_due()
 
     def flush(self) -> None:
-        """Propose what was gathered and send what was answered, outside of the server's own
-        iterations."""
+        """Propose batched commands and send pending responses.
+
+        Call this after doing work outside the server's own iterations.
+        """
         self.propose_gathered()
         self.server.flush()
         if self.deduplication_cache is not None:
-            self.deduplication_cache.read_entry()  # now that no answer waits for it
+            self.deduplication_cache.read_entry()  # Done last so that it delays no response.
 
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None:
-        """Handle a request that waited until this member led."""
+        """Handle a request that was waiting for this member to become the leader."""
         try:
             waiting: Any = self.routes.answer(connection, frame)
         except FailStop:
             raise
         except Exception:
-            # As in the server: the client was told of our bug, and the others go on.
+            # As in the server, the client has received an error and other requests continue.
             log.exception("broker.handler_failed", code=frame.code)
         else:
             assert waiting is None, "writes have no async handlers"
@@ -254,9 +259,11 @@ def open_context(
     on_deduplication_loaded: Callable[[], None],
     peer_acceptor: PeerAcceptor | None,
 ) -> BrokerContext:
-    """The record of a real member. `perform` carries out what applied entries ask for.
+    """Create the context of a real member. `perform` executes the effects of applied entries.
 
-    Blocks for the resolver, once, before anything else runs. Raises: FailStop.
+    This function blocks once on DNS, before any other task is running.
+
+    **Raises** FailStop if the advertised host cannot be resolved.
     """
     settings = LiveSettings(start=config, files=environment.files, host=environment.host)
     config = settings.config
@@ -294,11 +301,11 @@ def open_context(
 
 
 def address_of(host: str) -> str:
-    """The address of a host name: stored messages and message ids hold no names.
+    """Resolve a host name, because stored messages and message ids contain only IP addresses.
 
-    Blocks for the resolver. Raises: FailStop.
+    This function blocks on DNS. **Raises** FailStop if the name cannot be resolved.
     """
     try:
         return advertised_address_of(host).ip
     except OSError as error:
-        raise FailStop(f"the advertised host {host!r} has no address: {error}") from error
+        raise FailStop(f"the advertised host {host!r} cannot be resolved: {error}") from error

@@ -1,4 +1,4 @@
-"""A broker's connections to name servers, and to the client ports of the other members."""
+"""Opens a broker's connections to name servers and to the client ports of other members."""
 
 from contextlib import AbstractAsyncContextManager
 
@@ -13,7 +13,7 @@ from dledger_py.runtime.client_tls import ClientTls
 
 @frozen
 class Dialer:
-    """Opens them with the certificate and the cluster key that the settings name."""
+    """Opens connections with the configured certificate and cluster key."""
 
     _dial: Dial = dial
     keys: ClusterKeys | None = None
@@ -22,13 +22,16 @@ class Dialer:
     def open_as_server(
         self, host: str, port: int, *, ip: str | None = None
     ) -> AbstractAsyncContextManager[Connection]:
-        """For this broker's own requests, which may do everything. `ip` chooses one of the host's
-        addresses; the server's certificate must still be for `host`."""
+        """Open a connection for this broker's own requests, which have every permission.
+
+        `ip` selects one of the host's addresses. The server's certificate must still be valid for
+        `host`.
+        """
         credentials = Credentials(SERVER_USER, self.keys.server_secrets[0]) if self.keys else None
         return self._open(host, port, credentials, lambda *_: self._dial(ip or host, port))
 
     def open_for_clients(self, host: str, port: int) -> AbstractAsyncContextManager[Connection]:
-        """For forwarded requests, which keep the signatures of their clients."""
+        """Open a connection for forwarded requests, which keep their clients' signatures."""
         return self._open(host, port, None, self._dial)
 
     def _open(

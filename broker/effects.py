@@ -1,7 +1,7 @@
-"""Carries out what applied entries ask for, on every member alike.
+"""Executes the effects of applied entries, in the same way on every member.
 
-Applying an entry changes the replicated state and nothing else; what has to happen outside of it
-comes back as effects (`state.effects`): messages are indexed, held requests are answered.
+Applying an entry changes only the replicated state. Any other work, such as indexing messages or
+responding to long polls, is returned as a list of effects (`state.effects`).
 """
 
 from collections.abc import Sequence
@@ -32,20 +32,21 @@ from dledger_py.ledger.machine import Applied, Committed
 
 @define(eq=False)
 class EffectPerformer:
-    """The `perform` of a broker's ledger."""
+    """Provides the `perform` callback for a broker's ledger."""
 
     broker: BrokerContext
     deliveries: Deliveries
     redelivery: Redelivery
 
     def perform(self, committed: Committed, applied: Applied) -> None:
-        """Carry out the effects of one entry, in their order."""
+        """Execute the effects of one entry in order."""
         broker = self.broker
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
-        # A woken pop takes from all queues. Indexing them one by one leaves some for the next pop.
+        # A pop that is woken takes messages from all queues. While pops are waiting, index the
+        # queues one at a time, so that some messages are left for the next pop.
         if committed.payload[0] == put_messages.TAG and not broker.held_pops.busy:
-            self._index(applied.effects)  # it has no other effects
+            self._index(applied.effects)  # This command has no other effects.
         else:
             for effect in applied.effects:
                 self._perform(effect)

@@ -1,4 +1,4 @@
-"""What a member takes from outside: clocks, threads and sockets, files, and its own connections."""
+"""A member's external dependencies: clocks, threads, sockets, files and outgoing connections."""
 
 from collections.abc import Mapping
 
@@ -12,17 +12,17 @@ from dledger_py.storage import FileSystem, RealFiles
 
 @frozen(kw_only=True)
 class Environment:
-    """The default is this machine; a simulation passes its own."""
+    """The environment of a member. The defaults use this machine; simulations replace them."""
 
     host: Host = field(factory=RealHost)
     files: FileSystem = field(factory=RealFiles)
     memory: MemoryBudget = field(factory=MemoryBudget)
-    """Memory for clients, of all groups of a process together."""
+    """The memory budget for clients, shared by all broker groups in the process."""
     client: ClientEnvironment = THIS_MACHINE
-    """How it connects to name servers and to other members, as any client does."""
+    """The client environment used to connect to name servers and other members."""
     shared_listeners: Mapping[int, Socket] = field(factory=dict)
-    """By port: listening sockets that all members on this machine have (`shared_listeners`)."""
+    """The listening sockets that all members on this machine share, by port."""
 
     def monotonic_ms(self) -> int:
-        """For deadlines of this process, which a corrected wall clock must not move."""
+        """Return the monotonic time, for local deadlines that must ignore wall clock changes."""
         return self.host.monotonic_ns() // 1_000_000

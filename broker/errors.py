@@ -1,8 +1,10 @@
-"""Refusals of the broker: each has one result code, and a message that goes into the remark.
+"""The errors with which the broker rejects requests.
 
-A refusal is definite: the request changed nothing. The code decides what unmodified clients do next
-(docs/development/protocol/frame.md): after 1, 14, 16 and 17 every producer tries again, after 13
-and 3 its caller gets the error at once.
+Each class has one response code, and its message is sent as the remark of the response. These
+errors are definite: the request changed nothing. The code determines what unmodified clients do
+next (docs/development/protocol/frame.md). Every producer retries after SYSTEM_ERROR (1),
+SERVICE_NOT_AVAILABLE (14), NO_PERMISSION (16) and TOPIC_NOT_EXIST (17). After MESSAGE_ILLEGAL (13)
+and REQUEST_CODE_NOT_SUPPORTED (3), it reports the error to its caller immediately.
 """
 
 from collections.abc import Mapping
@@ -13,7 +15,7 @@ from dledger_py.remoting.wire.codes import CLOSING, LASTING, OUTCOME_UNKNOWN, Re
 
 
 class NoLeader(Refused):
-    """The group has no leader now, so nothing can be written; every client tries again."""
+    """The broker group has no leader, so nothing can be written. Every client retries."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
 
@@ -22,10 +24,10 @@ class NoLeader(Refused):
 
 
 class OutcomeUnknown(Refused):
-    """Leadership was lost while the entry was under way: it may have been stored.
+    """Leadership was lost while the entry was being replicated, so it may have been stored.
 
-    This one is not definite, but the protocol has no code for it: after code 1 every client tries
-    again, and the remark says what is known.
+    This error is indefinite, but the protocol has no code for that. Every client retries after
+    SYSTEM_ERROR, and the remark explains that the outcome is unknown.
     """
 
     code = ResponseCode.SYSTEM_ERROR
@@ -35,22 +37,23 @@ class OutcomeUnknown(Refused):
 
 
 class MessagesGone(Refused):
-    """The messages were the oldest, and retention has just trimmed them."""
+    """Retention has just trimmed the requested messages from the start of the log."""
 
     code = ResponseCode.SYSTEM_ERROR
 
     def __init__(self) -> None:
-        super().__init__("the oldest messages have just gone: ask again")
+        super().__init__("the oldest messages have just been deleted by retention; try again")
 
 
 class TooBusy(Refused):
-    """Too many requests wait for the log."""
+    """Too many requests are waiting to be written to the log."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
 
     def __init__(self) -> None:
         super().__init__(
-            "too much is waiting to be stored; nothing was stored, try again after a pause"
+            "too many requests are waiting to be stored; nothing was stored, try again after a "
+            "pause"
         )
 
 
@@ -62,26 +65,27 @@ class DiskLow(Refused):
 
     def __init__(self, free_bytes: int, floor_bytes: int) -> None:
         super().__init__(
-            f"the broker's disk is nearly full: {free_bytes >> 20} MiB are free, messages are taken"
-            f" again above {floor_bytes >> 20} MiB; nothing was stored"
+            f"the broker's disk is nearly full: {free_bytes >> 20} MiB are free, and messages "
+            f"are accepted only while more than {floor_bytes >> 20} MiB are free; nothing was "
+            "stored"
         )
 
 
 class TooManyHalfMessages(Refused):
-    """Too many transactions have not ended."""
+    """Too many transactions are waiting for a commit or a rollback."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
     fields: ClassVar[Mapping[str, str]] = {LASTING: "true"}
 
-    def __init__(self, halves_max: int) -> None:
+    def __init__(self, half_messages_max: int) -> None:
         super().__init__(
-            f"{halves_max} transactions have not ended, more are not taken until some have;"
-            " nothing was stored"
+            f"the limit of {half_messages_max} open transactions has been reached; nothing was "
+            "stored, try again when some have been committed or rolled back"
         )
 
 
 class TopicNotFound(Refused):
-    """The topic does not exist, and may not be created on use."""
+    """The topic does not exist and cannot be created automatically."""
 
     code = ResponseCode.TOPIC_NOT_EXIST
 
@@ -90,17 +94,17 @@ class TopicNotFound(Refused):
 
 
 class QueueNotFound(Refused):
-    """The queue id is outside the topic's queues."""
+    """The topic has no queue with the requested id."""
 
     code = ResponseCode.INVALID_PARAMETER
 
     def __init__(self, topic: str, queue_id: int, queues: int) -> None:
-        has = f"queues 0-{queues - 1}" if queues else "no queue for this"
-        super().__init__(f"request queueId[{queue_id}] is illegal: topic '{topic}' has {has}")
+        available = f"queues 0-{queues - 1}" if queues else "no queues for this operation"
+        super().__init__(f"request queueId[{queue_id}] is illegal: topic '{topic}' has {available}")
 
 
 class GroupNotFound(Refused):
-    """The subscription group does not exist and may not be created on use."""
+    """The subscription group does not exist and cannot be created automatically."""
 
     code = ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
 
@@ -110,50 +114,52 @@ class GroupNotFound(Refused):
 
 
 class NotPermitted(Refused):
-    """The topic or the group does not permit this."""
+    """The topic or consumer group does not permit the operation."""
 
     code = ResponseCode.NO_PERMISSION
 
 
 class IllegalMessage(Refused):
-    """The message exceeds a limit; sending it again will not help."""
+    """The message exceeds a limit, so sending it again will not help."""
 
     code = ResponseCode.MESSAGE_ILLEGAL
 
 
 class InvalidParameter(Refused):
-    """A field has an impossible value."""
+    """A field of the request has an invalid value."""
 
     code = ResponseCode.INVALID_PARAMETER
 
 
 class IllegalOperation(Refused):
-    """This cannot be done to the message, or is too late."""
+    """The operation does not apply to this message, or it is too late for it."""
 
     code = ResponseCode.ILLEGAL_OPERATION
 
 
 class NotSupported(Refused):
-    """RocketMQ serves this request, this broker does not."""
+    """RocketMQ supports this request, but this broker does not."""
 
     code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
     def __init__(self, what: str, instead: str = "") -> None:
-        """`instead`: what the caller can do, or why there is nothing to do."""
+        """`instead` says what the caller can do instead, or why no action is needed."""
         super().__init__(f"not supported by this broker: {what}{instead and '; '}{instead}")
 
 
 class SubscriptionUnreadable(Refused):
-    """The filter expression of the request cannot be understood."""
+    """The tag expression in the request cannot be parsed."""
 
     code = ResponseCode.SUBSCRIPTION_PARSE_FAILED
 
     def __init__(self, expression: str) -> None:
-        super().__init__(f"parse the consumer's subscription failed: {expression!r} names no tag")
+        super().__init__(
+            f"parse the consumer's subscription failed: {expression!r} does not contain a tag"
+        )
 
 
 class ExpressionUnreadable(Refused):
-    """The filter expression of the request is no SQL92, or of no type that is known."""
+    """The filter expression in the request is not valid SQL92, or has an unknown type."""
 
     code = ResponseCode.SUBSCRIPTION_PARSE_FAILED
 
@@ -162,7 +168,7 @@ class ExpressionUnreadable(Refused):
 
 
 class FilterMissing(Refused):
-    """The expression in the group's heartbeats cannot be understood; clients pause."""
+    """The expression in the consumer group's heartbeats cannot be parsed. Clients back off."""
 
     code = ResponseCode.FILTER_DATA_NOT_EXIST
 
@@ -171,25 +177,33 @@ class FilterMissing(Refused):
 
 
 class SubscriptionMissing(Refused):
-    """The group's heartbeats named no subscription to this topic; clients pause and try again."""
+    """The consumer group's heartbeats contain no subscription to the topic.
+
+    Clients back off and retry.
+    """
 
     code = ResponseCode.SUBSCRIPTION_NOT_EXIST
 
     def __init__(self, group: str, topic: str) -> None:
-        super().__init__(f"the consumer's group {group} has not subscribed to topic {topic} here")
+        super().__init__(
+            f"consumer group {group} has not subscribed to topic {topic} on this broker"
+        )
 
 
 class SubscriptionOutdated(Refused):
-    """The pull belongs to a newer subscription than the last heartbeat."""
+    """The pull refers to a newer subscription than the one in the latest heartbeat."""
 
     code = ResponseCode.SUBSCRIPTION_NOT_LATEST
 
     def __init__(self, group: str, topic: str) -> None:
-        super().__init__(f"the subscription of group {group} to topic {topic} is not the latest")
+        super().__init__(
+            f"the subscription of group {group} to topic {topic} is not the latest; the broker "
+            "is waiting for the consumer's next heartbeat"
+        )
 
 
 class NotOnline(Refused):
-    """No consumer of the group is connected to this member."""
+    """The consumer group has no consumer that is connected to this member."""
 
     code = ResponseCode.CONSUMER_NOT_ONLINE
 
@@ -198,56 +212,63 @@ class NotOnline(Refused):
 
 
 class ConnectionClosing(Refused):
-    """The member stops or is cut off from its group, and is about to close the connection."""
+    """The member is about to close the connection.
+
+    It is either shutting down or cut off from its broker group.
+    """
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
     fields: ClassVar[Mapping[str, str]] = {CLOSING: "true"}
 
 
 CLIENT_UNKNOWN = "__clientUnknown"
-"""Field of a refusal that tells a member that another does not know the client either."""
+"""The response field with which one member reports to another that it does not know a client."""
 
 
 class ClientUnknown(Refused):
-    """No member is connected to the client; the code is RocketMQ's."""
+    """The client is not connected to any member. RocketMQ uses the same response code."""
 
     code = ResponseCode.SYSTEM_ERROR
     fields: ClassVar[Mapping[str, str]] = {CLIENT_UNKNOWN: "true"}
 
 
 class ClientSilent(Refused):
-    """The client did not answer in time: it may have carried the request out."""
+    """The client did not respond in time. It may still have executed the request."""
 
     code = ResponseCode.CONSUME_MSG_TIMEOUT
 
     def __init__(self, client_id: str) -> None:
-        super().__init__(f"client <{client_id}> did not answer in time")
+        super().__init__(f"client <{client_id}> did not respond in time")
 
 
 class ClientGone(Refused):
-    """The client could not be reached, or disconnected before it answered: it may have carried the
-    request out."""
+    """The client was unreachable, or disconnected before it responded.
+
+    It may still have executed the request.
+    """
 
     code = ResponseCode.SYSTEM_ERROR
 
     def __init__(self, client_id: str) -> None:
         super().__init__(
-            f"client <{client_id}> gave no answer: its connection ended, it owes too many answers,"
-            " or it does not read"
+            f"client <{client_id}> did not respond: its connection was closed, it has too many "
+            "outstanding requests, or it is not reading from its connection"
         )
 
 
 class TooManyCalls(Refused):
-    """Too many requests to clients are under way."""
+    """Too many requests to clients are in progress."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
 
     def __init__(self) -> None:
-        super().__init__("too many clients are being called; nothing was done, try again")
+        super().__init__(
+            "too many requests to clients are in progress; nothing was done, try again"
+        )
 
 
 class OffsetNotFound(Refused):
-    """The group has no offset for the queue."""
+    """The consumer group has no committed offset for the queue."""
 
     code = ResponseCode.QUERY_NOT_FOUND
 
@@ -256,18 +277,18 @@ class OffsetNotFound(Refused):
 
 
 class NothingFound(Refused):
-    """There is no message at the place that a popping consumer named."""
+    """There is no message at the offset that a pop consumer specified."""
 
     code = ResponseCode.NO_MESSAGE
 
 
 class HandleOutdated(NothingFound):
-    """The message is acknowledged, moved, or in flight with another handle."""
+    """The message has been acknowledged or moved, or is in flight with another receipt handle."""
 
     def __init__(self, topic: str, queue_id: int, offset: int) -> None:
         super().__init__(
-            f"offset {offset} of queue {queue_id} of topic '{topic}' is not in flight by this"
-            " handle; nothing was changed"
+            f"the message at offset {offset} of queue {queue_id} of topic '{topic}' is not in "
+            "flight with this receipt handle; nothing was changed"
         )
 
 
@@ -277,7 +298,7 @@ class MessageNotFound(Refused):
     code = ResponseCode.QUERY_NOT_FOUND
 
     def __init__(self, topic: str) -> None:
-        super().__init__(f"no message of topic '{topic}' has this key and was stored in this time")
+        super().__init__(f"topic '{topic}' has no message with this key in the given time range")
 
 
 class SearchAborted(Refused):
@@ -285,24 +306,26 @@ class SearchAborted(Refused):
 
     def __init__(self) -> None:
         super().__init__(
-            "nothing was found in the part of the log that was searched: its key index is not"
-            " complete yet, or too many other messages have the key; name a shorter time or ask"
-            " again later"
+            "no message was found, but only part of the log was searched, because the key index "
+            "is not complete yet or too many other messages have the same key; narrow the time "
+            "range or try again later"
         )
 
 
 class TooManyQueries(Refused):
-    """One search runs at a time, and too many wait."""
+    """Too many queries are waiting. Only one search runs at a time."""
 
     code = ResponseCode.SYSTEM_BUSY
 
     def __init__(self) -> None:
-        super().__init__("too many queries are waiting to search the log, ask again later")
+        super().__init__("too many queries are waiting to search the log; try again later")
 
 
 class LogUnreadable(Refused):
-    """This member's log is damaged where it was to be searched; other members may have it
-    intact."""
+    """The part of the log to be searched is corrupt. Other members may have an intact copy."""
 
     def __init__(self) -> None:
-        super().__init__("this member's log cannot be read there; another member may have it whole")
+        super().__init__(
+            "the requested part of this member's log cannot be read; another member may have an "
+            "intact copy"
+        )

@@ -1,5 +1,7 @@
-"""What answers a member's requests: one handler for each group of related codes, and a refusal for
-the codes of RocketMQ that this broker does not serve.
+"""Builds a member's request routes.
+
+Each handler serves a set of related request codes. RocketMQ codes that this broker does not support
+are rejected with an explanation.
 """
 
 from dledger_py.broker.admin.cleanup import CleanupHandler
@@ -59,7 +61,7 @@ def request_handlers(
     key_index: KeyIndex,
     events: Events,
 ) -> Routes:
-    """All handlers, by the codes that they answer."""
+    """Create all handlers, and return their routes by request code."""
     lookups = LookupHandler(broker, KeySearch(broker, key_index))
     calls = heartbeats.sharing.calls
     topic_checks = TopicChecks(broker)

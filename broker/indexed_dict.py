@@ -1,7 +1,7 @@
-"""A dictionary whose keys can be found by their parts. Pure.
+"""A dictionary whose tuple keys can be looked up by any one element.
 
-Many tables are keyed by tuples such as (group, topic, queue id). If each deletion of a topic or a
-group went through all keys, deleting n of them would cost n² steps.
+Many tables are keyed by tuples such as (group, topic, queue id). If deleting a topic or a group had
+to scan all keys, deleting n of them would take O(n²) time.
 """
 
 from collections.abc import Hashable
@@ -12,7 +12,9 @@ ValueT = TypeVar("ValueT")
 
 
 class IndexedDict(dict[KeyT, ValueT]):
-    """Reading is as fast as with `dict`. An index is built at its first use, and then maintained.
+    """A `dict` with secondary indexes, each of which is built on first use and then maintained.
+
+    Reads are as fast as with a plain `dict`.
 
     Invariant: keys are added and removed only by the methods below.
     """
@@ -22,8 +24,10 @@ class IndexedDict(dict[KeyT, ValueT]):
         self._indexes: dict[int, dict[Hashable, dict[KeyT, None]]] = {}
 
     def keys_with(self, position: int, part: Hashable) -> list[KeyT]:
-        """The keys that have this part at this position, in the order of their insertion. A key
-        that is not a tuple is its own only part."""
+        """Return the keys that have `part` at `position`, in insertion order.
+
+        A key that is not a tuple is treated as a single part.
+        """
         if position not in self._indexes:
             index = self._indexes[position] = {}
             for key in self:
@@ -31,7 +35,7 @@ class IndexedDict(dict[KeyT, ValueT]):
         return list(self._indexes[position].get(part, ()))
 
     def remove_with(self, position: int, part: Hashable) -> list[KeyT]:
-        """Remove the keys that `keys_with` finds, and return them."""
+        """Remove and return the keys that `keys_with` would return."""
         keys = self.keys_with(position, part)
         for key in keys:
             del self[key]
@@ -68,7 +72,7 @@ class IndexedDict(dict[KeyT, ValueT]):
         self._indexes.clear()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy builds indexes of its own."""
+        """Copy or pickle only the items. The copy builds its own indexes."""
         return type(self), (), None, None, iter(self.items())
 
     def _unsupported(self, *_arguments: Any, **_named: Any) -> Any:

@@ -1,11 +1,11 @@
-"""Checks stored messages against the permissions of their own topic before they leave the broker.
+"""Checks stored messages against the permissions of their original topic before returning them.
 
-The guard checks the topic that a request names. That is sufficient for an ordinary topic, whose
-messages are not inspected. Here each message is checked if the topic holds messages of others
-(`original_topics`), or if the request names a message by its log position.
+The guard checks the topic in the request. That is sufficient for an ordinary topic, so its messages
+are not inspected. This module checks each message individually if the topic contains messages from
+other topics (`original_topics`), or if the request identifies a message by its log position.
 
-See also: the requests that need this check (`access.permissions.MESSAGE_RULES`);
-docs/decisions/messages-keep-their-topics-permissions.md.
+See also: `access.permissions.MESSAGE_RULES` lists the requests that need this check, and
+docs/decisions/messages-keep-their-topics-permissions.md explains the design.
 """
 
 from collections.abc import Iterable
@@ -34,48 +34,53 @@ from dledger_py.remoting.wire.message import Record, decode_record, decode_recor
 
 
 class RetryWithheld(NotPermitted):
-    """Refused: the next retry of a group belongs to a topic that this consumer may not consume.
+    """Refused: the group's next retry is from a topic that this consumer may not consume.
 
-    The text is not that of a denial, so consumers keep reading their topics and try again.
+    The message differs from that of an access denial, so that consumers keep reading their other
+    topics and try again.
     """
 
     def __init__(self, record: Record, missing: Need) -> None:
         super().__init__(
-            f"the retry at offset {record.queue_offset} of {record.topic} needs Sub on"
-            f" {missing[0]!r}: allow that, or reset the group's offset in the retry topic past it"
+            f"the retry at offset {record.queue_offset} of {record.topic} needs Sub on "
+            f"{missing[0]!r}; grant that permission, or reset the group's offset in the retry "
+            "topic to skip the message"
         )
 
 
 @define(eq=False)
 class MessageAccess:
-    """Decides which messages one request of a user may see."""
+    """Decides which messages a user may see in the response to one request."""
 
     broker: BrokerContext
     context: RequestContext
     requester: RequestIdentity
     actions: Actions
-    _own_topics: OriginalTopics = field(init=False)
+    _original_topics: OriginalTopics = field(init=False)
     _decisions: dict[Need, bool] = field(factory=dict, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._own_topics = OriginalTopics(self.broker)
+        self._original_topics = OriginalTopics(self.broker)
 
     @classmethod
     def of(
         cls, broker: BrokerContext, context: RequestContext, topic: str, actions: Actions
     ) -> "MessageAccess | None":
-        """None if the request may see all messages of the topic. **Raises** as `Guard.admit`."""
+        """Return the access check for a request, or None if it may see every message in `topic`.
+
+        **Raises** the same errors as `Guard.admit`.
+        """
         if not (broker.guard.checks and holds_other_topics(topic)):
             return None
         requester = broker.guard.restricted_requester(context)
         return None if requester is None else cls(broker, context, requester, actions)
 
     def missing(self, record: Record) -> Need | None:
-        """A permission that the user lacks for this message; None if it may be shown.
+        """Return a permission that the user needs for this message but lacks, or else None.
 
-        **Raises** Refused while this member is still loading the policies.
+        **Raises** Refused if this member is still loading the policies.
         """
-        for need in _needs(sorted(self._own_topics.of_record(record)), self.actions):
+        for need in _needs(sorted(self._original_topics.of_record(record)), self.actions):
             if not self._allows(need):
                 return need
         return None
@@ -84,7 +89,7 @@ class MessageAccess:
         return self.missing(decode_record(encoded_record)) is None
 
     def shown(self, body: bytes) -> bytes:
-        """The encoded records without those that the user may not see."""
+        """Return the encoded records in `body` that the user may see."""
         parts, start = [], 0
         for record in decode_records(body):
             if self.missing(record) is None:
@@ -99,7 +104,7 @@ class MessageAccess:
         if need not in self._decisions:
             try:
                 if not self.requester.may(need):
-                    self.broker.guard.require(self.context, need)  # it logs; it may be permissive
+                    self.broker.guard.require(self.context, need)  # Logs; may be permissive.
             except AccessDenied:
                 self._decisions[need] = False
             else:
@@ -108,14 +113,17 @@ class MessageAccess:
 
 
 def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> list[Need]:
-    """What a message needs in addition to the permission for the topic that holds it."""
+    """Return the permissions that a message needs beyond those of the topic that stores it."""
     return _needs(sorted(OriginalTopics(broker).of_record(record)), actions)
 
 
 def require_own_topics(
     broker: BrokerContext, context: RequestContext, record: Record, actions: Actions
 ) -> None:
-    """Check a message that the request names by its position. **Raises** as `Guard.admit`."""
+    """Check access to a message that was requested by its log position.
+
+    **Raises** the same errors as `Guard.admit`.
+    """
     if broker.guard.checks:
         for need in needs_of_record(broker, record, actions):
             broker.guard.require(context, need)
@@ -124,37 +132,40 @@ def require_own_topics(
 def filter_for_pop(
     broker: BrokerContext, context: RequestContext, request: PopMessage, wanted: MessageFilter
 ) -> MessageFilter:
-    """The filter that a pop selects with: `wanted`, and only what the user may consume.
+    """Return a filter that matches only messages that `wanted` matches and the user may consume.
 
-    It never skips a group's own retries, which `require_popped` refuses instead.
-    **Raises** as `Guard.admit`.
+    The filter never skips a group's own retries; `require_popped` rejects those instead.
+
+    **Raises** the same errors as `Guard.admit`.
     """
     topic = request.topic
     access = MessageAccess.of(broker, context, topic, SUB)
     if access is None or not broker.guard.enforces:
         return wanted
-    if is_trace_topic(topic):  # filters do not see the body
+    if is_trace_topic(topic):  # Filters cannot inspect the body.
         broker.guard.require(context, (EVERY_TOPIC, SUB))
         return wanted
-    requester, own_topics = access.requester, OriginalTopics(broker)
+    requester, original_topics = access.requester, OriginalTopics(broker)
     is_own_retry = is_retry_topic_of(topic, request.consumer_group)
 
     def evaluate(properties: Properties) -> bool:
-        if all(map(requester.may, _needs(own_topics.of_properties(topic, properties), SUB))):
+        if all(map(requester.may, _needs(original_topics.of_properties(topic, properties), SUB))):
             return matches(wanted, properties)
         return is_own_retry
 
-    # Filters with the same text share the record of what they have scanned.
+    # Filters with the same text share their scan progress.
     return SqlFilter(f"{wanted} for {requester.account.user.name} at {requester.source}", evaluate)
 
 
 def require_popped(
     broker: BrokerContext, context: RequestContext, stored_in: str, body: bytes
 ) -> None:
-    """Check what a pop has taken from one topic: retries are selected without the pop's filter.
-    After a refusal the messages are redelivered when their invisible time ends.
+    """Check the messages popped from one topic, since retries bypass the pop's filter.
 
-    **Raises** RetryWithheld, or as `Guard.admit`.
+    If the check fails, the messages are redelivered when their invisible time expires.
+
+    **Raises** RetryWithheld if the user may not consume a message, or the same errors as
+    `Guard.admit`.
     """
     if access := MessageAccess.of(broker, context, stored_in, SUB):
         for record in decode_records(body):

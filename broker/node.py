@@ -1,17 +1,17 @@
-"""One process: a member of a broker group, or of each of several.
+"""Runs a broker process, which is a member of one or more broker groups.
 
     node
-    ├─ peer acceptor  the one listener for peers, if there are several groups
-    ├─ broker-a       a whole member: ledger, queues, handlers, a port for clients (see `app`)
+    ├─ peer acceptor  the shared peer listener, if there are several groups
+    ├─ broker-a       a complete member, with its own ledger, queues and client port (see `app`)
     ├─ broker-b
-    └─ handover       hands the leadership of all groups over before a planned stop; a single member
-                      does so by itself
+    └─ handover       transfers the leadership of all groups before a graceful shutdown
 
-Members of different groups share the event loop, the listener for peers and the disk, and nothing
-else: each has a directory of its own, and a thread that writes its log. They start and serve
-independently. But they end together: a failed write or a damaged log of one ends the process,
-because the others are on the same disk, and because an operator looks after a process, not after
-half of one.
+A process with a single member has no handover task at this level, because the member has its own.
+
+Members of different groups share only the event loop, the peer listener and the disk. Each has its
+own directory and its own thread for writing the log. They start and serve clients independently,
+but they stop together. A failed write or a corrupt log in one member stops the process, because the
+others use the same disk and because operators manage whole processes.
 """
 
 from collections import deque
@@ -60,8 +60,10 @@ log = structlog.get_logger()
 
 REOPENINGS_MAX: Final = 5
 REOPENINGS_S: Final = 600
-"""At most so many attempts in this time to repair something by opening the ledger again. If more
-are needed, opening does not repair it, and the process ends."""
+"""A process may reopen its ledgers for repair at most `REOPENINGS_MAX` times in this period.
+
+If more attempts are needed, reopening is evidently not fixing the problem, and the process exits.
+"""
 
 
 class Node:
@@ -75,7 +77,10 @@ class Node:
         environment: Environment | None = None,
         components: Components | None = None,
     ) -> None:
-        """`on_ready` is called when all members answer clients. Raises: FailStop."""
+        """Create the members. `on_ready` is called once all of them are serving clients.
+
+        **Raises** FailStop if the peer listener cannot be opened or a member cannot be created.
+        """
         environment = environment or Environment()
         environment.memory.resize(config.client_memory_bytes)
         groups = config.by_group()
@@ -86,16 +91,18 @@ class Node:
         self.peer_acceptor = _peer_acceptor(config, environment, credentials) if shared else None
         self.brokers = tuple(
             Broker(
-                each,
-                on_ready=self._one_ready,
+                group_config,
+                on_ready=self._member_ready,
                 environment=environment,
                 peer_acceptor=self.peer_acceptor,
                 peer_credentials=credentials,
                 components=components,
             )
-            for each in groups
+            for group_config in groups
         )
-        members = [_child(b.context.config.broker_name, _Member(b)) for b in self.brokers]
+        members = [
+            _child(member.context.config.broker_name, _Member(member)) for member in self.brokers
+        ]
         if self.peer_acceptor is not None:
             handover = handover_child(tuple(broker.context for broker in self.brokers))
             acceptor = _child("peer acceptor", self.peer_acceptor)
@@ -103,7 +110,7 @@ class Node:
         self.supervisor = Supervisor("node", members)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled, which is a polite stop. Raises: FailStop."""
+        """Run until cancelled, then shut down gracefully. **Raises** FailStop on a fatal error."""
         try:
             await self.supervisor.serve(task_status=task_status)
         finally:
@@ -111,10 +118,10 @@ class Node:
                 self.peer_acceptor.listener.close()
 
     def tree(self) -> TreeNode:
-        """The supervision tree as it is at this moment."""
+        """Return the current supervision tree."""
         return self.supervisor.tree()
 
-    def _one_ready(self) -> None:
+    def _member_ready(self) -> None:
         self._unready -= 1
         if not self._unready and self._on_ready is not None:
             self._on_ready()
@@ -122,7 +129,7 @@ class Node:
 
 @define(eq=False)
 class _Member:
-    """A member as an actor of the process. Ready at once: groups start side by side."""
+    """Runs a member as an actor. It reports ready immediately, so groups start concurrently."""
 
     broker: Broker
 
@@ -133,32 +140,43 @@ class _Member:
             try:
                 await self.broker.live(inbox)
             except RestartsExhausted as error:
-                raise FailStop(f"the member of group {group} cannot go on: {error}") from error
+                raise FailStop(f"the member of group {group} cannot continue: {error}") from error
 
     def tree(self) -> TreeNode:
         return self.broker.tree()
 
 
 async def live(
-    make: Callable[[], Node], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    create_node: Callable[[], Node], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Run a node until cancelled. If a ledger has to be opened again, a new node takes its place:
-    neither its state nor the queue files can be rewound. Raises: FailStop."""
-    begun_s: deque[float] = deque(maxlen=REOPENINGS_MAX)
+    """Run a node until cancelled, and replace it whenever a ledger must be reopened.
+
+    A new node is needed because neither the replicated state nor the consume queue files can be
+    rewound.
+
+    **Raises** FailStop on a fatal error.
+    """
+    reopened_at: deque[float] = deque(maxlen=REOPENINGS_MAX)
     while True:
         try:
-            await make().run(task_status)
+            await create_node().run(task_status)
             return
         except Reopen as error:
-            if len(begun_s) == REOPENINGS_MAX and begun_s[0] > trio.current_time() - REOPENINGS_S:
+            if (
+                len(reopened_at) == REOPENINGS_MAX
+                and reopened_at[0] > trio.current_time() - REOPENINGS_S
+            ):
                 raise
-            begun_s.append(trio.current_time())
+            reopened_at.append(trio.current_time())
             log.warning("broker.reopened", reason=str(error))
             task_status = trio.TASK_STATUS_IGNORED
 
 
 async def serve(config: BrokerConfig) -> None:
-    """Run a process until cancelled, which is a planned stop. Raises: FailStop."""
+    """Run a broker process until cancelled, then shut down gracefully.
+
+    **Raises** FailStop if the startup checks fail or a fatal error occurs.
+    """
     reserve_for_members(len(config.by_group()))
     await wait_for_names(config)
     await trio.to_thread.run_sync(check_start, config, abandon_on_cancel=True)
@@ -174,9 +192,10 @@ async def serve(config: BrokerConfig) -> None:
         process.announce_ready(node=config.node, addresses=addresses)
         log.info("broker.started", node=config.node, addresses=addresses, flush=config.flush)
 
-    trio.lowlevel.spawn_system_task(process.return_freed_memory)  # it ends with the process
+    # This task runs until the process exits.
+    trio.lowlevel.spawn_system_task(process.return_freed_memory)
     for group in config.by_group():
-        _make_folder(group)
+        _create_data_directory(group)
     node: Node
     endpoint = Endpoint()
     shared = inherited_listeners()
@@ -192,8 +211,9 @@ async def serve(config: BrokerConfig) -> None:
         return node
 
     async with trio.open_nursery() as nursery:
-        # A load balancer cuts the connections of a member that refuses its probes, and sends gRPC
-        # clients here until the probes have failed. So these ports stay open during a planned stop.
+        # Keep the metrics and gRPC ports open during a graceful shutdown. A load balancer drops the
+        # connections of a member that refuses its probes, and it keeps sending gRPC clients here
+        # until the probes have failed.
         until_stopped = await nursery.start(_keep_nursery)
         until_stopped.cancel_scope.shield = True
         try:
@@ -215,7 +235,7 @@ async def _keep_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
 
 
 async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
-    """The proxy is a client of the whole cluster, so it runs beside the node and not in it."""
+    """Start the gRPC proxy outside the node, because it is a client of the whole cluster."""
     if (proxy := config.proxy_config()) is None:
         return
     if reason := reason_against_proxy(config):
@@ -229,12 +249,12 @@ async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
         nursery.start_soon(app.serve_in_broker, proxy, listener)
 
 
-def _make_folder(config: BrokerConfig) -> None:
+def _create_data_directory(config: BrokerConfig) -> None:
     try:
         config.data_dir.mkdir(parents=True, exist_ok=True)
         note_founders(config)
     except OSError as error:
-        raise FailStop(f"the data folder cannot be made: {error}") from error
+        raise FailStop(f"the data directory cannot be created: {error}") from error
 
 
 def _peer_acceptor(

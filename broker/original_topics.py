@@ -1,10 +1,11 @@
-"""Finds a stored message's own topic: the one that its producer sent it to.
+"""Determines a stored message's original topic, which is the topic that its producer sent it to.
 
-Most messages are stored in their own topic. Delayed and transactional messages wait in topics of
-the broker, retries and dead letters are copies in topics of a consumer group, and a trace describes
-messages of any topics.
+Most messages are stored in their original topic. Delayed and transactional messages wait in system
+topics. Retries and dead letters are copies in a consumer group's topics, and a trace can describe
+messages from any topic.
 
-Invariant: a message whose own topic cannot be determined counts as a message of every topic.
+Invariant: a message whose original topic cannot be determined is treated as belonging to every
+topic.
 """
 
 import zlib
@@ -22,12 +23,12 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import COMPRESSED, Record
 
 UNKNOWN: Final = "*"
-"""Stands for an own topic that cannot be determined. No topic has this name."""
+"""The placeholder for an original topic that cannot be determined. It is not a valid topic name."""
 
-TRACE_BYTES_MAX: Final = 1 << 20  # after decompression; clients send at most 128,000 bytes
+TRACE_BYTES_MAX: Final = 1 << 20  # After decompression. Clients send at most 128,000 bytes.
 
 CROWDED_BYTES: Final = props.PROPERTIES_SIZE_MAX - 1024
-"""Beside larger properties, a copy may have had no room for the name of its own topic."""
+"""The size of properties above which a copy may have had no room to record its original topic."""
 
 _WAITING_TOPICS: Final = frozenset(
     {names.SCHEDULE_TOPIC, names.TIMER_TOPIC, names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
@@ -40,50 +41,54 @@ _TOPIC_FIELD: Final = 4
 
 
 def holds_other_topics(topic: str) -> bool:
-    """Whether this topic may hold messages that have another own topic."""
+    """Check whether a topic may contain messages that were originally sent to another topic."""
     return topic.startswith(_COPY_PREFIXES) or topic in _WAITING_TOPICS or is_trace_topic(topic)
 
 
 def is_trace_topic(topic: str) -> bool:
-    """Whether clients send their traces to this topic by default."""
+    """Check whether clients send their traces to this topic by default."""
     return topic.startswith(_TRACE_PREFIXES)
 
 
 def is_retry_topic_of(topic: str, group: str) -> bool:
-    """Whether the topic may hold retries of this consumer group, pulled or popped."""
-    own = names.retry_topic_name(group)
-    return topic == own or topic.startswith((f"{own}+", f"{own}_"))
+    """Check whether a topic may contain this consumer group's pull or pop retries."""
+    retry_topic = names.retry_topic_name(group)
+    return topic == retry_topic or topic.startswith((f"{retry_topic}+", f"{retry_topic}_"))
 
 
 def retried_topic(record: Record) -> str:
-    """The property `RETRY_TOPIC` for a retry or dead letter of this message. A value that the
-    producer has set is ignored: it would give the copy the permissions of another topic."""
+    """Return the `RETRY_TOPIC` property for a retry or dead letter of this message.
+
+    A value set by the producer is ignored, because it would give the copy another topic's
+    permissions.
+    """
     if record.topic.startswith(_COPY_PREFIXES):
         return record.property(props.RETRY_TOPIC) or record.topic
     return record.topic
 
 
 def origin_digest(record: Record) -> int:
-    """The value for the `prepared_offset` field, otherwise unused, of a copy of this message.
+    """Return the value for the otherwise unused `prepared_offset` field of a copy of a message.
 
-    It identifies the own topic if the properties may have no room for `RETRY_TOPIC`, and else is 0.
+    If the properties may have no room for `RETRY_TOPIC`, it identifies the original topic.
+    Otherwise it is 0.
     """
     if len(record.properties.encode()) <= CROWDED_BYTES:
         return 0
     origin = retried_topic(record)
-    if record.topic.startswith(_COPY_PREFIXES) and _names_no_origin(origin):
+    if record.topic.startswith(_COPY_PREFIXES) and _origin_is_unknown(origin):
         return record.prepared_offset
     return _digest(origin)
 
 
 @define(eq=False)
 class OriginalTopics:
-    """Serves one request: it keeps an index of the names that exist at that time."""
+    """Looks up original topics. It caches the existing topic names, so use one per request."""
 
     broker: BrokerContext
 
     def of_record(self, record: Record) -> set[str]:
-        """The topics whose permissions apply in addition to those of `record.topic`."""
+        """Return the topics whose permissions apply in addition to those of `record.topic`."""
         if is_trace_topic(record.topic):
             return set(self._of_trace(record))
         if not holds_other_topics(record.topic):
@@ -92,7 +97,7 @@ class OriginalTopics:
         if (
             record.prepared_offset
             and record.topic.startswith(_COPY_PREFIXES)
-            and _names_no_origin(properties.get(props.RETRY_TOPIC))
+            and _origin_is_unknown(properties.get(props.RETRY_TOPIC))
         ):
             properties[props.RETRY_TOPIC] = self._topics_by_digest.get(
                 record.prepared_offset, UNKNOWN
@@ -100,32 +105,35 @@ class OriginalTopics:
         return set(self.of_properties(record.topic, properties))
 
     def of_properties(self, topic: str, properties: Mapping[str, str]) -> Iterator[str]:
-        """The same without the body, which a trace needs."""
+        """Yield the same topics as `of_record`, but without the body, so traces yield `UNKNOWN`."""
         if topic in _WAITING_TOPICS:
             topic = properties.get(props.REAL_TOPIC, UNKNOWN)
             yield topic
         if topic.startswith(_COPY_PREFIXES):
             for origin in self._origins(topic, properties):
-                # A copy of a waiting message or of a trace has lost the name of its own topic.
+                # A copy of a waiting message or a trace does not record its original topic.
                 yield UNKNOWN if origin in _WAITING_TOPICS or is_trace_topic(origin) else origin
         elif is_trace_topic(topic):
             yield UNKNOWN
 
     def _origins(self, topic: str, properties: Mapping[str, str]) -> Iterable[str]:
-        """The topic that a retry or dead letter was copied from; none if a client sent it there."""
+        """Return the topics that a retry or dead letter was copied from.
+
+        The result is empty if a client sent the message directly to this topic.
+        """
         _owner, _, popped = topic.partition("+")
         origin = properties.get(props.RETRY_TOPIC)
         if popped and not popped.startswith(_COPY_PREFIXES):
-            # They differ if the group took the message from a retry topic that it shares.
+            # The two differ if the group popped the message from a shared retry topic.
             return sorted({popped, origin or popped})
-        if _names_no_origin(origin) and len(props.encode(properties).encode()) > CROWDED_BYTES:
+        if _origin_is_unknown(origin) and len(props.encode(properties).encode()) > CROWDED_BYTES:
             return (UNKNOWN,)
         if origin is None:
             return ()
         namespace, separator, _group = topic.removeprefix(names.DEAD_LETTER_PREFIX).partition("%")
         if not (namespace and separator):
             return (origin,)
-        # In dead letters, Java's orderly consumers write the name without their namespace.
+        # Java's orderly consumers omit the namespace from the topic name in dead letters.
         candidates = (origin, f"{namespace}%{origin}")
         return [name for name in candidates if name in self.broker.state.topics] or (origin,)
 
@@ -135,9 +143,11 @@ class OriginalTopics:
                 yield UNKNOWN if holds_other_topics(topic) else topic
 
     def _traced_topics(self, line: str) -> list[str]:
-        """The topics that one record of a trace may describe. Clients write names without their
-        namespace. The record of a delivery names only a consumer group, which may consume any
-        topic of any broker group."""
+        """Return the topics that one trace record may describe.
+
+        Clients write topic names without their namespace. The record of a delivery names only a
+        consumer group, which could consume any topic on any broker group.
+        """
         fields = line.split("\x01", _TOPIC_FIELD + 1)
         if fields[0] not in _TRACES_WITH_TOPIC or len(fields) <= _TOPIC_FIELD:
             return []
@@ -156,8 +166,8 @@ def _digest(topic: str) -> int:
     return int.from_bytes(blake2b(topic.encode(), digest_size=8).digest()) >> 1
 
 
-def _names_no_origin(retry_topic: str | None) -> bool:
-    """Whether this value of `RETRY_TOPIC` leaves open where a copy first came from."""
+def _origin_is_unknown(retry_topic: str | None) -> bool:
+    """Check whether this value of `RETRY_TOPIC` fails to identify a copy's original topic."""
     return retry_topic is None or retry_topic.startswith(_COPY_PREFIXES)
 
 
@@ -172,7 +182,7 @@ def _with_and_without_namespace(full_names: Iterable[str]) -> Mapping[str, list[
 
 
 def _trace_text(record: Record) -> str:
-    """Empty if the body is too large, or is compressed with another algorithm than zlib."""
+    """Return the body of a trace, or "" if it is too large or its compression is not zlib."""
     body = record.body
     if record.sys_flag & COMPRESSED:
         try:

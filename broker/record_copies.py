@@ -1,10 +1,10 @@
 """Copies stored messages to other queues.
 
-A retry, a delivered delayed message and a committed half message are each a new record with the
-content of an earlier one.
+A retry, a delivered delayed message and a committed half message are each stored as a new record
+with the content of an earlier one.
 
-Invariant: every stored message can be copied. If the properties that brokers add do not fit beside
-those of the producer, some of the former are left out, and never one of the latter.
+Invariant: every stored message can be copied. If there is not enough room for all properties, some
+of those that brokers add are dropped, but the producer's properties never are.
 """
 
 from collections.abc import Collection, Mapping
@@ -21,8 +21,7 @@ OLD_TIMES: Final = (
     props.TIMER_DELAY_MS,
     props.TIMER_DELIVER_MS,
 )
-"""Properties about an earlier delay of the message, which a retry or dead letter must not
-repeat."""
+"""The properties that describe an earlier delay. A retry or dead letter must not inherit them."""
 
 _BOOKKEEPING: Final = (
     props.UNIQ_KEY,
@@ -48,14 +47,16 @@ _BOOKKEEPING: Final = (
     props.CONSUME_START_TIME,
     props.POP_CK,
 )
-"""Properties that brokers and client libraries add to a message, the most useful first. A unique id
-that was stored once always fits again."""
+"""The properties that brokers and client libraries add to a message, most useful first.
+
+The unique id comes first, so an id that was stored once always fits in a copy.
+"""
 
 
 def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()) -> bytes | None:
-    """Encode the properties with as much bookkeeping as a record has room for.
+    """Encode the properties, keeping as many bookkeeping properties as fit in a record.
 
-    None if the producer's own properties and those that are `required` do not fit.
+    Return None if the producer's properties and the `required` ones do not fit.
     """
     encoded = props.encode(properties).encode()
     if len(encoded) <= props.PROPERTIES_SIZE_MAX:
@@ -79,9 +80,9 @@ def fit_properties(properties: Mapping[str, str], required: Collection[str] = ()
 
 
 def fit_stored_properties(properties: Mapping[str, str]) -> bytes:
-    """As `fit_properties`, for the properties of a stored message with further bookkeeping."""
+    """Encode a stored message's properties like `fit_properties`, which cannot fail for them."""
     encoded = fit_properties(properties)
-    assert encoded is not None  # the producer's properties did fit the stored record
+    assert encoded is not None  # The producer's properties fitted in the stored record.
     return encoded
 
 
@@ -97,8 +98,11 @@ def copy_record(
     reconsume_times: int | None = None,
     prepared_offset: int = 0,
 ) -> bytes:
-    """The content of a record, encoded for another queue. Its offsets stay blank until it is
-    stored; what is None is taken from the record."""
+    """Encode a copy of a record for another queue.
+
+    Its offsets are filled in when it is stored. Arguments that are None default to the record's
+    values.
+    """
     return encode_record(
         queue_id=queue_id,
         flag=record.flag,
@@ -125,8 +129,10 @@ def copy_for_retry(
     store_host: bytes,
     origin_digest: int,
 ) -> bytes:
-    """A retry or dead letter: as `copy_record`, one delivery further. See
-    `own_topics.origin_digest`."""
+    """Encode a copy as a retry or dead letter, with its reconsume count incremented.
+
+    See also: `original_topics.origin_digest`.
+    """
     return copy_record(
         record,
         topic,
@@ -141,7 +147,7 @@ def copy_for_retry(
 
 
 def encode_for_client(record: Record) -> bytes:
-    """A record with its offsets, for an answer that shows it other than it is stored."""
+    """Encode a record with its offsets, for a response that differs from the stored record."""
     return encode_record(
         queue_id=record.queue_id,
         flag=record.flag,

@@ -1,4 +1,4 @@
-"""Checks that several handlers share: each returns what it looked up, or raises the refusal."""
+"""Request checks shared by several handlers. Each returns the value it looked up, or raises."""
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.errors import InvalidParameter, QueueNotFound, TopicNotFound
@@ -10,26 +10,31 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, pack_host
 
 
-def known_topic(machine: ReplicatedState, name: str) -> TopicConfig:
-    """The topic's settings. Raises: TopicNotFound."""
-    topic = machine.topics.get(name)
+def known_topic(state: ReplicatedState, name: str) -> TopicConfig:
+    """Return a topic's settings. **Raises** TopicNotFound if it does not exist."""
+    topic = state.topics.get(name)
     if topic is None:
         raise TopicNotFound(name)
     return topic
 
 
-def known_queue(machine: ReplicatedState, name: str, queue_id: int) -> TopicConfig:
-    """The settings of the topic that has this queue. Raises: TopicNotFound, QueueNotFound."""
-    topic = known_topic(machine, name)
+def known_queue(state: ReplicatedState, name: str, queue_id: int) -> TopicConfig:
+    """Return a topic's settings, after checking that it has the queue.
+
+    **Raises** TopicNotFound or QueueNotFound if the topic or the queue does not exist.
+    """
+    topic = known_topic(state, name)
     if not 0 <= queue_id < topic.queues:
         raise QueueNotFound(name, queue_id, topic.queues)
     return topic
 
 
 def client_host(context: RequestContext) -> bytes:
-    """The host that a message came from, as records hold it; a forwarded request names its client.
+    """Return the address of the client that sent a message, encoded as in a record.
 
-    Raises: InvalidParameter.
+    A forwarded request carries the original client's address in a header field.
+
+    **Raises** InvalidParameter if that field is malformed.
     """
     forwarded = context.frame.fields.get(BORN_HOST)
     if forwarded is not None:
@@ -42,7 +47,7 @@ def client_host(context: RequestContext) -> bytes:
 
 
 def destination_of(record: Record) -> str:
-    """The topic whose permissions count for a message, also while it waits in a broker's topic."""
+    """Return the topic whose permissions apply to a message, even if it is in a system topic."""
     if names.producers_may_send(record.topic):
         return record.topic
     return props.find(record.properties, props.REAL_TOPIC) or record.topic

@@ -1,8 +1,8 @@
 """Serves a stable address on one machine, without a load balancer.
 
-The process that starts the members listens at the stable address and passes its sockets to all of
-them. Only the leader accepts connections from them. During an election, new connections wait in the
-kernel's queue instead of being refused, and no byte takes a detour through a relay.
+The process that starts the members listens on the stable address and passes its sockets to all of
+them. Only the leader accepts connections from these sockets. During an election, new connections
+wait in the kernel's backlog instead of being refused. No traffic has to pass through a relay.
 
 See also: docs/decisions/stable-address.md.
 """
@@ -20,24 +20,31 @@ from dledger_py.ledger.config import split_address
 from dledger_py.runtime.host import Socket
 
 LEADERLESS_S: Final = 2.0
-"""After this time without a leader, every member accepts connections, so that clients can read and
-get errors for their writes. It is longer than an election and shorter than a client's timeout."""
+"""How long the group may be without a leader before every member accepts connections.
 
-PAUSE_S: Final = 0.1  # while the member is stopping, or has no free descriptor
+Clients can then read, and receive errors for their writes. The time is longer than an election and
+shorter than a client's timeout.
+"""
+
+PAUSE_S: Final = 0.1  # Used while stopping or out of file descriptors.
 
 
 def listeners_of(broker: BrokerContext) -> list[Socket]:
-    """The shared sockets at this group's stable address and at its VIP port, if there are any."""
+    """Return the shared sockets for this group's stable address and its VIP port, if any."""
     if not broker.config.stable_address:
         return []
     _host, port = split_address(broker.config.stable_address, of="stable_address")
     shared = broker.environment.shared_listeners
-    return [listener for at, listener in shared.items() if at in (port, vip_port(port))]
+    return [
+        listener
+        for shared_port, listener in shared.items()
+        if shared_port in (port, vip_port(port))
+    ]
 
 
 @define(eq=False)
 class SharedListeners(SupervisedTask):
-    """Accepts connections at the stable address while this member leads."""
+    """Accepts connections at the stable address while this member is the leader."""
 
     broker: BrokerContext
 

@@ -1,5 +1,7 @@
-"""What happens by the clock and decides nothing that is replicated: deadlines of held requests,
-silent clients, offsets that were gathered, rates, the free space of the disk.
+"""Runs the periodic work that does not affect the replicated state.
+
+It expires long polls and silent clients, flushes batched offset commits, samples rates, and checks
+the free disk space.
 """
 
 import time
@@ -12,14 +14,14 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 
-TICK_S: Final = 0.025  # how late a gathered offset or a held pull may be; 40 wake-ups a second
-METERS_PER_SLICE: Final = 250  # up to 2 ms
-CLIENTS_CHECK_S: Final = 10  # RocketMQ's; clients may be silent for twelve times as long
+TICK_S: Final = 0.025  # The maximum delay for a batched offset commit or an expired long poll.
+METERS_PER_SLICE: Final = 250  # Takes up to 2 ms.
+CLIENTS_CHECK_S: Final = 10  # As in RocketMQ. Clients expire after twelve times this long.
 
 
 @define(eq=False)
 class Ticker(SupervisedTask):
-    """Ends held requests whose time is up, and looks at the rest once a second."""
+    """Expires long polls that have timed out, and runs periodic maintenance once per second."""
 
     broker: BrokerContext
     heartbeats: HeartbeatHandler
@@ -40,11 +42,11 @@ class Ticker(SupervisedTask):
             now_s = int(trio.current_time())
             if now_s != last_s:
                 last_s = now_s
-                await self._look(now_s)
+                await self._run_maintenance(now_s)
             broker.flush()
 
-    async def _look(self, now_s: int) -> None:
-        """Called once a second."""
+    async def _run_maintenance(self, now_s: int) -> None:
+        """Sample the rates, check the disk and expire clients. This runs once per second."""
         broker = self.broker
         broker.rates.logged_bytes.total = broker.ledger.log.end_position
         for steps, _ in enumerate(broker.rates.sampling(now_s), 1):

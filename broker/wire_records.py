@@ -16,14 +16,14 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 
 
 def version_on_wire(version: TableVersion, term: int) -> wire_topics.DataVersion:
-    """A table's version; the term in front of it is what fences a deposed leader."""
+    """Convert a table's version. It includes the term, which fences a deposed leader."""
     return wire_topics.DataVersion(
         state_version=term, timestamp=version.timestamp_ms, counter=version.counter
     )
 
 
 def topic_on_wire(topic: TopicConfig) -> wire_topics.TopicConfig:
-    """One topic's settings."""
+    """Convert one topic's settings to their wire form."""
     return wire_topics.TopicConfig(
         topic_name=topic.name,
         read_queue_nums=topic.read_queues,
@@ -38,13 +38,16 @@ def topic_on_wire(topic: TopicConfig) -> wire_topics.TopicConfig:
 
 @lru_cache(maxsize=TOPICS_MAX)
 def _topic_text(topic: TopicConfig) -> Raw:
-    """The same as JSON text. It is kept, or a table of 10,000 topics would hold up the loop for a
-    tenth of a second each time: name servers get it twice a minute, and after each change."""
+    """Return a topic's settings as JSON.
+
+    The result is cached, because encoding 10,000 topics would block the event loop for 100 ms. The
+    table is sent to name servers twice a minute and after each change.
+    """
     return Raw(encode_body(topic_on_wire(topic)))
 
 
 def topic_table_on_wire(topics: Topics, term: int) -> wire_topics.TopicTable:
-    """All topics. The members about static topics are there because Java's readers want them."""
+    """Convert the topic table. It includes the static topic fields because Java needs them."""
     version = version_on_wire(topics.data_version, term)
     table: dict[str, Any] = {topic.name: _topic_text(topic) for topic in topics}
     return wire_topics.TopicTable(
@@ -57,7 +60,7 @@ def topic_table_on_wire(topics: Topics, term: int) -> wire_topics.TopicTable:
 
 
 def group_on_wire(group: GroupConfig) -> wire_groups.GroupConfig:
-    """One group's settings."""
+    """Convert one consumer group's settings to their wire form."""
     policy: dict[str, Any] = json_decode(group.retry_policy)
     return wire_groups.GroupConfig(
         group_name=group.name,
@@ -78,7 +81,7 @@ def group_on_wire(group: GroupConfig) -> wire_groups.GroupConfig:
 
 
 def group_from_wire(group: wire_groups.GroupConfig) -> GroupConfig:
-    """The settings an operator sent."""
+    """Convert the consumer group settings in an operator's request to their stored form."""
     return GroupConfig(
         name=group.group_name,
         consume_enable=group.consume_enable,
@@ -98,7 +101,7 @@ def group_from_wire(group: wire_groups.GroupConfig) -> GroupConfig:
 
 
 def group_table_on_wire(groups: Groups, term: int) -> wire_groups.GroupTable:
-    """All groups."""
+    """Convert the table of consumer groups to its wire form."""
     return wire_groups.GroupTable(
         data_version=version_on_wire(groups.data_version, term),
         subscription_group_table={group.name: group_on_wire(group) for group in groups},

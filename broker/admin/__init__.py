@@ -1,4 +1,4 @@
-"""Requests of operators: topics, groups, queues, messages, settings, members.
+"""Handlers for administrative requests about topics, groups, messages, settings and members.
 
 See also: "Add an admin command" in docs/development/architecture.md.
 """

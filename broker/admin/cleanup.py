@@ -1,7 +1,7 @@
-"""Answers Apache's `deleteExpiredCommitLog`, `cleanExpiredCQ` and `cleanUnusedTopic`.
+"""Handles Apache's `deleteExpiredCommitLog`, `cleanExpiredCQ` and `cleanUnusedTopic`.
 
-Queues lose their beginning together with the log, and all messages with their topic, so the last
-two find nothing to do.
+The last two have nothing to do, because consume queues are trimmed together with the log and
+deleted together with their topic.
 """
 
 from typing import Any
@@ -20,7 +20,7 @@ from dledger_py.remoting.router import Answer, DeferredResponse, RequestContext,
 
 @define(eq=False)
 class CleanupHandler:
-    """Codes 306, 316 and 329."""
+    """Handles cleanup requests (codes 306, 316 and 329)."""
 
     broker: BrokerContext
     retention: Retention
@@ -29,8 +29,10 @@ class CleanupHandler:
     def delete_expired(
         self, request: DeleteExpiredCommitLog, context: RequestContext
     ) -> Answer[Any] | DeferredResponse[Any]:
-        """Check at once for messages older than `retention_hours`. As with Apache's brokers, the
-        answer does not wait for it."""
+        """Trigger an immediate check for messages older than `retention_hours`.
+
+        Like Apache's brokers, this responds without waiting for the check.
+        """
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
         self.retention.look_soon()
@@ -40,10 +42,10 @@ class CleanupHandler:
     def clean_queues(
         self, request: CleanExpiredConsumeQueues, context: RequestContext
     ) -> Answer[None]:
-        """Nothing is left to do."""
+        """Report success. Consume queues are already trimmed together with the log."""
         return Answer()
 
     @handles(CleanUnusedTopics)
     def clean_topics(self, request: CleanUnusedTopics, context: RequestContext) -> Answer[None]:
-        """Nothing is left to do."""
+        """Report success. Consume queues are already deleted together with their topic."""
         return Answer()

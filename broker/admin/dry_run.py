@@ -1,7 +1,8 @@
-"""Finds out whether changes of topics and groups would be accepted, without making them.
+"""Checks whether changes to topics and consumer groups would be accepted, without making them.
 
-The commands are applied to a scratch copy of the entries that they name, so the rules that decide
-are those of the replicated state. `dledger import` uses this before it changes anything.
+The commands are applied to a scratch copy of the entries that they affect, so they are validated by
+the same rules as in the replicated state. `dledger import` runs this check before it changes
+anything.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,7 +18,10 @@ from dledger_py.remoting.router import Refused
 
 
 def rehearse_topics(state: Tables, puts: Sequence[PutTopic], created_before: int) -> None:
-    """`created_before` topics would be created before these. **Raises** InvalidParameter."""
+    """Check that the topics could be stored after `created_before` other topics are created.
+
+    **Raises** InvalidParameter if a topic is invalid or the limit on topics would be exceeded.
+    """
     scratch = Tables()
     for put in puts:
         if (existing := state.topics.get(put.name)) is not None:
@@ -25,22 +29,25 @@ def rehearse_topics(state: Tables, puts: Sequence[PutTopic], created_before: int
         with naming("topic", put.name):
             _apply(scratch, put)
     created = sum(put.name not in state.topics for put in puts)
-    _check_room("topics", len(state.topics), created and created + created_before, TOPICS_MAX)
+    _check_limit("topics", len(state.topics), created and created + created_before, TOPICS_MAX)
 
 
 def rehearse_groups(state: Tables, puts: Sequence[PutGroup], created_before: int) -> None:
-    """`created_before` groups would be created before these. **Raises** InvalidParameter."""
+    """Check that the groups could be stored after `created_before` other groups are created.
+
+    **Raises** InvalidParameter if a group is invalid or the limit on groups would be exceeded.
+    """
     scratch = Tables()
     for put in puts:
         with naming("group", put.config.name):
             _apply(scratch, put)
     created = sum(put.config.name not in state.groups for put in puts)
-    _check_room("groups", len(state.groups), created and created + created_before, GROUPS_MAX)
+    _check_limit("groups", len(state.groups), created and created + created_before, GROUPS_MAX)
 
 
 @contextmanager
 def naming(noun: str, name: str) -> Iterator[None]:
-    """Make a refusal say which entry of a list it is about."""
+    """Add the name of a list entry to any `Refused` error that the block raises."""
     try:
         yield
     except Refused as refusal:
@@ -55,8 +62,9 @@ def _apply(scratch: Tables, command: PutTopic | PutGroup) -> None:
         raise InvalidParameter(reply.detail)
 
 
-def _check_room(what: str, existing: int, created: int, limit: int) -> None:
+def _check_limit(kind: str, existing: int, created: int, limit: int) -> None:
     if created and existing + created > limit:
         raise InvalidParameter(
-            f"{created} or more new {what} do not fit: {existing} of at most {limit} exist"
+            f"cannot create {created} or more new {kind}: {existing} already exist, and the "
+            f"limit is {limit}"
         )

@@ -1,4 +1,4 @@
-"""Creates, changes, shows and deletes consumer groups for operators.
+"""Handles requests that create, update, show and delete consumer groups.
 
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java.
 """
@@ -31,12 +31,12 @@ from dledger_py.remoting.commands.groups import (
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
 
-LIST_MAX: Final = 1_000  # of groups in one request: each is an entry of the log
+LIST_MAX: Final = 1_000  # Groups per request. Each group needs one log entry.
 
 
 @define(eq=False)
 class GroupHandler:
-    """Codes 200, 201, 207, 225 and 352."""
+    """Handles consumer group requests (codes 200, 201, 207, 225 and 352)."""
 
     broker: BrokerContext
 
@@ -44,7 +44,7 @@ class GroupHandler:
     def create(
         self, request: CreateGroup, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Create a group, or give it these settings."""
+        """Create a consumer group, or update it if it exists."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -55,17 +55,21 @@ class GroupHandler:
     def create_all(
         self, request: CreateGroups, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Create several groups, or give them these settings. If one is refused, the others may
-        have been created all the same."""
+        """Create or update several consumer groups.
+
+        The request is not atomic: if one group is rejected, the others may still have been created.
+        """
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         body = decode_body(GroupConfigs, context.frame.body)
-        wanted = body.check_only or body.group_config_list
-        if len(wanted) > LIST_MAX:
-            raise InvalidParameter(f"{len(wanted)} groups at once, {LIST_MAX} are possible")
+        configs = body.check_only or body.group_config_list
+        if len(configs) > LIST_MAX:
+            raise InvalidParameter(
+                f"the request has {len(configs)} groups, but the limit is {LIST_MAX}"
+            )
         puts = []
-        for config in wanted:
+        for config in configs:
             with naming("group", config.group_name):
                 puts.append(self._put(config, context))
         if body.check_only:
@@ -73,31 +77,40 @@ class GroupHandler:
             return Answer()
         return broker.proposer.propose_and_respond(puts, context)
 
-    def _put(self, wanted: GroupConfig, context: RequestContext) -> commands.PutGroup:
-        """Raises: InvalidParameter, Refused."""
-        config = group_from_wire(wanted)
+    def _put(self, requested: GroupConfig, context: RequestContext) -> commands.PutGroup:
+        """Validate and authorise a group's settings, and return the command that stores them.
+
+        **Raises** InvalidParameter or Refused if the settings are invalid.
+        """
+        config = group_from_wire(requested)
         policy_of(config.retry_policy)
-        before = self.broker.state.groups.get(config.name)
-        actions = CREATE_GROUP if before is None else UPDATE_GROUP
+        existing = self.broker.state.groups.get(config.name)
+        actions = CREATE_GROUP if existing is None else UPDATE_GROUP
         self.broker.guard.require(context, on_group(config.name, actions))
-        # RocketMQ defines no attribute of groups.
-        if config.attributes and (before is None or config.attributes != before.attributes):
-            named = ", ".join(sorted(key.lstrip("+-") for key, _value in config.attributes))
-            raise Refused(f"group {config.name!r}: no attribute is known, so not {named:.200}")
+        # RocketMQ does not define any group attributes.
+        if config.attributes and (existing is None or config.attributes != existing.attributes):
+            keys = ", ".join(sorted(key.lstrip("+-") for key, _value in config.attributes))
+            raise Refused(
+                f"group {config.name!r}: groups do not support attributes, but got {keys:.200}"
+            )
         return commands.PutGroup(stamped_ms=self.broker.now_ms(), config=config)
 
     @handles(DeleteGroup)
     def delete(
         self, request: DeleteGroup, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Delete a group; nothing if there is none. With `cleanOffset` its offsets and retry topics
-        go as well, but not its dead letters, and consumers that are running start from the
-        beginning."""
+        """Delete a consumer group, if it exists.
+
+        With `cleanOffset`, its offsets and retry topics are also deleted, and running consumers
+        restart from the beginning. Its dead letters are kept.
+        """
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         if names.is_system_group(request.group_name):
-            raise InvalidParameter(f"group '{request.group_name}' belongs to the broker")
+            raise InvalidParameter(
+                f"group '{request.group_name}' is a system group and cannot be deleted"
+            )
         now_ms, name, clean = broker.now_ms(), request.group_name, request.clean_offset
         deletion = commands.DeleteGroup(stamped_ms=now_ms, name=name, clean_offsets=clean)
         if not clean:
@@ -111,13 +124,13 @@ class GroupHandler:
         answer = broker.proposer.propose_and_respond([deletion, *retries], context)
         if resets:
             recreate_group(broker, name)
-        for reset in resets:  # declined if groups are not created on use
+        for reset in resets:  # These are declined if groups are not created automatically.
             broker.proposer.propose(reset)
         return answer
 
     @handles(GetGroup)
     def get(self, request: GetGroup, context: RequestContext) -> Answer[None]:
-        """One group's settings."""
+        """Return the settings of one consumer group."""
         group = self.broker.state.groups.get(request.group)
         if group is None:
             raise GroupNotFound(request.group)
@@ -125,7 +138,7 @@ class GroupHandler:
 
     @handles(GetAllGroups)
     def get_all(self, request: GetAllGroups, context: RequestContext) -> Answer[GroupTableReply]:
-        """The settings of all groups."""
+        """Return the settings of all consumer groups."""
         return Answer(
             body=encode_body(
                 group_table_on_wire(self.broker.state.groups, self.broker.ledger.view.term)

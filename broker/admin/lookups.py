@@ -1,6 +1,6 @@
-"""Finds single messages by key, unique id or log position.
+"""Looks up individual messages by key, unique id or log position.
 
-Any member answers from what it has applied.
+Any member can respond, using the entries that it has applied.
 
 Source: docs/development/protocol/consuming.md; QueryMessageProcessor.java.
 """
@@ -29,31 +29,34 @@ from dledger_py.remoting.commands.queries import (
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 from dledger_py.remoting.wire.message import decode_record
 
-UNIQUE_MAX: Final = 32  # RocketMQ's defaultQueryMaxNum, of which it takes as many
+UNIQUE_MAX: Final = 32  # Results per unique id; RocketMQ's defaultQueryMaxNum.
 
 
 @define(eq=False)
 class LookupHandler:
-    """Codes 12 and 33."""
+    """Handles message lookups (codes 12 and 33)."""
 
     broker: BrokerContext
     search: KeySearch
 
     @handles(QueryMessage)
     async def query(self, request: QueryMessage, context: RequestContext) -> Answer[QueryReply]:
-        """The messages of a topic with a key, the newest first."""
+        """Return the messages in a topic that have a given key, newest first."""
         if request.max_num < 1:
-            raise InvalidParameter(f"maxNum is {request.max_num}: at least 1 message is expected")
+            raise InvalidParameter(f"maxNum must be at least 1, not {request.max_num}")
         if not is_key(request.key):
-            raise InvalidParameter("the key is empty or has one of the characters 0, 1 and 2")
+            raise InvalidParameter(
+                "the key must not be empty or contain the control characters 0, 1 or 2"
+            )
         if request.index_type == BY_TAG:
             raise NotSupported("querying messages by tag (QUERY_MESSAGE with indexType T)")
         self.broker.guard.require(context, on_topic(request.topic, LOOK_UP))
         access = MessageAccess.of(self.broker, context, request.topic, LOOK_UP)
         unique = request.by_unique_key or request.index_type == BY_UNIQUE_KEY
-        # Java's tools derive an open range from the time inside the id: the producer's clock.
+        # Java's tools derive an open-ended time range from the timestamp inside the id. That
+        # timestamp comes from the producer's clock, so the start of the range is ignored.
         is_derived = unique and request.end_timestamp == NUMBER_MAX
-        wanted = KeyQuery(
+        query = KeyQuery(
             topic=request.topic,
             key=request.key,
             begin_ms=0 if is_derived else request.begin_timestamp,
@@ -62,7 +65,7 @@ class LookupHandler:
             before=LOG_POSITION_MAX if request.before_offset is None else request.before_offset,
         )
         found = await self.search.find(
-            wanted,
+            query,
             min(request.max_num, UNIQUE_MAX) if unique else request.max_num,
             accepts=access.may_show if access else None,
         )
@@ -79,7 +82,7 @@ class LookupHandler:
 
     @handles(ViewMessage)
     async def view(self, request: ViewMessage, context: RequestContext) -> Answer[None]:
-        """The message at a log position, as in an offset message id; any member has it."""
+        """Return the message at a log position, such as the one in an offset message id."""
         broker = self.broker
         record = await record_at(
             broker.log_reader,

@@ -1,4 +1,4 @@
-"""Transfers leadership, adds and removes members, and shows the feature level."""
+"""Handles requests that transfer leadership, change membership or show the feature level."""
 
 import re
 from typing import Any, Final
@@ -18,15 +18,15 @@ from dledger_py.remoting.commands.operations import (
 )
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 
-_NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # the broker id is made of the number
+_NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The broker id is derived from the number.
 
 
 @define(eq=False)
 class MemberHandler:
-    """Codes 51005, 59001, 59002 and 59008.
+    """Handles membership and leadership requests (codes 51005, 59001, 59002 and 59008).
 
-    Only the leader changes anything. Another member refuses instead of forwarding the request: by
-    the time it arrived, the leader might be another one.
+    Only the leader makes changes. Other members reject the request instead of forwarding it,
+    because the leader might change before the request arrives.
     """
 
     broker: BrokerContext
@@ -35,12 +35,14 @@ class MemberHandler:
     async def transfer_leadership(
         self, request: TransferLeadership, context: RequestContext
     ) -> Answer[Any]:
-        """Hand leadership to another member, and wait until it leads."""
+        """Transfer leadership to another member, and wait until it has become the leader."""
         node = request.transferee_id
         nodes = self.broker.ledger.members.names
         if node not in nodes:
-            raise InvalidParameter(f"node {node!r}: the group has {', '.join(nodes)}")
-        self._require_leading()
+            raise InvalidParameter(
+                f"node {node!r} is not a member; the group has {', '.join(nodes)}"
+            )
+        self._require_leadership()
         try:
             await self.broker.leadership.hand_over(node)
         except NotLeader as error:
@@ -53,19 +55,21 @@ class MemberHandler:
     async def prepare_to_lead(
         self, request: PrepareToLead, context: RequestContext
     ) -> Answer[None]:
-        """Do the slow part of becoming the leader now, while the old leader still serves."""
+        """Do the slow preparation for leadership while the old leader is still serving."""
         if self.broker.deduplication_loader is not None:
             await self.broker.deduplication_loader.prepare()
         return Answer()
 
     @handles(ChangeMembers)
     async def change_members(self, request: ChangeMembers, context: RequestContext) -> Answer[Any]:
-        """Add or remove a member, and wait until that is committed."""
+        """Add or remove a member, and wait until the change is committed."""
         if request.change not in ("add", "remove"):
-            raise InvalidParameter(f"change {request.change!r}: add or remove")
+            raise InvalidParameter(f"change must be add or remove, not {request.change!r}")
         if not _NODE.fullmatch(request.node):
-            raise InvalidParameter(f"node {request.node!r}: a letter and a number, such as n3")
-        self._require_leading()
+            raise InvalidParameter(
+                f"node {request.node!r}: expected a letter followed by a number, such as n3"
+            )
+        self._require_leadership()
         try:
             if request.change == "add":
                 await self.broker.ledger.add_member(
@@ -89,13 +93,13 @@ class MemberHandler:
     def feature_level(
         self, request: GetFeatureLevel, context: RequestContext
     ) -> Answer[FeatureLevelReply]:
-        """The feature level of the group, and the highest that this member supports."""
+        """Return the broker group's feature level and the highest level this member supports."""
         return Answer(
             FeatureLevelReply(level=self.broker.state.feature_level.number, highest=HIGHEST)
         )
 
-    def _require_leading(self) -> None:
+    def _require_leadership(self) -> None:
         if not self.broker.leadership.leads:
             leader = self.broker.view().leader
-            does = f"{leader} does" if leader else "the group has no leader"
-            raise NoLeader(f"this member does not lead, {does}")
+            detail = f"the leader is {leader}" if leader else "the group has no leader"
+            raise NoLeader(f"this member is not the leader ({detail})")

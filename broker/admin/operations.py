@@ -1,6 +1,6 @@
-"""Shows a member's state, its clients, and its counts of messages.
+"""Handles requests for a member's status, its connected clients and its message counts.
 
-Bodies and their pitfalls: docs/development/protocol/admin.md.
+See also: docs/development/protocol/admin.md describes the response bodies and their pitfalls.
 """
 
 from collections.abc import Iterable
@@ -37,19 +37,19 @@ from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 
 @define(eq=False)
 class StatusHandler:
-    """Codes 28, 203, 204, 300, 315 and 328."""
+    """Handles status requests (codes 28, 203, 204, 300, 315 and 328)."""
 
     broker: BrokerContext
     runtime: RuntimeTable
 
     @handles(GetBrokerRuntime)
     def runtime_info(self, request: GetBrokerRuntime, context: RequestContext) -> Answer[None]:
-        """Counters and gauges as text."""
+        """Return the member's counters and gauges as strings."""
         return Answer(body=encode_body(KeyValueTable(table=self.runtime.text())))
 
     @handles(GetConsumerConnections)
     def consumers(self, request: GetConsumerConnections, context: RequestContext) -> Answer[None]:
-        """The group's consumers, and what they said about it."""
+        """Return a group's consumers, and the settings and subscriptions in their heartbeats."""
         group = self.broker.client_table.consumer_group(request.consumer_group)
         if group is None:
             raise NotOnline(request.consumer_group)
@@ -62,7 +62,7 @@ class StatusHandler:
                     consume_from_where=group.consume_from_where,
                     subscription_table=group.subscriptions,
                     subscription_differences={
-                        each.topic: each.expressions for each in group.disagreements
+                        conflict.topic: conflict.expressions for conflict in group.disagreements
                     }
                     or None,
                 )
@@ -71,7 +71,7 @@ class StatusHandler:
 
     @handles(GetProducerConnections)
     def producers(self, request: GetProducerConnections, context: RequestContext) -> Answer[None]:
-        """The producers of a group."""
+        """Return the connected producers of a producer group."""
         producers = self.broker.client_table.producers(request.producer_group)
         if not producers:
             raise Refused(f"no producer of group [{request.producer_group}] is online")
@@ -79,9 +79,9 @@ class StatusHandler:
 
     @handles(GetAllProducers)
     def all_producers(self, request: GetAllProducers, context: RequestContext) -> Answer[None]:
-        """Every producer, by group."""
+        """Return all connected producers, by producer group."""
         broker = self.broker
-        beats_to_wall_ms = broker.now_ms() - broker.monotonic_ms()
+        monotonic_to_wall_ms = broker.now_ms() - broker.monotonic_ms()
         table = {
             group: tuple(
                 ProducerInfo(
@@ -89,7 +89,7 @@ class StatusHandler:
                     remote_address=client.address,
                     language=client.language,
                     version=client.version,
-                    last_update_timestamp=client.beat_ms + beats_to_wall_ms,
+                    last_update_timestamp=client.beat_ms + monotonic_to_wall_ms,
                 )
                 for client in clients.values()
             )
@@ -99,7 +99,7 @@ class StatusHandler:
 
     @handles(QueryTopicGroups)
     def groups_of_topic(self, request: QueryTopicGroups, context: RequestContext) -> Answer[None]:
-        """Groups that consume the topic now, or have committed offsets of it."""
+        """Return the consumer groups that are consuming a topic or have committed offsets in it."""
         online = self.broker.client_table.consumer_groups_of(request.topic)
         committed = self.broker.state.offsets.groups_of(request.topic)
         groups = sorted({*online, *committed})
@@ -107,21 +107,23 @@ class StatusHandler:
 
     @handles(ViewStatistic)
     def statistic(self, request: ViewStatistic, context: RequestContext) -> Answer[None]:
-        """How many messages were stored or delivered. Raises: Refused, if none were, or this is not
-        counted."""
-        passed = self._passed(request.stats_name, request.stats_key)
-        if passed is None:
+        """Return how many messages or bytes were stored or delivered.
+
+        **Raises** Refused if there was no such traffic or the statistic is not supported.
+        """
+        traffic = self._traffic(request.stats_name, request.stats_key)
+        if traffic is None:
             raise Refused(f"The stats <{request.stats_name}> <{request.stats_key}> not exist")
         body = StatisticReply(
-            stats_minute=Sum(sum=passed.minute, tps=passed.minute / 60),
-            stats_hour=Sum(sum=passed.hour, tps=passed.hour / 3600),
-            stats_day=Sum(sum=passed.day, tps=passed.day / 86400),
+            stats_minute=Sum(sum=traffic.minute, tps=traffic.minute / 60),
+            stats_hour=Sum(sum=traffic.hour, tps=traffic.hour / 3600),
+            stats_day=Sum(sum=traffic.day, tps=traffic.day / 86400),
         )
         return Answer(body=encode_body(body))
 
-    # --- pieces ----------------------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------------
 
-    def _passed(self, name: str, key: str) -> TrafficWindows | None:
+    def _traffic(self, name: str, key: str) -> TrafficWindows | None:
         broker = self.broker
         match name:
             case "TOPIC_PUT_NUMS":

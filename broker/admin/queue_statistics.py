@@ -1,11 +1,9 @@
-"""Shows operators the offsets of queues and groups, the age of messages, what is left to consume,
-and the entries of a queue.
+"""Handles requests for offsets, message ages, consumer lag and consume queue entries.
 
-Every member answers from what it has applied. It knows the connected clients from their heartbeats,
-which go to every member.
+Any member can respond, using the entries that it has applied. It knows the connected clients
+because they send heartbeats to every member.
 
-Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java,
-ConsumerOffsetManager.java.
+Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, ConsumerOffsetManager.java.
 """
 
 from collections.abc import Iterator
@@ -55,20 +53,20 @@ from dledger_py.remoting.commands.statistics import (
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 from dledger_py.remoting.wire.message import unpack_host
 
-ENTRIES_MAX: Final = 1_000  # of a queue's index in one answer: tools ask for 10
-TPS_WINDOW_S: Final = 10  # what the tables of the tools call TPS
+ENTRIES_MAX: Final = 1_000  # Consume queue entries per response. Tools request 10.
+TPS_WINDOW_S: Final = 10  # The averaging window for the TPS column in the tools.
 INT64_MAX: Final = 2**63 - 1
 
 
 @define(eq=False)
 class QueueStatisticsHandler:
-    """Codes 43, 45, 202, 208, 303, 308, 317, 321, 343 and 345."""
+    """Handles queue statistics requests (codes 43, 45, 202, 208, 303, 308, 317, 321, 343, 345)."""
 
     broker: BrokerContext
 
     @handles(GetTopicStats)
     async def topic_stats(self, request: GetTopicStats, context: RequestContext) -> Answer[None]:
-        """Where the topic's queues begin and end."""
+        """Return the minimum and maximum offset of each queue in a topic."""
         broker = self.broker
         topic = known_topic(broker.state, request.topic)
         table = {}
@@ -87,7 +85,7 @@ class QueueStatisticsHandler:
     async def consume_stats(
         self, request: GetConsumeStats, context: RequestContext
     ) -> Answer[None]:
-        """How far the group has come in each queue of its topics."""
+        """Return a consumer group's progress in each queue of its topics."""
         broker = self.broker
         group = request.consumer_group
         table = {}
@@ -100,7 +98,7 @@ class QueueStatisticsHandler:
 
     @handles(GetAllOffsets)
     def all_offsets(self, request: GetAllOffsets, context: RequestContext) -> Answer[None]:
-        """The offsets of all groups."""
+        """Return the committed offsets of all consumer groups."""
         offsets = self.broker.state.offsets
         table = {
             f"{topic}@{group}": offsets.of_topic(group, topic)
@@ -111,7 +109,7 @@ class QueueStatisticsHandler:
 
     @handles(GetDelayOffsets)
     def delay_offsets(self, request: GetDelayOffsets, context: RequestContext) -> Answer[None]:
-        """How far the messages of each delay level were delivered."""
+        """Return the offset up to which each delay level has been delivered."""
         table = {
             level: self.broker.state.moves.cursor(names.SCHEDULE_TOPIC, level - 1)
             for level in range(1, len(LEVELS_MS) + 1)
@@ -121,13 +119,13 @@ class QueueStatisticsHandler:
 
     @handles(QueryGroupTopics)
     def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Answer[None]:
-        """The topics a group has offsets of."""
+        """Return the topics in which a consumer group has committed offsets."""
         topics = self.broker.state.offsets.topics_of(request.group)
         return Answer(body=encode_body(TopicList(topic_list=tuple(sorted(topics)))))
 
     @handles(QuerySubscription)
     def subscription(self, request: QuerySubscription, context: RequestContext) -> Answer[None]:
-        """What the group's connected consumers subscribe to in a topic."""
+        """Return the subscription that a group's connected consumers have for a topic."""
         body = GroupSubscription(
             group=request.group,
             topic=request.topic,
@@ -137,7 +135,7 @@ class QueueStatisticsHandler:
 
     @handles(QueryTimeSpans)
     async def time_spans(self, request: QueryTimeSpans, context: RequestContext) -> Answer[None]:
-        """How old the messages of each queue are, and the last one the group has consumed."""
+        """Return the store times of each queue's oldest, newest and last consumed messages."""
         topic = known_topic(self.broker.state, request.topic)
         spans = [
             await self._time_span(topic.name, queue_id, request.group)
@@ -147,68 +145,75 @@ class QueueStatisticsHandler:
 
     @handles(QueryCorrectionOffsets)
     def corrections(self, request: QueryCorrectionOffsets, context: RequestContext) -> Answer[None]:
-        """The least offset of all groups, for each queue of which the compared group has one;
-        the largest number where its own is less than all others'."""
+        """Return the lowest offset that any consumer group has committed in each queue.
+
+        If the compared group's offset is lower than all of those, the result for that queue is
+        `INT64_MAX`.
+        """
         topic, offsets = request.topic, self.broker.state.offsets
         compared = dict(offsets.of_topic(request.compare_group, topic))
         ignored = set(request.filter_groups.split(","))
-        least: dict[int, int] = {}
+        lowest: dict[int, int] = {}
         for group in offsets.groups_of(topic):
             if group in ignored:
                 continue
             for queue_id, offset in offsets.of_topic(group, topic).items():
                 if offset >= self.broker.queues.min_offset(topic, queue_id):
-                    least[queue_id] = min(offset, least.get(queue_id, INT64_MAX))
+                    lowest[queue_id] = min(offset, lowest.get(queue_id, INT64_MAX))
         for queue_id, offset in compared.items():
-            if least.get(queue_id, INT64_MAX) > offset:
-                least[queue_id] = INT64_MAX
-        return Answer(body=encode_body(CorrectionOffsets(correction_offsets=least)))
+            if lowest.get(queue_id, INT64_MAX) > offset:
+                lowest[queue_id] = INT64_MAX
+        return Answer(body=encode_body(CorrectionOffsets(correction_offsets=lowest)))
 
     @handles(GetAllConsumeStats)
     async def all_consume_stats(
         self, request: GetAllConsumeStats, context: RequestContext
     ) -> Answer[None]:
-        """How far every group is in each topic it has offsets of."""
+        """Return every consumer group's progress in each topic in which it has offsets."""
         broker = self.broker
         stats = []
-        behind = in_flight = 0
+        lag = in_flight = 0
         for group in broker.state.groups.names():
-            of_group = []
+            group_stats = []
             for name in broker.state.offsets.topics_of(group):
                 topic = broker.state.topics.get(name)
                 if topic is None or (request.is_order and not topic.order):
                     continue
                 if has_left(broker.client_table.consumer_group(group), name):
                     continue
-                found = await self._consume_stats(group, topic)
-                of_group.append(found)
-                for row in found.offset_table.values():
-                    behind += row.broker_offset - row.consumer_offset
+                topic_stats = await self._consume_stats(group, topic)
+                group_stats.append(topic_stats)
+                for row in topic_stats.offset_table.values():
+                    lag += row.broker_offset - row.consumer_offset
                     in_flight += row.pull_offset - row.consumer_offset
-            stats.append({group: tuple(of_group)})
+            stats.append({group: tuple(group_stats)})
         body = AllConsumeStats(
             broker_addr="{}:{}".format(*unpack_host(broker.store_host)),
             consume_stats_list=tuple(stats),
-            total_diff=behind,
+            total_diff=lag,
             total_inflight_diff=in_flight,
         )
         return Answer(body=encode_body(body))
 
     @handles(QueryConsumeQueue)
     def entries(self, request: QueryConsumeQueue, context: RequestContext) -> Answer[None]:
-        """Entries of a queue's index. Raises: TopicNotFound, QueueNotFound, Refused."""
+        """Return entries of a consume queue.
+
+        **Raises** TopicNotFound or QueueNotFound if the queue does not exist, and Refused if it has
+        no entry at the requested index.
+        """
         broker = self.broker
         topic = known_queue(broker.state, request.topic, request.queue_id)
         limit = max(0, min(request.count, ENTRIES_MAX))
         units = broker.queues.range(topic.name, request.queue_id, request.index, limit)
         if not units:
             raise Refused(f"Index {request.index} of {request.queue_id}@{topic.name} is not exist!")
-        subscription = said = None
+        subscription = filter_data = None
         if request.consumer_group:
             subscription = self._subscription(request.consumer_group, topic.name)
             if subscription is None:
-                said = f"{request.consumer_group}@{topic.name} is not online!"
-        # The index does not say which topic a message belongs to.
+                filter_data = f"{request.consumer_group}@{topic.name} is not online!"
+        # The consume queue does not record a message's original topic.
         access = MessageAccess.of(broker, context, topic.name, GET)
         shows_tags = access is None or access.covers_every_topic()
         body = QueueEntries(
@@ -223,11 +228,11 @@ class QueueStatisticsHandler:
                 for position, size, tags_code in UNIT.iter_unpack(units)
             ),
             subscription_data=subscription,
-            filter_data=said,
+            filter_data=filter_data,
         )
         return Answer(body=encode_body(body))
 
-    # --- pieces ----------------------------------------------------------------------------------
+    # --- helpers ---------------------------------------------------------------------------------
 
     def _queue(self, topic: str, queue_id: int) -> MessageQueue:
         return MessageQueue(
@@ -283,35 +288,40 @@ class QueueStatisticsHandler:
     def _queues_of(
         self, group: str, topic: str | None, topic_list: str | None
     ) -> Iterator[tuple[str, int]]:
-        """Every readable queue of the topics asked for, or of all topics that the group has offsets
-        of or subscribes to, and queues beyond `readQueueNums` with messages that it has not
-        consumed.
+        """Yield the queues to include in a consumer group's statistics.
 
-        Deleted topics are left out: the tools stop at one without a route. So are topics that the
-        group has left, unless they are in the list.
+        These are the readable queues of the requested topics, and any queues beyond `readQueueNums`
+        that have unconsumed messages. If no topic is requested, all topics that the group
+        subscribes to or has offsets in are used.
+
+        Deleted topics are omitted, because the tools fail on a topic without a route. Topics that
+        the group has unsubscribed from are also omitted, unless they are in `topic_list`.
         """
         broker = self.broker
         connected = broker.client_table.consumer_group(group)
         if topic_list:
-            wanted = topic_list.split(";")
+            topics = topic_list.split(";")
         elif topic:
-            wanted = [] if has_left(connected, topic) else [topic]
+            topics = [] if has_left(connected, topic) else [topic]
         else:
             subscribed = connected.subscriptions if connected else {}
-            wanted = sorted({*broker.state.offsets.topics_of(group), *subscribed})
+            topics = sorted({*broker.state.offsets.topics_of(group), *subscribed})
             retry = names.retry_topic_name(group)
-            if retry in broker.state.topics and retry not in wanted:
-                wanted.append(retry)
-            wanted = [name for name in wanted if not has_left(connected, name)]
-        for name in wanted:
+            if retry in broker.state.topics and retry not in topics:
+                topics.append(retry)
+            topics = [name for name in topics if not has_left(connected, name)]
+        for name in topics:
             config = broker.state.topics.get(name)
             if config is not None:
                 for queue_id in self._queue_ids(name, config.read_queues, group):
                     yield name, queue_id
 
     def _queue_ids(self, topic: str, count: int, group: str | None = None) -> list[int]:
-        """The first `count` queues, and later ones that have messages, as after the topic was
-        reduced to fewer queues. With a group, only messages that it has not consumed count."""
+        """Return the first `count` queue ids, and any higher ones whose queues have messages.
+
+        Such queues remain after the number of queues in a topic is reduced. If `group` is given,
+        only messages that it has not consumed are considered.
+        """
         state, queues = self.broker.state, self.broker.queues
         queue_ids = list(range(count))
         for queue_id in state.queues.written(topic):

@@ -1,4 +1,4 @@
-"""Forwards an operator's request to a consumer, and returns its answer.
+"""Forwards an operator's request to a consumer and returns the consumer's response.
 
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, Broker2Client.java.
 """
@@ -44,13 +44,13 @@ from dledger_py.remoting.wire.message import (
     parse_offset_message_id,
 )
 
-ASKED_MAX: Final = 256  # consumers asked for one table
-TABLE_BYTES_MAX: Final = 8 * 1024 * 1024  # of what they answered; half of the largest frame
+ASKED_MAX: Final = 256  # Consumers queried for one status table.
+TABLE_BYTES_MAX: Final = 8 * 1024 * 1024  # For all their responses; half the frame size limit.
 
 
 @define(eq=False)
 class RelayHandler:
-    """Codes 223, 307 and 309; sends 221, 307 and 309 to the clients."""
+    """Handles codes 223, 307 and 309 by sending codes 221, 307 and 309 to consumers."""
 
     broker: BrokerContext
     calls: ClientCalls
@@ -60,16 +60,18 @@ class RelayHandler:
     async def running_info(
         self, request: GetConsumerRunningInfo, context: RequestContext
     ) -> Answer[None]:
-        """The state that the consumer reports."""
+        """Return the runtime state that a consumer reports."""
         with self.calls.holding(context.frame.size):
             client = self._consumer(request.consumer_group, request.client_id)
             if client is None:
-                return await self._elsewhere(request.consumer_group, request.client_id, context)
+                return await self._forward_to_peers(
+                    request.consumer_group, request.client_id, context
+                )
             return handed_on(await self.calls.call(client, request))
 
     @handles(ConsumeDirectly)
     async def consume(self, request: ConsumeDirectly, context: RequestContext) -> Answer[None]:
-        """Have the consumer consume the message once, at once; returns the result."""
+        """Make a consumer process a message once, immediately, and return the result."""
         client_id = request.client_id or ""
         try:
             _host, _port, position = parse_offset_message_id(request.msg_id)
@@ -78,7 +80,7 @@ class RelayHandler:
         with self.calls.holding(context.frame.size):
             client = self._consumer(request.consumer_group, client_id)
             if client is None:
-                return await self._elsewhere(request.consumer_group, client_id, context)
+                return await self._forward_to_peers(request.consumer_group, client_id, context)
             message = (await self.lookups.view(ViewMessage(offset=position), context)).body
             if self.broker.guard.enforces:
                 self._check_recipient(client, request.consumer_group, decode_record(message))
@@ -88,18 +90,22 @@ class RelayHandler:
 
     @handles(GetConsumerStatus)
     async def status(self, request: GetConsumerStatus, context: RequestContext) -> Answer[None]:
-        """The offsets that the group's consumers report; those that do not answer are left out."""
+        """Return the offsets that a group's consumers report, omitting unresponsive consumers."""
         group = self.broker.client_table.consumer_group(request.group)
         if group is None:
             raise NotOnline(request.group)
-        wanted = request.client_addr
-        clients = [c for c in group.clients.values() if not wanted or c.client_id == wanted]
+        client_id = request.client_addr
+        clients = [
+            client
+            for client in group.clients.values()
+            if not client_id or client.client_id == client_id
+        ]
         if len(clients) > ASKED_MAX:
             raise InvalidParameter(
-                f"group '{request.group}' has {len(clients)} consumers here, at most {ASKED_MAX}"
-                " are asked at once: name one by its client id"
+                f"group '{request.group}' has {len(clients)} consumers on this broker, but at "
+                f"most {ASKED_MAX} can be queried in one request; specify a client id"
             )
-        question = GetStatusFromClient(topic=request.topic, group=request.group)
+        status_request = GetStatusFromClient(topic=request.topic, group=request.group)
         table: dict[str, dict[MessageQueue, int]] = {}
         left_bytes = TABLE_BYTES_MAX
 
@@ -107,14 +113,14 @@ class RelayHandler:
             nonlocal left_bytes
             try:
                 with self.calls.holding(context.frame.size):
-                    frame = await self.calls.call(client, question)
+                    frame = await self.calls.call(client, status_request)
                 if frame.code != ResponseCode.SUCCESS or len(frame.body) > left_bytes:
                     return
                 left_bytes -= len(frame.body)
-                said = decode_body(ConsumerStatus, frame.body)
+                reported = decode_body(ConsumerStatus, frame.body)
             except (ClientSilent, ClientGone, TooManyCalls, MalformedBody):
                 return
-            table[client.client_id] = dict(said.message_queue_table)
+            table[client.client_id] = dict(reported.message_queue_table)
 
         async with trio.open_nursery() as nursery:
             for client in clients:
@@ -122,13 +128,12 @@ class RelayHandler:
         return Answer(body=encode_body(ConsumerStatus(consumer_table=table)))
 
     def _check_recipient(self, client: ConnectedClient, group: str, record: Record) -> None:
-        """**Raises** AccessDenied unless the consumer may consume the message."""
+        """**Raises** AccessDenied unless the consumer is allowed to consume the message."""
         broker = self.broker
         stored_in = on_consumed_topic(destination_of(record), group)
         for need in (stored_in, *needs_of_record(broker, record, SUB)):
-            if (
-                client.behind_proxy
-            ):  # its connection is the proxy's, which checked its subscriptions
+            if client.behind_proxy:
+                # The connection belongs to the proxy, which has checked the subscriptions.
                 known = broker.client_table.consumer_group(group)
                 topics = (names.retry_topic_name(group), *(known.subscriptions if known else ()))
                 allowed = any(need == on_topic(topic, SUB) for topic in topics)
@@ -142,7 +147,9 @@ class RelayHandler:
         known = self.broker.client_table.consumer_group(group)
         return known.clients.get(client_id) if known is not None else None
 
-    async def _elsewhere(self, group: str, client_id: str, context: RequestContext) -> Answer[Any]:
+    async def _forward_to_peers(
+        self, group: str, client_id: str, context: RequestContext
+    ) -> Answer[Any]:
         answer = await self.calls.elsewhere(context)
         if answer is None:
             raise ClientUnknown(f"The Consumer <{group}> <{client_id}> not online")

@@ -1,8 +1,7 @@
-"""Shows how far the members have copied the log, and where in it each term begins, for Apache's
-`haStatus` and `getBrokerEpoch`.
+"""Reports replication progress and term boundaries for Apache's `haStatus` and `getBrokerEpoch`.
 
-RocketMQ's master is the leader; an epoch is a term of Raft. Positions are bytes of the commit log,
-as in `brokerStatus`.
+RocketMQ's master corresponds to the leader, and its epoch to a Raft term. Positions are byte
+positions in the commit log, as in `brokerStatus`.
 """
 
 from typing import Final
@@ -26,22 +25,22 @@ from dledger_py.remoting.router import Answer, RequestContext, handles
 SPEED_WINDOW_S: Final = 10
 
 EPOCHS_MAX: Final = 200
-"""The newest terms: each is looked up on the disk."""
+"""The number of recent terms that are reported. Each one needs a disk read."""
 
 
 @define(eq=False)
 class ReplicationStatusHandler:
-    """Codes 907 and 1007. Each member answers for itself."""
+    """Handles replication status requests (codes 907 and 1007) from this member's own state."""
 
     broker: BrokerContext
 
     @handles(GetReplicationStatus)
     async def status(self, request: GetReplicationStatus, context: RequestContext) -> Answer[None]:
-        """The leader describes its followers, a follower itself."""
+        """Return the status of all followers on the leader, or this member's status otherwise."""
         broker = self.broker
         view, statistics = broker.ledger.view, broker.ledger.statistics()
         if view.role != "leader" or statistics is None:
-            return Answer(body=encode_body(self._following(view.leader)))
+            return Answer(body=encode_body(self._own_status(view.leader)))
         end = broker.ledger.log.end_position
         followers = [
             await self._follower(number, statistics, end)
@@ -60,7 +59,7 @@ class ReplicationStatusHandler:
 
     @handles(GetEpochs)
     async def epochs(self, request: GetEpochs, context: RequestContext) -> Answer[None]:
-        """The terms of the entries in the log, and where they begin and end."""
+        """Return the terms in the log, with their start and end positions."""
         broker = self.broker
         terms = broker.ledger.log.terms[-EPOCHS_MAX:]
         end = broker.ledger.log.end_position
@@ -88,25 +87,25 @@ class ReplicationStatusHandler:
     ) -> FollowerStatus:
         broker = self.broker
         config, peer = broker.ledger.config, statistics.raft.peers[number]
-        heard = peer.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
-        streams = heard and peer.state == "streaming"
-        has = 0 if not peer.match else end
-        if 0 < peer.match < statistics.raft.last_index:  # the log may change meanwhile
-            has = min(
+        responsive = peer.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
+        streaming = responsive and peer.state == "streaming"
+        acknowledged = 0 if not peer.match else end
+        if 0 < peer.match < statistics.raft.last_index:  # The log may change concurrently.
+            acknowledged = min(
                 end,
                 await broker.run_in_thread(broker.log_reader.position_of, peer.match + 1),
             )
         return FollowerStatus(
             addr=broker.client_address_of(peer.peer) or peer.peer,
-            slave_ack_offset=has,
-            diff=end - has,
-            in_sync=streams,
-            transferred_byte_in_second=self._speed() if streams else 0,
-            transfer_from_where=has,
+            slave_ack_offset=acknowledged,
+            diff=end - acknowledged,
+            in_sync=streaming,
+            transferred_byte_in_second=self._speed() if streaming else 0,
+            transfer_from_where=acknowledged,
         )
 
-    def _following(self, leader: str | None) -> ReplicationStatus:
-        # A member that has not heard its leader for an election timeout has none.
+    def _own_status(self, leader: str | None) -> ReplicationStatus:
+        # `leader` is None once the member has not heard from it for an election timeout.
         broker = self.broker
         heard_ms = broker.now_ms() if leader is not None else 0
         return ReplicationStatus(
@@ -124,5 +123,5 @@ class ReplicationStatusHandler:
         )
 
     def _speed(self) -> int:
-        """How fast the log grows, which is what an up-to-date follower receives."""
+        """Return the log's growth in bytes/s, which is the rate an up-to-date follower receives."""
         return round(self.broker.rates.logged_bytes.per_second(SPEED_WINDOW_S))

@@ -1,12 +1,13 @@
-"""Resets the offsets of groups, and copies those of another group.
+"""Resets a consumer group's offsets, or copies them from another group.
 
-A reset is replicated with the offset that it sets: the next pull is told of it (`consume.pulling`),
-and commits do not count before a consumer has taken it up (`state.resets`). With
-`server_side_reset` off, the broker does as RocketMQ before 5.0: it sends the offsets to the
-connected consumers, which stop, move there and commit; the broker keeps nothing.
+A reset is replicated together with its target offset. The next pull response reports it to the
+consumer (`consume.pull_handler`), and offset commits are ignored until a consumer has applied it
+(`state.resets`). If `server_side_reset` is off, the broker behaves like RocketMQ before 5.0 and
+stores nothing. It sends the offsets to the connected consumers, which pause, seek to them and
+commit.
 
-Only the leader does this. It looks the offsets up in its own consume queues, some queues at a time,
-so that a topic with thousands of queues does not hold up other requests.
+Only the leader handles these requests. It looks up the offsets in its own consume queues, a few
+queues at a time, so that a topic with thousands of queues does not delay other requests.
 
 Source: docs/development/protocol/consuming.md and admin.md; AdminBrokerProcessor.java,
 Broker2Client.java.
@@ -36,41 +37,46 @@ from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
 from dledger_py.remoting.wire.codes import VERSION_3_0_7
 
-QUEUES_PER_SLICE: Final = 32  # looked up by time before other requests are served: some 5 ms
+QUEUES_PER_SLICE: Final = 32  # Queues searched before yielding to other requests; about 5 ms.
 
 COPIED_MAX: Final = 16_384
-"""Offsets of one entry: 7 MB with the longest names. A group may have many times as many."""
+"""The maximum number of copied offsets in one log entry, which is 7 MB with the longest names.
 
-assert QUEUES_MAX < 100_000, "one entry of the log holds a reset of every queue of a topic"
+A consumer group can have many times this number of offsets.
+"""
+
+assert QUEUES_MAX < 100_000, "a reset of all queues of a topic must fit in one log entry"
 
 Finish = Callable[["_Search"], None]
 
 
 @define(eq=False)
 class _Search:
-    """Offsets being looked up for one request."""
+    """The state of the offset lookup for one request."""
 
     request: ResetOffsets
     deferred: DeferredResponse[Any]
-    left: list[int]
-    """Queue ids."""
+    remaining: list[int]
+    """The ids of the queues that have not been searched yet."""
     finish: Finish
     found: dict[int, int] = field(factory=dict)
     known_ms: dict[int, int] = field(factory=dict)
-    """Store times read so far, by log position, of the queue under way."""
+    """The store times read so far in the current queue, keyed by log position."""
 
 
 @define(eq=False)
 class ResetHandler:
-    """Codes 222 and 314; says 220 to the clients."""
+    """Handles codes 222 and 314, and sends code 220 to consumers."""
 
     broker: BrokerContext
 
     @handles(ResetOffsets)
     def reset(self, request: ResetOffsets, context: RequestContext) -> DeferredResponse[Any]:
-        """Have the group continue from a point in time, or from an offset of one queue.
+        """Reset a consumer group to a point in time, or to an offset in one queue.
 
-        Raises: TopicNotFound, QueueNotFound, GroupNotFound, NotOnline, Refused.
+        **Raises** TopicNotFound, QueueNotFound or GroupNotFound if the request names something that
+        does not exist, NotOnline if a client-side reset finds no consumer, and Refused if the reset
+        is invalid.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -85,12 +91,12 @@ class ResetHandler:
             queue_ids: Iterable[int] = (request.queue_id,)
         else:
             queue_ids = range(topic.read_queues)
-        search = _Search(request, context.deferred(), [*queue_ids], self._keep)
-        if not search.left:
+        search = _Search(request, context.deferred(), [*queue_ids], self._propose_reset)
+        if not search.remaining:
             raise Refused("No queues to reset.")
         if request.queue_id >= 0 and request.offset is not None and request.offset != -1:
-            search.found[request.queue_id] = self._within(request, request.offset)
-            search.left.clear()
+            search.found[request.queue_id] = self._checked_offset(request, request.offset)
+            search.remaining.clear()
         self._continue(search)
         return search.deferred
 
@@ -98,8 +104,10 @@ class ResetHandler:
     def clone(
         self, request: CloneOffsets, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Copy one group's offsets to another. It does not change a pending reset of the
-        destination. Raises: GroupNotFound."""
+        """Copy one consumer group's offsets to another, without affecting its pending resets.
+
+        **Raises** GroupNotFound if the destination group does not exist.
+        """
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -107,70 +115,74 @@ class ResetHandler:
             raise GroupNotFound(request.dest_group)
         deferred = context.deferred()
 
-        def seen(refusal: Exception | None) -> None:
+        def on_committed(refusal: Exception | None) -> None:
             if refusal is not None:
-                deferred.refuse(
-                    NoLeader()
-                )  # nothing was copied yet, whatever became of the commits
+                # Nothing has been copied yet, whatever the outcome of the commits.
+                deferred.refuse(NoLeader())
                 return
             copies = tuple(self._copies(request))
             entries = [
                 commands.CommitOffsets(
-                    stamped_ms=broker.now_ms(), commits=copies[at : at + COPIED_MAX]
+                    stamped_ms=broker.now_ms(), commits=copies[start : start + COPIED_MAX]
                 )
-                for at in range(0, len(copies) or 1, COPIED_MAX)
+                for start in range(0, len(copies) or 1, COPIED_MAX)
             ]
             broker.proposer.propose_and_complete(entries, deferred)
 
-        broker.offset_commits.propose(seen)  # offsets taken in before this request are copied too
+        # Offsets that were committed before this request must be copied too.
+        broker.offset_commits.propose(on_committed)
         return deferred
 
-    # --- the server's side -----------------------------------------------------------------------
+    # --- server-side resets ----------------------------------------------------------------------
 
-    def _within(self, request: ResetOffsets, offset: int) -> int:
-        """The offset asked for. Raises: Refused, if the queue never had it."""
+    def _checked_offset(self, request: ResetOffsets, offset: int) -> int:
+        """Return `offset`. **Raises** Refused if it is outside the range of the queue."""
         topic, queue_id = request.topic, request.queue_id
         first = self.broker.queues.min_offset(topic, queue_id)
         end = self.broker.queues.next_offset(topic, queue_id)
-        if not first <= offset <= end + 1:  # RocketMQ's bounds
+        if not first <= offset <= end + 1:  # These are RocketMQ's bounds.
             raise Refused(f"Target offset {offset} not in consume queue range [{first}-{end}]")
         return offset
 
     def _continue(self, search: _Search) -> None:
-        """Look up further queues; finish, or continue after other requests were served."""
+        """Search the next few queues, then either finish or yield to other requests."""
         for _ in range(QUEUES_PER_SLICE):
-            if not search.left:
+            if not search.remaining:
                 search.finish(search)
                 return
             try:
-                search.found[search.left[-1]] = self._target(search, search.left[-1])
+                search.found[search.remaining[-1]] = self._target(search, search.remaining[-1])
             except Cold as cold:
                 self._fetch(search, cold.position)
                 return
             except Refused as error:
                 search.deferred.refuse(error)
                 return
-            search.left.pop()
+            search.remaining.pop()
             search.known_ms.clear()
         self.broker.cold_reads.submit(
-            _nothing, lambda _result: self._continue(search), search.deferred.refuse
+            _no_op, lambda _result: self._continue(search), search.deferred.refuse
         )
 
     def _fetch(self, search: _Search, position: int) -> None:
-        """Read when the record at this position was stored, and continue."""
+        """Read the store time of the record at `position`, and then continue the search."""
 
-        def learnt(stored_ms: int) -> None:
+        def on_read(stored_ms: int) -> None:
             search.known_ms[position] = stored_ms
             self._continue(search)
 
         self.broker.cold_reads.submit(
             lambda: self.broker.stored_times.reader.stored_ms(position),
-            learnt,
+            on_read,
             search.deferred.refuse,
         )
 
     def _target(self, search: _Search, queue_id: int) -> int:
-        """Where the time of the request lies in a queue. Raises: Cold, Refused."""
+        """Return the offset in a queue that corresponds to the request's timestamp.
+
+        **Raises** Cold if a store time must first be read from disk, and Refused if the lookup
+        fails.
+        """
         topic, timestamp = search.request.topic, search.request.timestamp
         if timestamp < 0:
             return self.broker.queues.next_offset(topic, queue_id)
@@ -178,7 +190,7 @@ class ResetHandler:
             topic, queue_id, timestamp, Boundary.LOWER, search.known_ms
         )
 
-    def _keep(self, search: _Search) -> None:
+    def _propose_reset(self, search: _Search) -> None:
         request, deferred = search.request, search.deferred
         command = commands.ResetOffsets(
             stamped_ms=self.broker.now_ms(),
@@ -207,7 +219,7 @@ class ResetHandler:
             for queue_id, offset in sorted(search.found.items())
         }
 
-    # --- the clients' side -----------------------------------------------------------------------
+    # --- client-side resets ----------------------------------------------------------------------
 
     def _reset_clients(
         self, request: ResetOffsets, topic: TopicConfig, context: RequestContext
@@ -220,20 +232,20 @@ class ResetHandler:
                 raise Refused(f"the client does not support this feature. version={client.version}")
         for queue_id in range(topic.write_queues):
             if self.broker.state.offsets.get(request.group, request.topic, queue_id) is None:
-                raise Refused(f"the group {request.group} has consumed nothing of queue {queue_id}")
-        left = [*range(topic.write_queues)]
-        search = _Search(request, context.deferred(), left, self._tell_clients)
+                raise Refused(f"group {request.group} has no committed offset for queue {queue_id}")
+        remaining = [*range(topic.write_queues)]
+        search = _Search(request, context.deferred(), remaining, self._notify_clients)
         self._continue(search)
         return search.deferred
 
-    def _tell_clients(self, search: _Search) -> None:
+    def _notify_clients(self, search: _Search) -> None:
         request = search.request
         for queue_id, target in search.found.items():
-            now = self.broker.state.offsets.get(request.group, request.topic, queue_id)
-            if not request.is_force and now is not None:
-                search.found[queue_id] = min(target, now)
+            current = self.broker.state.offsets.get(request.group, request.topic, queue_id)
+            if not request.is_force and current is not None:
+                search.found[queue_id] = min(target, current)
         group = self.broker.client_table.consumer_group(request.group)
-        if group is None:  # they left while the offsets were looked up
+        if group is None:  # The consumers disconnected during the lookup.
             search.deferred.refuse(NotOnline(request.group))
             return
         table = self._table(search)
@@ -265,5 +277,5 @@ class ResetHandler:
                 yield destination, topic, queue_id, offset
 
 
-def _nothing() -> None:
-    """A read of nothing: the next queues follow after other requests."""
+def _no_op() -> None:
+    """Do nothing. Submitting this as a read lets other requests run before the search continues."""

@@ -1,7 +1,8 @@
-"""A member's running state as text, with the keys of RocketMQ's tools.
+"""Reports a member's runtime state as strings, under the keys that RocketMQ's tools expect.
 
-Source: docs/development/protocol/admin.md, which says which tool reads which key. "Transferred" is
-there in both spellings: the tools of 4.x look for the one with a single r.
+"Transferred" appears in two spellings, because the 4.x tools look for the one with a single r.
+
+Source: docs/development/protocol/admin.md, which lists the keys that each tool reads.
 """
 
 import shutil
@@ -17,18 +18,18 @@ from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
 VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
-# The tools show thread pools; one event loop serves all requests, so none waits in a pool.
+# The tools display thread pools. This broker has none: one event loop serves all requests.
 POOLS: Final = ("send", "pull", "litePull", "query", "ack")
 
 NO_POOL: Final = 2**31 - 1
-"""RocketMQ's number of free buffers where there is no pool of them."""
+"""The number of free buffers that RocketMQ reports when it has no buffer pool."""
 
 _UNITS: Final = "KMGTPE"
 
 
 @define(eq=False)
 class RuntimeTable:
-    """Reads the figures of one member."""
+    """Collects the runtime statistics of one member."""
 
     broker: BrokerContext
     redelivery: Redelivery
@@ -41,7 +42,7 @@ class RuntimeTable:
         self._oldest = OldestMessage(broker.ledger, broker.reader)
 
     def text(self) -> dict[str, str]:
-        """All figures, by key."""
+        """Return all statistics, by key."""
         broker = self.broker
         statistics = broker.ledger.statistics()
         waiting = statistics.proposals_waiting if statistics is not None else 0
@@ -92,18 +93,17 @@ class RuntimeTable:
         )
 
     def _levels(self) -> dict[str, str]:
-        """How far each level of delay that was ever used is delivered, and how far it goes."""
-        machine, topic = self.broker.state, SCHEDULE_TOPIC
+        """Return the delivered offset and the end offset of each delay level that has been used."""
+        state, topic = self.broker.state, SCHEDULE_TOPIC
         return {
             f"scheduleMessageOffset_{queue_id + 1}": (
-                f"{machine.moves.cursor(topic, queue_id)},"
-                f"{machine.queues.next_offset(topic, queue_id)}"
+                f"{state.moves.cursor(topic, queue_id)},{state.queues.next_offset(topic, queue_id)}"
             )
-            for queue_id in machine.queues.written(topic)
+            for queue_id in state.queues.written(topic)
         }
 
     def _raft(self) -> dict[str, str]:
-        """The role of this member in its group, for `raftStatus`; keys of this project."""
+        """Return this member's Raft state, for `raftStatus`. RocketMQ does not have these keys."""
         broker = self.broker
         view = broker.ledger.view
         table = {
@@ -138,7 +138,7 @@ class RuntimeTable:
         return table
 
     def _disk(self) -> dict[str, str]:
-        """Whether the disk has room for messages; keys of this project."""
+        """Return the state of the disk. RocketMQ does not have these keys."""
         disk = self.broker.disk.statistics()
         return {
             "diskFreeBytes": str(disk.free_bytes),
@@ -148,12 +148,12 @@ class RuntimeTable:
         }
 
     def _clock(self) -> dict[str, str]:
-        """How the wall clock compares with the group time; keys of this project."""
+        """Return the wall clock's skew from the group time. RocketMQ does not have these keys."""
         clock = self.broker.clock
         return {"clockSkewMs": str(clock.skew_ms()), "clockIsWrong": str(clock.is_wrong()).lower()}
 
     def _transactions(self) -> dict[str, str]:
-        """Half messages that wait, and what this member did with others; keys of this project."""
+        """Return the transaction counts. RocketMQ does not have these keys."""
         rates = self.broker.rates
         return {
             "transactionsPending": str(len(self.broker.state.transactions)),
@@ -164,8 +164,10 @@ class RuntimeTable:
         }
 
     def _pops(self) -> dict[str, str]:
-        """Popped messages that wait for an acknowledgement, held requests, and messages that this
-        member redelivered; keys of this project."""
+        """Return the numbers of unacknowledged pops, suspended requests and redeliveries.
+
+        RocketMQ does not have these keys.
+        """
         pops, redelivered = self.broker.state.pops, self.redelivery.statistics()
         return {
             "popInFlight": str(sum(queue.in_flight for _key, queue in pops.queues())),
@@ -199,24 +201,24 @@ class RuntimeTable:
             "putMessageAverageSize": f"{totals.bytes / max(1, totals.messages):.1f}",
             "forwardedTimes": str(broker.leadership.statistics().forwarded),
         }
-        # Totals of this process count from its start, as RocketMQ's.
-        for kind, meter, mornings in (
+        # As in RocketMQ, these totals count from the start of the process.
+        for kind, meter, baselines in (
             ("Put", rates.put, rates.put_mornings),
             ("Get", rates.got, rates.got_mornings),
         ):
-            table[f"msg{kind}TotalYesterdayMorning"] = str(mornings.yesterday)
-            table[f"msg{kind}TotalTodayMorning"] = str(mornings.today)
+            table[f"msg{kind}TotalYesterdayMorning"] = str(baselines.yesterday)
+            table[f"msg{kind}TotalTodayMorning"] = str(baselines.today)
             table[f"msg{kind}TotalTodayNow"] = str(meter.total)
         return table
 
 
 def used_text(usage: shutil._ntuple_diskusage) -> str:
-    """How much of a disk is used, of what a broker may use."""
+    """Format the used fraction of the disk space that is available to the broker."""
     return f"{usage.used / max(1, usage.used + usage.free):.4f}"
 
 
 def _bytes_text(count: int) -> str:
-    """As RocketMQ writes sizes, and its exporter reads them: `97.9 GiB`, `512 B`."""
+    """Format a size as RocketMQ does, and as its exporter expects: `97.9 GiB` or `512 B`."""
     if count < 1024:
         return f"{count} B"
     power = min((count.bit_length() - 1) // 10, len(_UNITS))

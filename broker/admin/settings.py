@@ -1,8 +1,8 @@
-"""Shows the settings of a member, and changes them while the group runs.
+"""Handles requests that show a member's settings or change them at runtime.
 
-Each member keeps its own settings and writes changes to its disk. The member that is asked has all
-others make the same change, so that it survives a change of leader; the answer is success only if
-all did. Repeating a change does no harm.
+Each member has its own settings and saves changes to its own disk. The member that receives a
+change forwards it to all other members, so that it survives a change of leader. The request
+succeeds only if every member applied the change. Changes are idempotent.
 
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java.
 """
@@ -26,13 +26,13 @@ from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import Answer, Refused, RequestContext, handles
 
-MEMBER_TIMEOUT_S: Final = 3.0  # for one of the others; tools wait five seconds for the answer
-CHANGES_MAX: Final = 100  # in one request
+MEMBER_TIMEOUT_S: Final = 3.0  # Per member. Tools wait five seconds for the response.
+CHANGES_MAX: Final = 100  # Settings per request.
 
 
 @define(eq=False)
 class SettingsHandler:
-    """Codes 25 and 26."""
+    """Handles settings requests (codes 25 and 26)."""
 
     broker: BrokerContext
     _changing: trio.Lock = field(factory=trio.Lock, init=False)
@@ -41,7 +41,7 @@ class SettingsHandler:
     def show(
         self, request: GetBrokerConfig, context: RequestContext
     ) -> Answer[GetBrokerConfigReply]:
-        """The settings, one `key=value` a line."""
+        """Return the settings as `key=value` lines."""
         shown = shown_settings(self.broker.config, leads=self.broker.leadership.leads)
         text = "".join(f"{key}={value}\n" for key, value in shown.items())
         version = encode_body(DataVersion()).decode()
@@ -50,39 +50,44 @@ class SettingsHandler:
 
     @handles(UpdateBrokerConfig)
     async def change(self, request: UpdateBrokerConfig, context: RequestContext) -> Answer[None]:
-        """Change settings of every member of the group.
+        """Change settings on every member of the broker group.
 
-        Raises: NotPermitted, InvalidParameter: no member changed anything. Refused: some did.
+        **Raises** NotPermitted or InvalidParameter if the change is rejected, in which case no
+        member has changed. **Raises** Refused if it could not be saved on every member.
         """
         changes = decode_settings(context.frame.body)
         if not changes:
-            raise InvalidParameter("no setting is named: key=value is expected, one a line")
+            raise InvalidParameter(
+                "the request contains no settings; expected one key=value per line"
+            )
         if len(changes) > CHANGES_MAX:
-            raise InvalidParameter(f"{len(changes)} settings at once, {CHANGES_MAX} are possible")
+            raise InvalidParameter(
+                f"the request has {len(changes)} settings, but the limit is {CHANGES_MAX}"
+            )
         async with self._changing:
             try:
                 await self.broker.settings.change(changes)
             except OSError as error:
-                raise Refused(f"the change cannot be written down: {error}") from error
+                raise Refused(f"the change could not be saved: {error}") from error
         if FORWARDED_BY not in context.frame.fields:
-            await self._tell_others(context)
+            await self._forward_to_members(context)
         return Answer()
 
-    async def _tell_others(self, context: RequestContext) -> None:
+    async def _forward_to_members(self, context: RequestContext) -> None:
         failed: list[str] = []
 
-        async def tell(member: str) -> None:
+        async def forward(member: str) -> None:
             reply: Any = await self.broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)
             if reply is None:
-                failed.append(f"{member} did not answer")
+                failed.append(f"{member} did not respond")
             elif reply.code != 0:
-                failed.append(f"{member} says {reply.remark or reply.code}")
+                failed.append(f"{member} returned the error {reply.remark or reply.code}")
 
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():
-                nursery.start_soon(tell, member)
+                nursery.start_soon(forward, member)
         if failed:
             raise Refused(
-                "the settings were changed, but not on all members of the group:"
-                f" {'; '.join(sorted(failed))}. Ask again when they are back"
+                "the settings were changed, but not on all members of the group: "
+                f"{'; '.join(sorted(failed))}. Repeat the request when all members are available"
             )

@@ -1,4 +1,4 @@
-"""Creates, changes, shows and deletes topics for operators.
+"""Handles requests that create, update, show and delete topics.
 
 Source: docs/development/protocol/topics-and-groups.md and admin.md; AdminBrokerProcessor.java.
 """
@@ -32,18 +32,18 @@ from dledger_py.remoting.commands.topics import (
 )
 from dledger_py.remoting.router import Answer, DeferredResponse, Refused, RequestContext, handles
 
-LIST_MAX: Final = 1_000  # of topics in one request: each is an entry of the log
+LIST_MAX: Final = 1_000  # Topics per request. Each topic needs one log entry.
 
 NOT_DONE: Final[Mapping[Change, str]] = {
-    ("queue.type", "BatchCQ"): "a queue of whole batches",
+    ("queue.type", "BatchCQ"): "queues that store whole batches",
     ("cleanup.policy", "COMPACTION"): "keeping only the newest message of each key",
 }
-"""Attributes that RocketMQ implements and this broker would only store."""
+"""The topic attributes that RocketMQ implements but this broker does not, with descriptions."""
 
 
 @define(eq=False)
 class TopicHandler:
-    """Codes 17, 18, 21, 215, 305 and 351."""
+    """Handles topic requests (codes 17, 18, 21, 215, 305 and 351)."""
 
     broker: BrokerContext
 
@@ -51,7 +51,7 @@ class TopicHandler:
     def create(
         self, request: CreateTopic, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Create a topic, or give it these settings; the name servers are told at once."""
+        """Create a topic, or update it if it exists. The name servers are notified immediately."""
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
@@ -73,17 +73,21 @@ class TopicHandler:
     def create_all(
         self, request: CreateTopics, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Create several topics, or give them these settings. If one is refused, the others may
-        have been created all the same."""
+        """Create or update several topics.
+
+        The request is not atomic: if one topic is rejected, the others may still have been created.
+        """
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         body = decode_body(TopicConfigs, context.frame.body)
-        wanted = body.check_only or body.topic_config_list
-        if len(wanted) > LIST_MAX:
-            raise InvalidParameter(f"{len(wanted)} topics at once, {LIST_MAX} are possible")
+        configs = body.check_only or body.topic_config_list
+        if len(configs) > LIST_MAX:
+            raise InvalidParameter(
+                f"the request has {len(configs)} topics, but the limit is {LIST_MAX}"
+            )
         puts = []
-        for config in wanted:
+        for config in configs:
             with naming("topic", config.topic_name):
                 puts.append(self._put(config))
         if body.check_only:
@@ -109,9 +113,10 @@ class TopicHandler:
     def delete(
         self, request: DeleteTopic, context: RequestContext
     ) -> Answer[None] | DeferredResponse[Any]:
-        """Remove a topic, its queues and what groups consumed of them; nothing if there is none.
+        """Delete a topic, if it exists, together with its queues and its consumer offsets.
 
-        Every member is asked by the tools, and each hands it on, so it is done several times.
+        The tools send this request to every member, and each member forwards it, so the leader
+        receives it several times.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -125,13 +130,13 @@ class TopicHandler:
 
     @handles(GetTopic)
     def get(self, request: GetTopic, context: RequestContext) -> Answer[None]:
-        """One topic's settings."""
+        """Return the settings of one topic."""
         topic = known_topic(self.broker.state, request.topic)
         return Answer(body=encode_body(topic_on_wire(topic)))
 
     @handles(GetAllTopics)
     def get_all(self, request: GetAllTopics, context: RequestContext) -> Answer[TopicTableReply]:
-        """The settings of all topics."""
+        """Return the settings of all topics."""
         return Answer(
             body=encode_body(
                 topic_table_on_wire(self.broker.state.topics, self.broker.ledger.view.term)
@@ -140,9 +145,9 @@ class TopicHandler:
 
     @handles(GetSystemTopics)
     def system_topics(self, request: GetSystemTopics, context: RequestContext) -> Answer[None]:
-        """The broker's own topics."""
-        own = [name for name in self.broker.state.topics.names() if self._is_system_topic(name)]
-        return Answer(body=encode_body(TopicList(topic_list=tuple(own))))
+        """Return the names of the system topics."""
+        topics = [name for name in self.broker.state.topics.names() if self._is_system_topic(name)]
+        return Answer(body=encode_body(TopicList(topic_list=tuple(topics))))
 
     def _is_system_topic(self, name: str) -> bool:
         return names.is_system_topic(
@@ -154,26 +159,28 @@ class TopicHandler:
             raise InvalidParameter(f"The topic[{name}] is conflict with system topic.")
 
     def _changes(self, attributes: str) -> tuple[Change, ...]:
-        """What to change of a topic's attributes. Raises: the refusal."""
+        """Parse changes to a topic's attributes. **Raises** Refused if one is not accepted."""
         try:
             changes = parse_changes(attributes)
         except InvalidAttributes as error:
-            raise Refused(str(error)) from error  # RocketMQ's code 1
+            raise Refused(str(error)) from error  # RocketMQ also uses SYSTEM_ERROR.
         for change in changes:
             if change == ("message.type", "MIXED") and not self.broker.config.mixed_topics:
-                raise InvalidParameter("message.type MIXED: mixed topics are not enabled")
+                raise InvalidParameter(
+                    "message.type MIXED: mixed topics are not enabled; set mixed_topics = true"
+                )
             if change in NOT_DONE:
                 raise NotSupported(f"{change[0]} {change[1]}: {NOT_DONE[change]}")
             if change[0] == "reserve.time" and change[1] not in (None, "-1"):
                 raise NotSupported(
-                    f"reserve.time {change[1]}: messages go by the broker's settings"
-                    " retention_hours and retention_bytes; a time of a topic's own"
+                    f"reserve.time {change[1]}: a retention time per topic; use the broker "
+                    "settings retention_hours and retention_bytes"
                 )
         return changes
 
 
 def _as_text(attributes: Mapping[str, str]) -> str:
-    """The spelling of CreateTopic: `+key=value`, and `-key` without a value."""
+    """Format attributes as CreateTopic does: `+key=value` to set one, and `-key` to remove one."""
     return ",".join(
         key if key.startswith("-") else f"{key}={value}" for key, value in attributes.items()
     )

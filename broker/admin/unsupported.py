@@ -1,10 +1,9 @@
-"""Refuses requests that RocketMQ's brokers serve and this one does not, and says what to do
-instead.
+"""Rejects the requests that RocketMQ's brokers support but this broker does not.
 
-The code is the same as for a number that is unknown everywhere; the remark tells an operator that
-the broker lacks the feature, and that the request is correct.
+The response code is the same as for an unknown request code. The remark tells the operator that the
+request is valid but the feature is missing, and what to do instead.
 
-`docs/request-codes.md` lists these and the codes that are served.
+See also: `docs/request-codes.md` lists the supported and unsupported codes.
 """
 
 from collections.abc import Mapping
@@ -19,48 +18,52 @@ from dledger_py.remoting.wire.schema import Request
 
 @frozen
 class UnsupportedRequest:
-    """What a request asks for, and what stands in its place."""
+    """Describes an unsupported feature and its alternative."""
 
     what: str
     instead: str
 
 
-_ELECTS: Final = "a group elects its leader by Raft, which raftStatus and haStatus show"
-_DELAYS: Final = "delayed messages are part of the replicated state, which every member has"
-_ROCKSDB: Final = "nothing is kept in RocksDB"
-_COLD: Final = "reads of old messages have threads of their own and do not hold up others"
+_ELECTS: Final = "a broker group elects its leader with Raft; see raftStatus and haStatus"
+_DELAYS: Final = "delayed messages are part of the replicated state on every member"
+_ROCKSDB: Final = "this broker does not use RocksDB"
+_COLD: Final = "old messages are read in separate threads, so they do not delay other requests"
 _LITE: Final = UnsupportedRequest(
-    "lite topics", "use ordinary topics, with message groups for order and tags for selection"
+    "lite topics", "use ordinary topics, with message groups for ordering and tags for filtering"
 )
 
 UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
-    60: UnsupportedRequest("the checkpoint of the timer (GET_TIMER_CHECK_POINT)", _DELAYS),
-    61: UnsupportedRequest("metrics of the timer (GET_TIMER_METRICS)", _DELAYS),
+    60: UnsupportedRequest("the timer checkpoint (GET_TIMER_CHECK_POINT)", _DELAYS),
+    61: UnsupportedRequest("timer metrics (GET_TIMER_METRICS)", _DELAYS),
     353: UnsupportedRequest(
-        "forbidding a group one topic (UPDATE_AND_GET_GROUP_FORBIDDEN)",
-        "updateSubGroup -s false stops a group, updateTopicPerm -p 2 closes a topic to all readers",
+        "blocking a consumer group from one topic (UPDATE_AND_GET_GROUP_FORBIDDEN)",
+        "use updateSubGroup -s false to stop a group, or updateTopicPerm -p 2 to close a topic "
+        "to all consumers",
     ),
     354: UnsupportedRequest(
         "comparing queues in RocksDB (CHECK_ROCKSDB_CQ_WRITE_PROGRESS)", _ROCKSDB
     ),
     355: UnsupportedRequest(
         "exporting settings from RocksDB (EXPORT_ROCKSDB_CONFIG_TO_JSON)",
-        f"{_ROCKSDB}; exportMetadata, or `dledger export`, writes topics and groups",
+        f"{_ROCKSDB}; use exportMetadata or `dledger export` to export topics and groups",
     ),
     513: UnsupportedRequest(
         "static topics (UPDATE_AND_CREATE_STATIC_TOPIC)",
-        "make the topic on every broker group with updateTopic -c; a queue keeps its number and"
-        " offsets when its leader fails",
+        "create the topic on every broker group with updateTopic -c; a queue keeps its id and "
+        "offsets when its leader fails",
     ),
     905: UnsupportedRequest(
-        "news of the smallest broker id (NOTIFY_MIN_BROKER_ID_CHANGE)", _ELECTS
+        "notifications about the lowest broker id (NOTIFY_MIN_BROKER_ID_CHANGE)", _ELECTS
     ),
     906: UnsupportedRequest("exchanging replication addresses (EXCHANGE_BROKER_HA_INFO)", _ELECTS),
     908: UnsupportedRequest(
-        "setting the flushed position by hand (RESET_MASTER_FLUSH_OFFSET)",
-        "members agree on positions by Raft, so there is nothing to reset; haStatus shows them",
+        "setting the flushed position manually (RESET_MASTER_FLUSH_OFFSET)",
+        "members agree on positions with Raft, so there is nothing to reset; haStatus shows the "
+        "positions",
     ),
-    1008: UnsupportedRequest("roles given by a controller (NOTIFY_BROKER_ROLE_CHANGED)", _ELECTS),
+    1008: UnsupportedRequest(
+        "roles assigned by a controller (NOTIFY_BROKER_ROLE_CHANGED)", _ELECTS
+    ),
     2001: UnsupportedRequest(
         "limiting reads of old messages (UPDATE_COLD_DATA_FLOW_CTR_CONFIG)", _COLD
     ),
@@ -69,32 +72,35 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
     ),
     2003: UnsupportedRequest("limiting reads of old messages (GET_COLD_DATA_FLOW_CTR_INFO)", _COLD),
     2004: UnsupportedRequest(
-        "choosing how the log is read ahead (SET_COMMITLOG_READ_MODE)",
-        "the log is read in whole pieces, for which the system's own read-ahead fits",
+        "setting the read-ahead mode of the log (SET_COMMITLOG_READ_MODE)",
+        "the log is read in contiguous chunks, so the operating system's read-ahead is sufficient",
     ),
     200056: UnsupportedRequest(
         "moving popped messages between stores (POP_ROLLBACK)",
-        "there is one store for them, the replicated state",
+        "popped messages are only ever tracked in the replicated state",
     ),
     **dict.fromkeys((*range(200070, 200073), *range(200074, 200080)), _LITE),
 }
 
 
 def with_refusals(routes: Routes) -> Routes:
-    """The routes, and one that refuses for each code above. Raises: TypeError if one is served."""
+    """Return `routes` with an additional route that rejects each unsupported code.
+
+    **Raises** TypeError if one of these codes already has a handler.
+    """
     served = UNSUPPORTED.keys() & routes.by_code.keys()
     if served:
-        raise TypeError(f"codes {sorted(served)} are served, and listed as unsupported")
+        raise TypeError(f"codes {sorted(served)} have handlers, but are listed as unsupported")
     refusals = {
-        # The fields are not read: whatever they are, the answer is the same.
-        code: Route(Request, lambda fields: None, _refuse(missing), False)
-        for code, missing in UNSUPPORTED.items()
+        # The fields are not decoded, because the response does not depend on them.
+        code: Route(Request, lambda fields: None, _refuse(unsupported), False)
+        for code, unsupported in UNSUPPORTED.items()
     }
     return evolve(routes, by_code={**routes.by_code, **refusals})
 
 
-def _refuse(missing: UnsupportedRequest) -> Any:
+def _refuse(unsupported: UnsupportedRequest) -> Any:
     def refuse(_request: None, _caller: RequestContext) -> Never:
-        raise NotSupported(missing.what, missing.instead)
+        raise NotSupported(unsupported.what, unsupported.instead)
 
     return refuse

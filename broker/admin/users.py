@@ -1,6 +1,8 @@
-"""Creates, changes and lists users and their policies. No answer holds a secret in clear.
+"""Handles requests that manage users and their policies. No response contains a plaintext secret.
 
-Source: AdminBrokerProcessor.java. See also: what checks requests (`dledger_py.access.guard`).
+Source: AdminBrokerProcessor.java.
+
+See also: `dledger_py.access.guard` enforces the policies.
 """
 
 import hashlib
@@ -49,12 +51,12 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 log = structlog.get_logger()
 
-BODY_BYTES_MAX: Final = 1 << 20  # some 10,000 entries
+BODY_BYTES_MAX: Final = 1 << 20  # About 10,000 entries.
 
 
 @define(eq=False)
 class UserHandler:
-    """Codes 3001 to 3010, and 59004."""
+    """Handles user and ACL requests (codes 3001 to 3010, and 59004)."""
 
     broker: BrokerContext
     _digested: list[User] | None = field(default=None, init=False)
@@ -84,7 +86,7 @@ class UserHandler:
     @handles(DeleteUser)
     def delete(self, request: DeleteUser, context: RequestContext) -> DeferredResponse[None]:
         with self._checked(context) as caller:
-            command = commands.DeleteUser(**self._about(request.username, caller))
+            command = commands.DeleteUser(**self._change_fields(request.username, caller))
         return self._propose(command, caller, context)
 
     @handles(GetUser)
@@ -101,10 +103,10 @@ class UserHandler:
 
     @handles(GetUserTable)
     def table(self, request: GetUserTable, context: RequestContext) -> Answer[UserTableReply]:
-        """The users with their encrypted secrets; none, if this broker has no cluster key."""
+        """Return the users and their encrypted secrets, or no users if there is no cluster key."""
         broker = self.broker
         if broker.guard.keys and broker.guard.caller(context).name != SERVER_USER:
-            raise NotPermitted("only servers get the table of users")
+            raise NotPermitted("only servers may read the table of users")
         if not broker.has_caught_up():
             raise Refused(
                 "this member is still loading the users", code=ResponseCode.SERVICE_NOT_AVAILABLE
@@ -131,8 +133,8 @@ class UserHandler:
     def update_acl(self, request: UpdateAcl, context: RequestContext) -> DeferredResponse[None]:
         with self._checked(context) as caller:
             acl = decode_body(AclInfo, context.frame.body)
-            about = self._about(_user_in(acl.subject or request.subject), caller)
-            command = commands.PutPolicies(**about, entries=parse_acl(acl))
+            fields = self._change_fields(_user_in(acl.subject or request.subject), caller)
+            command = commands.PutPolicies(**fields, entries=parse_acl(acl))
         return self._propose(command, caller, context)
 
     @handles(DeleteAcl)
@@ -141,8 +143,8 @@ class UserHandler:
             key = None
             if request.resource:
                 key = parse_policy_type(request.policy_type), parse_resource(request.resource)
-            about = self._about(_user_in(request.subject), caller)
-        return self._propose(commands.DeletePolicies(**about, key=key), caller, context)
+            fields = self._change_fields(_user_in(request.subject), caller)
+        return self._propose(commands.DeletePolicies(**fields, key=key), caller, context)
 
     @handles(GetAcl)
     def get_acl(self, request: GetAcl, context: RequestContext) -> Answer[None]:
@@ -158,33 +160,38 @@ class UserHandler:
         with self._checked(context):
             acls = (
                 acl_of(
-                    user.name, [e for e in user.entries if request.resource_filter in e.resource]
+                    user.name,
+                    [entry for entry in user.entries if request.resource_filter in entry.resource],
                 )
                 for user in self.broker.state.users
             )
-            return _array(a for a in acls if a.policies and request.subject_filter in a.subject)
+            return _array(
+                acl for acl in acls if acl.policies and request.subject_filter in acl.subject
+            )
 
     @contextmanager
     def _checked(self, context: RequestContext) -> Iterator[User]:
-        """The caller, who is allowed this request; a ValueError of the block refuses it."""
+        """Yield the authorised caller, and convert ValueError in the block to InvalidParameter."""
         caller = self.broker.guard.caller(context)
         if (size := len(context.frame.body)) > BODY_BYTES_MAX:
-            raise InvalidParameter(f"a body of {size} bytes, at most {BODY_BYTES_MAX} are possible")
+            raise InvalidParameter(
+                f"the request body has {size} bytes, but the limit is {BODY_BYTES_MAX}"
+            )
         try:
             yield caller
         except ValueError as error:
             raise InvalidParameter(str(error)) from error
 
-    def _about(self, name: str, caller: User) -> dict[str, Any]:
-        """The fields of every `UserChange`."""
+    def _change_fields(self, name: str, caller: User) -> dict[str, Any]:
+        """Return the fields that every `UserChange` command has."""
         now_ms = self.broker.now_ms()
         return {"stamped_ms": now_ms, "name": _valid_name(name), "by_super": caller.is_super}
 
     def _update_of(self, name: str, caller: User, context: RequestContext) -> commands.UpdateUser:
         try:
             info = decode_body(UserInfo, context.frame.body)
-        except MalformedBody:  # its message may quote the password
-            raise ValueError("the body is no JSON object that describes a user") from None
+        except MalformedBody:  # The error message might quote the password.
+            raise ValueError("the body is not a JSON object that describes a user") from None
         secret = is_super = enabled = None
         if info.password:
             check_secret(info.password)
@@ -195,18 +202,26 @@ class UserHandler:
         if info.user_status:
             enabled = parse_word("status", info.user_status, ("enable", "disable")) == "enable"
         if is_super and not caller.is_super:
-            raise NotPermitted("only a super user may make a super user")
+            raise NotPermitted("only a super user may grant super user status")
         return commands.UpdateUser(
-            **self._about(name, caller), encrypted_secret=secret, is_super=is_super, enabled=enabled
+            **self._change_fields(name, caller),
+            encrypted_secret=secret,
+            is_super=is_super,
+            enabled=enabled,
         )
 
     def _as_stored(self, name: str, encrypted: str) -> str:
-        """The user's stored secret, if it is the same: each encryption gives other bytes, and
-        applying has no key to compare them."""
+        """Return the stored ciphertext if the user's secret is unchanged, or else `encrypted`.
+
+        Encrypting the same secret twice gives different bytes, and the state machine has no key
+        with which to compare them.
+        """
         known, keys = self.broker.state.users.get(name), self.broker.guard.keys
         if known is None or keys is None:
             return encrypted
-        old, new = (keys.decrypt(name, each) or b"" for each in (known.encrypted_secret, encrypted))
+        old, new = (
+            keys.decrypt(name, secret) or b"" for secret in (known.encrypted_secret, encrypted)
+        )
         return known.encrypted_secret if hmac.compare_digest(old, new) else encrypted
 
     def _propose(
@@ -220,8 +235,8 @@ class UserHandler:
             return broker.leadership.relay(context)
         if not broker.state.feature_level.has(USERS):
             raise Refused(
-                "the group takes users once all its members have run together with release 0.2 or"
-                " newer",
+                "the broker group cannot store users until all its members have been running "
+                "release 0.2 or newer at the same time",
                 code=ResponseCode.SERVICE_NOT_AVAILABLE,
             )
         deferred = context.deferred()
@@ -244,7 +259,7 @@ def _valid_name(name: str) -> str:
 def _user_in(subject: str) -> str:
     kind, _, name = subject.partition(":")
     if kind.lower() != "user":
-        raise ValueError(f"subject {subject[:64]!r}: User:<name> is expected")
+        raise ValueError(f"subject {subject[:64]!r}: expected User:<name>")
     return name
 
 

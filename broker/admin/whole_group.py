@@ -1,12 +1,13 @@
-"""Responds to operators for the whole group, whichever member a load balancer has picked.
+"""Responds to admin requests for the whole broker group, whichever member a load balancer picks.
 
-Tools assume that the address with id 0 is the leader: they read a setting immediately after they
-have changed it, and expect that this broker has counted all messages. Behind a stable address a
-follower therefore passes reads to the leader, and every member adds the counts of the others.
+Tools assume that the address with id 0 is the leader. They read a setting immediately after
+changing it, and expect that broker to have counted all messages. Behind a stable address, a
+follower therefore forwards reads to the leader, and every member adds the other members' counts to
+its own.
 
 Invariants:
-- A member that does not respond in time is left out. Without a leader, a member responds from what
-  it has applied, as it does without a stable address.
+- A member that does not respond in time is omitted. If there is no leader, a member responds from
+  the entries that it has applied, as it does without a stable address.
 - A request that another member has forwarded is served from this member's own state.
 - Requests about a single member (runtime table, settings, replication) are not affected.
 """
@@ -27,10 +28,17 @@ from dledger_py.remoting.router import Answer, Refused, RequestContext, Route, R
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 
 MEMBER_TIMEOUT_S: Final = 0.5
-"""A member that runs responds within milliseconds, and tools make many requests in a row."""
+"""The timeout for another member's response.
+
+It is short because a healthy member responds within milliseconds, and tools send many requests in a
+row.
+"""
 
 SEARCH_TIMEOUT_S: Final = 3.0
-"""A search by key may read the log. Tools wait five seconds, which leaves time to search here."""
+"""The timeout for a search by key on the leader, which may have to read the log.
+
+Tools wait five seconds, so there is still time to search locally afterwards.
+"""
 
 READ_AT_LEADER: Final = (
     RequestCode.GET_TOPIC_CONFIG,
@@ -58,7 +66,7 @@ Strategy = Callable[[BrokerContext, RequestContext, OwnAnswer], Awaitable[Answer
 
 
 def for_whole_group(broker: BrokerContext, routes: Routes) -> Routes:
-    """The routes, changed as described above if the group has a stable address."""
+    """Return the routes, adapted to cover the whole broker group if it has a stable address."""
     if not broker.config.stable_address:
         return routes
     strategies: dict[int, Strategy] = {
@@ -100,7 +108,7 @@ async def _read_at_leader(
 async def _read_here_or_at_leader(
     broker: BrokerContext, context: RequestContext, own_answer: OwnAnswer
 ) -> Answer[Any]:
-    """A stored message never changes, so only one that is missing here needs the leader."""
+    """Read locally, and try the leader only if the message is missing. Messages never change."""
     answer = await own_answer()
     if answer.code != ResponseCode.SYSTEM_ERROR:
         return answer
@@ -123,7 +131,7 @@ async def _combined(
     context: RequestContext,
     own_answer: OwnAnswer,
 ) -> Answer[Any]:
-    """*combine* gets the bodies of all members that have one, beginning with the leader's."""
+    """Query all members, and pass their successful responses to `combine`, the leader's first."""
     own = await own_answer()
     answers = {broker.config.node: own}
 
@@ -144,9 +152,9 @@ async def _combined(
 
 
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:
-    """The leader's offsets, with the pulls that any member has served."""
+    """Combine the leader's offsets with the pull offsets and rates of all members."""
     reports = [decode_body(ConsumeStats, body, dialect_bytes_max=len(body)) for body in bodies]
-    # A member that the consumers have left may remember a pull from before a reset.
+    # A member that no longer serves the consumers may remember a pull from before a reset.
     serving = [report for report in reports if report.consume_tps] or reports
     table = {}
     for queue, progress in reports[0].offset_table.items():

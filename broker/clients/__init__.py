@@ -1,1 +1,1 @@
-"""Connected clients: heartbeats, subscriptions, calls to them."""
+"""Tracks connected clients and their subscriptions, and sends requests to them."""

@@ -1,17 +1,18 @@
-"""Sends requests to clients on behalf of others: a reply, or an operator's request to a consumer.
+"""Sends requests to clients on behalf of others, such as a reply or an operator's request.
 
 The member that a client is connected to sends the request. Consumers send heartbeats to every
-member, requesters only to the one that their route names as the leader, and that route may be old.
-So a member that does not know a client asks all others at once, and the first that knows it
-answers. A request that came from another member is never passed on again.
+member, but a producer that waits for a reply sends them only to the leader in its route, which may
+be stale. A member that does not know a client therefore queries all other members concurrently, and
+uses the first response from one that knows it. A request from another member is never forwarded
+again.
 
 Invariants:
-- A client that does not answer delays only its caller, by `ANSWER_S`: requests under way are
-  bounded in number and bytes, and per client (see `Connection.request`).
-- Nothing is stored, and the broker repeats nothing. If two members know the client and the answer
-  of one is lost, a caller that tries again may reach the client twice.
+- A client that does not respond delays only its caller, by at most `ANSWER_S`. Requests in flight
+  are limited in number, in bytes and per client (see `Connection.request`).
+- Nothing is stored, and the broker never retries. If two members know the client and one response
+  is lost, a caller that retries may reach the client twice.
 
-Source: Broker2Client.java, for the timeout; asking other members is an addition.
+Source: Broker2Client.java, for the timeout. RocketMQ does not query other members.
 """
 
 from collections.abc import Iterator
@@ -29,37 +30,43 @@ from dledger_py.remoting.router import Answer, RequestContext
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.remoting.wire.schema import Request
 
-ANSWER_S: Final = 10.0  # what a client is given to answer; Java's for all of these
-OTHERS_S: Final = ANSWER_S + 1.0  # another member gives the client as long, and then says so
-IN_HAND_MAX: Final = 8_192  # calls under way; each is a task
-IN_HAND_BYTES_MAX: Final = 128 * 1024 * 1024  # of what is handed on; eight of the largest frames
+ANSWER_S: Final = 10.0  # The timeout for a client's response, as in Java.
+OTHERS_S: Final = ANSWER_S + 1.0  # Allows for the other member's own timeout.
+IN_FLIGHT_MAX: Final = 8_192  # Calls in flight. Each one is a task.
+IN_FLIGHT_BYTES_MAX: Final = 128 * 1024 * 1024  # Eight frames of the maximum size.
 
 
 @define(eq=False)
 class ClientCalls:
-    """One for the whole member, so that its limits hold for all callers."""
+    """Sends requests to clients. A member has one instance, so its limits cover all callers."""
 
     broker: BrokerContext
-    _in_hand: int = 0
-    _in_hand_bytes: int = 0
+    _in_flight: int = 0
+    _in_flight_bytes: int = 0
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:
-        """Count a request and its bytes while it is under way. Raises: TooManyCalls."""
-        if self._in_hand >= IN_HAND_MAX or self._in_hand_bytes + size_bytes > IN_HAND_BYTES_MAX:
+        """Count a request and its bytes as in flight. **Raises** TooManyCalls at the limits."""
+        if (
+            self._in_flight >= IN_FLIGHT_MAX
+            or self._in_flight_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
+        ):
             raise TooManyCalls
-        self._in_hand += 1
-        self._in_hand_bytes += size_bytes
+        self._in_flight += 1
+        self._in_flight_bytes += size_bytes
         try:
             yield
         finally:
-            self._in_hand -= 1
-            self._in_hand_bytes -= size_bytes
+            self._in_flight -= 1
+            self._in_flight_bytes -= size_bytes
 
     async def call(
         self, client: ConnectedClient, request: Request[Any], body: bytes = b""
     ) -> Frame:
-        """The answer of the client, whatever its code. Raises: ClientSilent, ClientGone."""
+        """Send a request to a client and return its response, whatever the response code.
+
+        **Raises** ClientSilent on a timeout, and ClientGone if the client cannot be reached.
+        """
         answered = trio.Event()
         answer: Frame | None = None
 
@@ -68,18 +75,22 @@ class ClientCalls:
             answer = frame
             answered.set()
 
-        number = client.connection.request(request, body, on_reply=on_reply)
+        request_id = client.connection.request(request, body, on_reply=on_reply)
         try:
             with trio.move_on_after(ANSWER_S):
                 await answered.wait()
         finally:
-            client.connection.forget(number)
+            client.connection.forget(request_id)
         if answer is not None:
             return answer
         raise ClientGone(client.client_id) if answered.is_set() else ClientSilent(client.client_id)
 
     async def elsewhere(self, context: RequestContext) -> Answer[Any] | None:
-        """The answer of a member that knows the client; None if no other does."""
+        """Forward a request to the other members, and return the response of one that knows the
+        client.
+
+        Return None if no other member knows it.
+        """
         if FORWARDED_BY in context.frame.fields:
             return None
         found: Frame | None = None
@@ -98,7 +109,7 @@ class ClientCalls:
 
 
 def handed_on(frame: Frame) -> Answer[Any]:
-    """The answer of another member or client, to be sent as this one's."""
+    """Convert a response from another member or a client into this member's response."""
     return Answer(
         body=frame.body,
         code=frame.code,

@@ -1,17 +1,20 @@
-"""Keeps the connected producers and consumers, as their heartbeats describe them.
+"""Tracks the connected producers and consumers, as described by their heartbeats.
 
-Clients send a heartbeat to every member of the group each 30 seconds, so every member knows them
-all, and a new leader needs no handover. (With a stable address, the members pass the heartbeats on:
-see `sharing`.) A client is removed when it unregisters, when its
-connection ends (Go's clients never unregister), or when it has been silent for two minutes.
+Clients send a heartbeat to every member of the broker group every 30 seconds. Every member
+therefore knows all clients, and nothing has to be transferred to a new leader. (With a stable
+address, the members share the heartbeats; see `sharing`.) A client is removed when it unregisters,
+when its connection closes (Go clients never unregister), or when it has been silent for two
+minutes.
 
-The last heartbeat of any of its consumers describes a consumer group: consumers with different
-subscriptions overwrite each other's, which loses messages. `subscriptions` finds such differences.
+A consumer group is described by the latest heartbeat from any of its consumers. Consumers with
+different subscriptions therefore overwrite each other's subscriptions, which loses messages. The
+`subscriptions` module detects such differences.
 
-Two clients with the same id, such as containers with equal addresses and process numbers, each take
-themselves for the only one and consume everything twice. Their heartbeats tell them from a client
-that has reconnected: an abandoned connection carries no further heartbeat, so if both connections
-have carried one since the later was opened, both clients are alive.
+Two clients can have the same id, for example in containers with the same address and process id.
+Each then believes that it is the only one, and every message is consumed twice. Heartbeats
+distinguish this case from a client that has reconnected, because an abandoned connection carries no
+further heartbeats. If both connections have carried a heartbeat since the later one was opened,
+both clients are alive.
 
 Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
 """
@@ -35,30 +38,34 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 from dledger_py.remoting.router import Connection
 
-SILENCE_MS: Final = 120_000  # Java's; clients send four heartbeats in it
+SILENCE_MS: Final = 120_000  # As in Java. Clients send four heartbeats in this time.
 RETURN_MS: Final = 40_000
-"""A client that has lost its connection sends its next heartbeat within 30 s."""
+"""How long to wait for a client that lost its connection. Its next heartbeat is due within 30 s."""
 CLIENTS_MAX: Final = 100_000
-"""Per member: limits the memory that heartbeats with invented ids can take."""
+"""The maximum number of clients per member. It limits the memory that made-up client ids can use.
+"""
 KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Memory for what consumers subscribe to: 100,000 topics of as many groups."""
+"""The memory limit for subscriptions. It is enough for 100,000 groups with one topic each."""
 DISCONNECTED_BYTES_MAX: Final = KEPT_BYTES_MAX // 4
-"""The same for groups whose consumers have all lost their connections."""
+"""The memory limit for the subscriptions of groups whose consumers have all disconnected."""
 
 OVERLAP_MS: Final = 1_000
-"""Two connections with one client id are two clients if each carried a heartbeat so long after the
-other was opened: what was sent before a connection was abandoned may be read a little later."""
+"""How long two connections with the same client id must overlap to count as two clients.
+
+Each must carry a heartbeat at least this long after the other was opened. The margin is needed
+because a heartbeat sent just before a connection was abandoned may be read slightly later.
+"""
 
 WATCHED: Final = "client table watches"
-"""Attribute of a connection that carries heartbeats: the table is told when it ends."""
+"""The attribute that marks a connection whose closing is reported to the client table."""
 
-_TAG_BYTES: Final = 100  # of memory for a tag: a string, a number, and their places
-_SUBSCRIPTION_BYTES: Final = 600  # for all else of a subscription, but for its characters
+_TAG_BYTES: Final = 100  # Memory per tag: a string, its hash, and references to them.
+_SUBSCRIPTION_BYTES: Final = 600  # Memory per subscription, excluding its tags and characters.
 
 
 @define(eq=False)
 class ConnectedClient:
-    """One client, as its last heartbeat described it; `beat_ms` is on a monotonic clock."""
+    """A client, as described by its latest heartbeat. `beat_ms` is a monotonic time."""
 
     client_id: str
     connection: Connection
@@ -66,42 +73,42 @@ class ConnectedClient:
     version: int
     beat_ms: int
     behind_proxy: tuple[str, int] | None = None
-    """Its own host and port, if the connection is that of a proxy."""
+    """The client's own host and port, if the connection belongs to a proxy."""
     is_remote: bool = False
-    """Whether it is connected to another member, which has reported it."""
+    """Whether the client is connected to another member, which has reported it."""
     since_ms: int = field(init=False)
-    """When this connection carried its first heartbeat."""
+    """The time of the first heartbeat on this connection."""
     reported: bool = field(default=False, init=False)
-    """Whether a log line has named another client with this id."""
+    """Whether a conflict with another client that has this id has been logged."""
 
     def __attrs_post_init__(self) -> None:
         self.since_ms = self.beat_ms
 
     @property
     def address(self) -> str:
-        """host:port, for operators."""
+        """The client's host:port, as shown to operators."""
         host, port = self.behind_proxy or self.connection.remote[:2]
         return f"{host}:{port}"
 
 
 @frozen(kw_only=True)
 class IdTaken:
-    """Two clients of a group have the same id."""
+    """A conflict between two clients in a consumer group that have the same id."""
 
     group: str
     client: ConnectedClient
     """The client that sent the current heartbeat."""
     other: ConnectedClient
     is_new: bool
-    """Whether this was not reported before."""
+    """Whether the conflict has not been reported before."""
 
     @property
     def remark(self) -> str:
-        """The error for the client."""
+        """The error message for the client."""
         return (
-            f"client id {self.client.client_id!r} is taken: in group {self.group!r} another client"
-            f" has it, at {self.other.address}. Both get every message. Give each client an id of"
-            " its own (Java, Go: instanceName)"
+            f"client id {self.client.client_id!r} is taken: another client in group "
+            f"{self.group!r}, at {self.other.address}, has the same id, so both receive every "
+            "message. Give each client a unique id (instanceName in Java and Go)"
         )
 
 
@@ -110,68 +117,69 @@ class HeartbeatChanges:
     """The result of a heartbeat."""
 
     changed: tuple["ConsumerGroup", ...] = ()
-    """The groups whose members or subscriptions it changed."""
+    """The consumer groups whose consumers or subscriptions changed."""
     taken: tuple[IdTaken, ...] = ()
     disagreements: tuple[Disagreement, ...] = ()
-    """Those that have lasted for some time and were not reported before."""
+    """The subscription conflicts that have persisted and have not been reported before."""
     left_out: str = ""
-    """Why some of the heartbeat was not recorded, if so."""
+    """The reason why part of the heartbeat was not recorded, or an empty string."""
 
 
 @define(eq=False)
 class ConsumerGroup:
-    """The consumers of one group, and how the last heartbeat described it."""
+    """The consumers in one group, and the group's settings from the latest heartbeat."""
 
     name: str
     consume_type: ConsumeType = ConsumeType.CONSUME_PASSIVELY
     message_model: MessageModel = MessageModel.CLUSTERING
     consume_from_where: ConsumeFromWhere = ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
     clients: dict[str, ConnectedClient] = field(factory=dict)
-    """By client id; of several connections the one with the last heartbeat."""
+    """The consumers by client id. If an id has several connections, the latest heartbeat wins."""
     subscriptions: dict[str, SubscriptionData] = field(factory=dict)
-    told: Subscriptions = field(factory=Subscriptions)
-    """What each of the consumers subscribes to."""
+    by_consumer: Subscriptions = field(factory=Subscriptions)
+    """The subscriptions of each individual consumer."""
     pulled: dict[tuple[str, int], int] = field(factory=dict)
-    """(topic, queue id) → the offset after the last message handed out."""
+    """The offset after the last delivered message, keyed by (topic, queue id)."""
     _others: dict[str, list[ConnectedClient]] = field(factory=dict)
-    """By client id: further open connections that have carried heartbeats."""
+    """The other open connections that have carried heartbeats, keyed by client id."""
     _bytes: int = 0
 
     @property
     def disagreements(self) -> tuple[Disagreement, ...]:
-        """The topics to which members subscribe differently at this moment."""
-        return self.told.disagreements(self.name)
+        """The topics for which the consumers currently have different subscriptions."""
+        return self.by_consumer.disagreements(self.name)
 
     @property
     def size(self) -> int:
-        """Bytes of memory for subscriptions, roughly."""
-        return self._bytes + self.told.size
+        """The approximate memory used by the subscriptions, in bytes."""
+        return self._bytes + self.by_consumer.size
 
     def known(self, client: ConnectedClient) -> ConnectedClient | None:
-        """The client on this connection, if it has sent a heartbeat before."""
+        """Return the existing entry for this client id and connection, if there is one."""
         current = self.clients.get(client.client_id)
         if current is not None and current.connection is client.connection:
             return current
         others = self._others.get(client.client_id, ())
-        return next((each for each in others if each.connection is client.connection), None)
+        return next((other for other in others if other.connection is client.connection), None)
 
     def local_clients(self) -> Iterator[ConnectedClient]:
-        """The latest connection of each client id to this member."""
+        """Yield the latest local connection of each client id."""
         for client_id, current in self.clients.items():
             connections = (current, *reversed(self._others.get(client_id, ())))
             yield from islice((client for client in connections if not client.is_remote), 1)
 
     def beats_by(self, connection: Connection) -> str | None:
-        """The id of the consumer that sends heartbeats on this connection, if there is one."""
+        """Return the id of the consumer that sends heartbeats on a connection, if there is one."""
         for client in self.clients.values():
             if client.connection is connection:
                 return client.client_id
-        others = (each for clients in self._others.values() for each in clients)
-        return next((each.client_id for each in others if each.connection is connection), None)
+        others = (other for clients in self._others.values() for other in clients)
+        return next((other.client_id for other in others if other.connection is connection), None)
 
-    def take(self, client: ConnectedClient) -> int:
-        """Make this the current connection of its client id; returns by how many the connections
-        have grown."""
+    def make_current(self, client: ConnectedClient) -> int:
+        """Make `client` the current connection for its id, and return the connection count's
+        change.
+        """
         client_id = client.client_id
         current = self.clients.get(client_id)
         self.clients[client_id] = client
@@ -179,7 +187,7 @@ class ConsumerGroup:
             return 0
         others = self._others.pop(client_id, [])
         before = len(others) + (current is not None)
-        others = [each for each in others if each is not client]
+        others = [other for other in others if other is not client]
         if current is not None and not current.connection.closed:
             others.append(current)
         if others:
@@ -187,9 +195,9 @@ class ConsumerGroup:
         return len(others) + 1 - before
 
     def rival(self, client: ConnectedClient) -> ConnectedClient | None:
-        """Another live client with this id. To be asked after a heartbeat of this one.
+        """Return another live client with the same id. Call this after a heartbeat from `client`.
 
-        A connection to another member proves nothing: a client may connect to all of them.
+        Connections to other members are ignored, because one client may connect to all members.
         """
         for other in self._others.get(client.client_id, ()):
             if client.is_remote or other.is_remote:
@@ -199,27 +207,34 @@ class ConsumerGroup:
                 return other
         return None
 
-    def remove(self, leaves: Callable[[ConnectedClient], bool]) -> tuple[int, bool]:
-        """Remove connections: how many there were, and whether a client id has none left."""
-        gone = 0
+    def remove(self, should_remove: Callable[[ConnectedClient], bool]) -> tuple[int, bool]:
+        """Remove the matching connections.
+
+        Return how many were removed, and whether any client id lost its last connection.
+        """
+        removed_count = 0
         for client_id, others in list(self._others.items()):
-            stay = [each for each in others if not leaves(each)]
-            gone += len(others) - len(stay)
-            if stay:
-                self._others[client_id] = stay
+            remaining = [other for other in others if not should_remove(other)]
+            removed_count += len(others) - len(remaining)
+            if remaining:
+                self._others[client_id] = remaining
             else:
                 del self._others[client_id]
-        left = [client_id for client_id, client in self.clients.items() if leaves(client)]
-        went = False
-        for client_id in left:
-            went |= self._remove_current(client_id)
-        return gone + len(left), went
+        removed_ids = [
+            client_id for client_id, client in self.clients.items() if should_remove(client)
+        ]
+        client_left = False
+        for client_id in removed_ids:
+            client_left |= self._remove_current(client_id)
+        return removed_count + len(removed_ids), client_left
 
     def unregister(self, client_id: str, connection: Connection | None) -> bool:
-        """Remove the client, on whichever connection it unregisters; False if it is not there."""
+        """Remove a client, whichever connection it unregisters on. Return False if unknown."""
         others = self._others.get(client_id, ())
-        if any(each.connection is connection for each in others):
-            self.remove(lambda each: each.client_id == client_id and each.connection is connection)
+        if any(other.connection is connection for other in others):
+            self.remove(
+                lambda other: other.client_id == client_id and other.connection is connection
+            )
             return True
         if client_id not in self.clients:
             return False
@@ -227,11 +242,11 @@ class ConsumerGroup:
         return True
 
     def _remove_current(self, client_id: str) -> bool:
-        """Whether no other connection has the id."""
+        """Remove a client id's current connection, and return True if it has no other."""
         del self.clients[client_id]
         others = self._others.pop(client_id, None)
         if not others:
-            self.told.leave(client_id)
+            self.by_consumer.leave(client_id)
             return True
         self.clients[client_id] = others.pop()
         if others:
@@ -239,11 +254,11 @@ class ConsumerGroup:
         return False
 
     def describe(self, client_id: str, data: ConsumerData, now_ms: int) -> bool:
-        """Update the group from a heartbeat; whether its topics or filters have changed."""
+        """Update the group from a heartbeat, and return True if its topics or filters changed."""
         self.consume_type = data.consume_type
         self.message_model = data.message_model
         self.consume_from_where = data.consume_from_where
-        self.told.tell(client_id, data, now_ms)
+        self.by_consumer.record(client_id, data, now_ms)
         before = self.subscriptions
         self.subscriptions = {
             item.topic: self._newer(before.get(item.topic), item)
@@ -253,18 +268,21 @@ class ConsumerGroup:
         return _filters(self.subscriptions) != _filters(before)
 
     def _newer(self, old: SubscriptionData | None, new: SubscriptionData) -> SubscriptionData:
-        """Versions are times of the clients' clocks. So a higher one wins only while a member still
-        has its filter; otherwise one clock that was ahead would fix the filter for the group."""
+        """Choose between the stored subscription and the one in a new heartbeat.
+
+        Versions are timestamps from the clients' clocks, so a higher version wins only while some
+        consumer still uses its filter. Otherwise, one fast clock would freeze the group's filter.
+        """
         if old is None or old.sub_version < new.sub_version:
             return new
         expression = spelt(old.expression_type, old.sub_string)
         is_same = expression == spelt(new.expression_type, new.sub_string)
-        return old if is_same or self.told.has(old.topic, expression) else new
+        return old if is_same or self.by_consumer.has(old.topic, expression) else new
 
 
 @frozen
 class _Disconnected:
-    """The subscriptions of a group without consumers."""
+    """The retained subscriptions of a group whose consumers have all disconnected."""
 
     group: ConsumerGroup
     beat_ms: int
@@ -273,17 +291,18 @@ class _Disconnected:
 
 @define(eq=False)
 class ClientTable:
-    """All clients of this member."""
+    """All clients that this member knows."""
 
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
     _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
-    _producing: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
-    """The same by client id and group: replies are addressed to client ids."""
+    _producers_by_id: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
+    """The producers keyed by client id and then group, because replies are addressed by client id.
+    """
     _consumer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
     _producer_names: IndexedDict[tuple[int, str], None] = field(factory=IndexedDict)
-    """The groups that each connection id has joined, until it closes or the group has no client."""
+    """The groups that each connection has joined, until it closes or the group becomes empty."""
     _disconnected: dict[str, _Disconnected] = field(factory=dict)
-    """The groups that lost their last consumer with its connection, oldest first."""
+    """The groups whose last consumer disconnected, oldest first."""
     _disconnected_bytes: int = 0
     _clients: int = 0
     _bytes: int = 0
@@ -293,8 +312,10 @@ class ClientTable:
     def beat(
         self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
     ) -> HeartbeatChanges:
-        """Record a heartbeat. New clients beyond `CLIENTS_MAX` are left out, and so are
-        subscriptions beyond `KEPT_BYTES_MAX`."""
+        """Record a heartbeat.
+
+        New clients beyond `CLIENTS_MAX` and subscriptions beyond `KEPT_BYTES_MAX` are not recorded.
+        """
         changed: list[ConsumerGroup] = []
         taken: list[IdTaken] = []
         disagreements: list[Disagreement] = []
@@ -304,25 +325,28 @@ class ClientTable:
             member = group.known(client)
             before = group.size
             if self._bytes - before + size_of(data.subscription_data_set) > KEPT_BYTES_MAX:
-                left_out = f"subscriptions of all groups take {KEPT_BYTES_MAX} bytes: no room"
+                left_out = (
+                    "no room for more subscriptions: the limit for all groups is "
+                    f"{KEPT_BYTES_MAX} bytes"
+                )
                 continue
             if member is None and self._clients >= CLIENTS_MAX:
-                left_out = f"{CLIENTS_MAX} clients are connected: no room"
+                left_out = f"no room for more clients: the limit is {CLIENTS_MAX}"
                 continue
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
-            here = member or client
-            here.beat_ms = now_ms
-            self._clients += group.take(here)
+            consumer = member or client
+            consumer.beat_ms = now_ms
+            self._clients += group.make_current(consumer)
             if group.describe(client.client_id, data, now_ms) or member is None:
                 changed.append(group)
             self._bytes += group.size - before
-            if group.told.due(now_ms):
+            if group.by_consumer.due(now_ms):
                 disagreements += group.disagreements
             if data.message_model is not MessageModel.BROADCASTING:
-                taken += _taken(group, here)
-        left_out = self._take_producers(heartbeat, client, now_ms) or left_out
+                taken += _id_conflicts(group, consumer)
+        left_out = self._record_producers(heartbeat, client, now_ms) or left_out
         return HeartbeatChanges(
             changed=tuple(changed),
             taken=tuple(taken),
@@ -331,7 +355,7 @@ class ClientTable:
         )
 
     def refresh(self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int) -> bool:
-        """Record a heartbeat without subscriptions; False if a full one is needed first."""
+        """Record a heartbeat without subscriptions. Return False if a full heartbeat is needed."""
         complete = True
         for data in heartbeat.consumer_data_set:
             known = self._consumers.get(data.group_name)
@@ -340,13 +364,13 @@ class ClientTable:
                 complete = False
             else:
                 member.beat_ms = now_ms
-        self._take_producers(heartbeat, client, now_ms)
+        self._record_producers(heartbeat, client, now_ms)
         return complete
 
-    def _take_producers(
+    def _record_producers(
         self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int
     ) -> str:
-        """Why some were left out, if so."""
+        """Record a heartbeat's producers. Return the reason if some were skipped, or else ""."""
         for producer in heartbeat.producer_data_set:
             clients = self._producers.get(producer.group_name, {})
             known = clients.get(client.client_id)
@@ -355,12 +379,12 @@ class ClientTable:
                 continue
             if known is None:
                 if self._clients >= CLIENTS_MAX:
-                    return f"{CLIENTS_MAX} clients are connected: no room"
+                    return f"no room for more clients: the limit is {CLIENTS_MAX}"
                 self._clients += 1
             clients[client.client_id] = client
             self._producers[producer.group_name] = clients
             self._producer_names[client.connection.id, producer.group_name] = None
-            self._producing.setdefault(client.client_id, {})[producer.group_name] = client
+            self._producers_by_id.setdefault(client.client_id, {})[producer.group_name] = client
         return ""
 
     # --- leaving -------------------------------------------------------------------------------
@@ -372,9 +396,9 @@ class ClientTable:
         producer_group: str | None,
         connection: Connection | None = None,
     ) -> tuple[ConsumerGroup, ...]:
-        """Remove a client from these groups; returns the consumer groups that it was in."""
+        """Remove a client from the given groups, and return the consumer groups that it left."""
         if producer_group:
-            self._leave(producer_group, client_id)
+            self._remove_producer(producer_group, client_id)
         group = self._consumers.get(consumer_group or "")
         if group is None:
             return ()
@@ -382,11 +406,11 @@ class ClientTable:
         if not group.unregister(client_id, connection):
             return ()
         self._clients -= 1
-        self._left(group, before)
+        self._after_removal(group, before)
         return (group,)
 
     def connection_closed(self, connection: Connection) -> tuple[ConsumerGroup, ...]:
-        """Remove the clients of this connection; returns the consumer groups that they were in."""
+        """Remove a connection's clients, and return the consumer groups that they left."""
         consumers = [name for _, name in self._consumer_names.remove_with(0, connection.id)]
         producers = [name for _, name in self._producer_names.remove_with(0, connection.id)]
         for group in map(self._consumers.__getitem__, consumers):
@@ -411,8 +435,7 @@ class ClientTable:
             self._disconnected_bytes -= kept.size_bytes
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
-        """Remove clients that have been silent too long; returns the consumer groups that they were
-        in."""
+        """Remove clients that have been silent too long, and return the groups that they left."""
         for name, kept in list(self._disconnected.items()):
             if now_ms - kept.beat_ms > SILENCE_MS:
                 self._forget_disconnected(name)
@@ -424,38 +447,38 @@ class ClientTable:
 
     def _remove(
         self,
-        leaves: Callable[["ConnectedClient"], bool],
+        should_remove: Callable[["ConnectedClient"], bool],
         consumer_groups: list[str],
         producer_groups: list[str],
     ) -> tuple[ConsumerGroup, ...]:
-        left = []
+        changed = []
         for group in map(self._consumers.__getitem__, consumer_groups):
             before = group.size
-            gone, went = group.remove(leaves)
-            if gone:
-                self._clients -= gone
-                self._left(group, before)
-            if went:
-                left.append(group)
+            removed_count, client_left = group.remove(should_remove)
+            if removed_count:
+                self._clients -= removed_count
+                self._after_removal(group, before)
+            if client_left:
+                changed.append(group)
         for name in producer_groups:
             clients = self._producers[name]
-            for client in [client for client in clients.values() if leaves(client)]:
-                self._leave(name, client.client_id)
-        return tuple(left)
+            for client in [client for client in clients.values() if should_remove(client)]:
+                self._remove_producer(name, client.client_id)
+        return tuple(changed)
 
-    def _leave(self, producer_group: str, client_id: str) -> None:
+    def _remove_producer(self, producer_group: str, client_id: str) -> None:
         clients = self._producers.get(producer_group)
         if clients is not None and clients.pop(client_id, None) is not None:
             self._clients -= 1
             if not clients:
                 del self._producers[producer_group]
                 self._producer_names.remove_with(1, producer_group)
-            groups = self._producing[client_id]
+            groups = self._producers_by_id[client_id]
             del groups[producer_group]
             if not groups:
-                del self._producing[client_id]
+                del self._producers_by_id[client_id]
 
-    def _left(self, group: ConsumerGroup, bytes_before: int) -> None:
+    def _after_removal(self, group: ConsumerGroup, bytes_before: int) -> None:
         if group.clients:
             self._bytes += group.size - bytes_before
         else:
@@ -466,11 +489,11 @@ class ClientTable:
     # --- queries -------------------------------------------------------------------------------
 
     def consumer_group(self, name: str) -> ConsumerGroup | None:
-        """The group, if any of its consumers is connected."""
+        """Return a consumer group, or None if none of its consumers is connected."""
         return self._consumers.get(name)
 
     def subscriber(self, name: str) -> ConsumerGroup | None:
-        """The group with its subscriptions, even if its consumers have just lost their connections.
+        """Return a group with its subscriptions, even if its consumers have just disconnected.
 
         Most clients pull on a new connection long before they send their next heartbeat.
         """
@@ -480,46 +503,46 @@ class ClientTable:
         return group
 
     def producers(self, group: str) -> tuple[ConnectedClient, ...]:
-        """The connected producers of a group."""
+        """Return the connected producers of a producer group."""
         return tuple(self._producers.get(group, {}).values())
 
     def producer(self, client_id: str) -> ConnectedClient | None:
-        """The connected producer with this id, in any group; of several the one heard last."""
-        clients = self._producing.get(client_id)
+        """Return the producer with this id, in any group, that sent the most recent heartbeat."""
+        clients = self._producers_by_id.get(client_id)
         return max(clients.values(), key=lambda client: client.beat_ms) if clients else None
 
     def producer_groups(self) -> Mapping[str, Mapping[str, ConnectedClient]]:
-        """Every producer group with its connected clients, by client id."""
+        """Return the connected producers, keyed by producer group and then by client id."""
         return self._producers
 
     def consumer_groups(self) -> Iterator[ConsumerGroup]:
-        """All groups with a connected consumer."""
+        """Return all consumer groups that have a connected consumer."""
         return iter(self._consumers.values())
 
     def consumer_groups_of(self, topic: str) -> Iterable[str]:
-        """The groups whose connected consumers subscribe to the topic."""
-        return [g.name for g in self._consumers.values() if topic in g.subscriptions]
+        """Return the names of the groups whose connected consumers subscribe to a topic."""
+        return [group.name for group in self._consumers.values() if topic in group.subscriptions]
 
-    def pulled(self, group: str, topic: str, queue_id: int, following: int) -> None:
-        """Remember how far messages were handed out, for the operators' progress tables."""
-        found = self._consumers.get(group)
-        if found is not None:
-            found.pulled[topic, queue_id] = following
+    def pulled(self, group: str, topic: str, queue_id: int, next_offset: int) -> None:
+        """Record the offset up to which messages were delivered, for the progress statistics."""
+        consumer_group = self._consumers.get(group)
+        if consumer_group is not None:
+            consumer_group.pulled[topic, queue_id] = next_offset
 
 
 def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
-    """Bytes of memory that they take, roughly."""
+    """Estimate the memory that the subscriptions use, in bytes."""
     return sum(
         _SUBSCRIPTION_BYTES
-        + len(each.topic)
-        + len(each.sub_string)
-        + len(each.tags_set) * _TAG_BYTES
-        + sum(map(len, each.tags_set))
-        for each in subscriptions
+        + len(subscription.topic)
+        + len(subscription.sub_string)
+        + len(subscription.tags_set) * _TAG_BYTES
+        + sum(map(len, subscription.tags_set))
+        for subscription in subscriptions
     )
 
 
-def _taken(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
+def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
     other = group.rival(client)
     if other is not None:
         is_new = not (client.reported and other.reported)
@@ -528,16 +551,16 @@ def _taken(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
 
 
 def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str, str]]:
-    """What decides which messages consumers receive."""
+    """Return the parts of the subscriptions that determine which messages consumers receive."""
     return {topic: (s.sub_string, s.expression_type) for topic, s in subscriptions.items()}
 
 
 def has_left(group: ConsumerGroup | None, topic: str) -> bool:
-    """Whether connected consumers subscribe to other topics and not to this one. A group of which
-    no consumer is connected (None) has left none, nor does a group leave its own retries.
+    """Check whether a group's connected consumers subscribe to other topics but not to `topic`.
 
-    Messages of such a topic do not count as lag (AdminBrokerProcessor.java,
-    getTopicsForCollectingConsumeStats).
+    The result is False if no consumer is connected (`group` is None), and for the group's own retry
+    topics. Messages in a topic that the group has left do not count as lag
+    (AdminBrokerProcessor.java, getTopicsForCollectingConsumeStats).
     """
     if group is None or not group.subscriptions or topic in group.subscriptions:
         return False

@@ -1,7 +1,7 @@
-"""Creates the consumer groups that clients name, with their retry topics.
+"""Creates consumer groups and their retry topics when clients first use them.
 
-Only the leader creates them, and only where the settings let it (`auto_create_groups`); RocketMQ's
-own groups are created in any case.
+Only the leader creates groups, and only if `auto_create_groups` is enabled. RocketMQ's system
+groups are created regardless of that setting.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,14 +14,17 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups
 from dledger_py.broker.state.groups import GroupConfig
 
 ENSURED_MAX: Final = 1_000
-"""Groups of one entry, a quarter of a megabyte with the longest names. All of them are created or
-none is, and a heartbeat may name 100,000 (`client_table`): too many for one entry."""
+"""The maximum number of groups that one log entry creates, which is 250 kB with the longest names.
+
+An entry creates either all of its groups or none. A heartbeat may list 100,000 groups
+(`client_table`), which is too many for one entry.
+"""
 
 
 def ensure_group(broker: BrokerContext, name: str) -> None:
-    """Create the group of a consumer if it does not exist.
+    """Create a consumer group if it does not exist.
 
-    Raises: GroupNotFound if only operators create groups.
+    **Raises** GroupNotFound if it does not exist and may not be created automatically.
     """
     if not may_exist(broker, name):
         raise GroupNotFound(name)
@@ -29,13 +32,13 @@ def ensure_group(broker: BrokerContext, name: str) -> None:
 
 
 def ensure_groups(broker: BrokerContext, group_names: Iterable[str]) -> None:
-    """Create those of the groups that do not exist, as far as the settings allow it."""
+    """Create any of the consumer groups that do not exist, if the settings allow it."""
     for command in missing_groups(broker, group_names):
         broker.proposer.propose(command)
 
 
 def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequence[EnsureGroups]:
-    """What a leader has to propose so that these groups exist; nothing if they do."""
+    """Return the commands that the leader must propose to create any missing groups."""
     if not broker.leadership.leads:
         return ()
     return _creations(
@@ -49,15 +52,17 @@ def missing_groups(broker: BrokerContext, group_names: Iterable[str]) -> Sequenc
 
 
 def recreate_group(broker: BrokerContext, name: str) -> None:
-    """Create a group again whose deletion was just proposed: its consumers go on, and would create
-    it by their next heartbeat."""
+    """Re-create a group whose deletion has just been proposed.
+
+    Its consumers are still running, and their next heartbeat would re-create it anyway.
+    """
     if broker.leadership.leads and broker.config.auto_create_groups:
         for command in _creations(broker, [name]):
             broker.proposer.propose(command)
 
 
 def may_exist(broker: BrokerContext, name: str) -> bool:
-    """Whether the group exists or may be created on use."""
+    """Check whether a consumer group exists or may be created automatically."""
     return (
         broker.config.auto_create_groups
         or name in broker.state.groups
@@ -73,6 +78,6 @@ def _exists(broker: BrokerContext, name: str) -> bool:
 def _creations(broker: BrokerContext, group_names: Sequence[str]) -> Sequence[EnsureGroups]:
     groups = [GroupConfig(name=name) for name in group_names]
     return [
-        EnsureGroups(stamped_ms=broker.now_ms(), groups=tuple(groups[at : at + ENSURED_MAX]))
-        for at in range(0, len(groups), ENSURED_MAX)
+        EnsureGroups(stamped_ms=broker.now_ms(), groups=tuple(groups[start : start + ENSURED_MAX]))
+        for start in range(0, len(groups), ENSURED_MAX)
     ]

@@ -1,4 +1,4 @@
-"""Notifies consumers that their group has changed, so that they divide its queues again."""
+"""Notifies consumers that their group has changed, so that they rebalance its queues."""
 
 from collections.abc import Iterable
 
@@ -9,7 +9,7 @@ from dledger_py.remoting.commands.heartbeats import MessageModel
 
 
 def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> None:
-    """Each member notifies the consumers that are connected to it."""
+    """Notify the groups' consumers that are connected to this member. Other members do the same."""
     for group in groups:
         settings = broker.state.groups.get(group.name)
         if group.message_model is MessageModel.BROADCASTING or (
@@ -17,5 +17,5 @@ def notify_consumers(broker: BrokerContext, groups: Iterable[ConsumerGroup]) -> 
         ):
             continue
         for client in group.local_clients():
-            if not client.behind_proxy:  # those pop from all queues
+            if not client.behind_proxy:  # Proxied consumers pop from all queues.
                 client.connection.request(NotifyConsumersChanged(consumer_group=group.name))

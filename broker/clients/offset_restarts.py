@@ -1,8 +1,8 @@
-"""Resets the offsets of consumers that run while their group is deleted with its offsets.
+"""Resets the offsets of running consumers when their group is deleted together with its offsets.
 
-Such consumers hold offsets in memory and would continue from them. The group, which they would
-create again with their next heartbeat anyway, gets a reset for each queue, to where a new group
-begins.
+These consumers have offsets in memory and would otherwise continue from them. Their next heartbeat
+would re-create the group anyway, so each queue is reset to the offset at which a new group would
+start.
 """
 
 from collections.abc import Iterator
@@ -15,26 +15,26 @@ from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageMod
 
 
 def fresh_starts(
-    machine: ReplicatedState, group: ConsumerGroup, now_ms: int
+    state: ReplicatedState, group: ConsumerGroup, now_ms: int
 ) -> Iterator[ResetOffsets]:
-    """Resets for all that the group has consumed; to be proposed once it is deleted."""
+    """Yield a reset for each topic that the group has consumed. Propose them after the deletion."""
     if group.message_model is MessageModel.BROADCASTING:
         return
     from_first = group.consume_from_where is ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET
-    for topic in machine.offsets.topics_of(group.name):
-        config = machine.topics.get(topic)
+    for topic in state.offsets.topics_of(group.name):
+        config = state.topics.get(topic)
         if config is None or is_retry_topic(topic):
             continue
         queues = tuple(
-            (queue_id, _start(machine, topic, queue_id, from_first=from_first))
-            for queue_id in sorted(machine.offsets.of_topic(group.name, topic))
+            (queue_id, _start(state, topic, queue_id, from_first=from_first))
+            for queue_id in sorted(state.offsets.of_topic(group.name, topic))
             if queue_id < config.queues
         )
         yield ResetOffsets(stamped_ms=now_ms, group=group.name, topic=topic, queues=queues)
 
 
-def _start(machine: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
-    first = machine.queues.min_offset(topic, queue_id)
-    if from_first or first == machine.deletions.first_offset(topic, queue_id):
+def _start(state: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
+    first = state.queues.min_offset(topic, queue_id)
+    if from_first or first == state.deletions.first_offset(topic, queue_id):
         return first
-    return machine.queues.next_offset(topic, queue_id)
+    return state.queues.next_offset(topic, queue_id)

@@ -1,7 +1,7 @@
-"""Stand-ins for the connections that clients have to other members of the group.
+"""Proxies for the connections that clients have to other members of the broker group.
 
-The client table holds them like this member's own connections. A transaction check, a reply or an
-operator's request that is sent to one travels to the member that has the client.
+The client table treats them like local connections. A transaction check, a reply or an operator's
+request that is sent on one is forwarded to the member that the client is connected to.
 """
 
 from collections.abc import Callable
@@ -12,7 +12,7 @@ import msgspec
 import trio
 from attrs import define
 
-from dledger_py.broker.clients.client_calls import IN_HAND_BYTES_MAX, IN_HAND_MAX, OTHERS_S
+from dledger_py.broker.clients.client_calls import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, OTHERS_S
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.shared_clients import CallSharedClient, SharedClient
@@ -22,7 +22,7 @@ from dledger_py.remoting.wire.schema import Request, encode
 
 OnReply = Callable[[Frame | None], None]
 
-_IDS: Final = count(-1, -1)  # the server numbers its connections from 1 upwards
+_IDS: Final = count(-1, -1)  # Negative, because the server's connection ids start at 1.
 
 
 @define(eq=False)
@@ -35,8 +35,10 @@ class MemberLink:
     _calls_bytes: int = 0
 
     def send(self, call: CallSharedClient, body: bytes, on_reply: OnReply) -> None:
-        """Never blocks. `on_reply` gets None if the client's response does not arrive."""
-        is_full = self._calls >= IN_HAND_MAX or self._calls_bytes + len(body) > IN_HAND_BYTES_MAX
+        """Send a request without blocking. `on_reply` receives None if no response arrives."""
+        is_full = (
+            self._calls >= IN_FLIGHT_MAX or self._calls_bytes + len(body) > IN_FLIGHT_BYTES_MAX
+        )
         if is_full or self.connection.closed:
             on_reply(None)
             return
@@ -59,7 +61,7 @@ class MemberLink:
 
 
 class RemoteConnection:
-    """A `router.Connection`. It is `closed` while its member is out of reach."""
+    """A `router.Connection` to a remote client. It is `closed` while its member is unreachable."""
 
     def __init__(self, client: SharedClient) -> None:
         self.id = next(_IDS)
@@ -72,11 +74,11 @@ class RemoteConnection:
         self._close_callbacks: list[Callable[[], None]] = []
 
     def use(self, link: MemberLink | None) -> None:
-        """Set the link to the member that has the client; None while there is no such link."""
+        """Set the link to the client's member, or None while there is no link."""
         self._link, self.closed = link, link is None
 
     def end(self) -> None:
-        """The client has left, or has another connection."""
+        """Close the connection, because the client has left or has reconnected elsewhere."""
         self.use(None)
         while self._close_callbacks:
             self._close_callbacks.pop()()
@@ -97,14 +99,14 @@ class RemoteConnection:
         return 0
 
     def forget(self, number: int) -> None:
-        """A call ends by its own timeout, and a late callback does no harm."""
+        """Do nothing. The call has its own timeout, and a late callback is harmless."""
 
     def on_close(self, callback: Callable[[], None]) -> None:
         self._close_callbacks.append(callback)
 
     def mark_authenticated(self) -> None:
-        """The member that has the client applies the limits for unauthenticated connections."""
+        """Do nothing. The client's own member enforces the limits on unauthenticated clients."""
 
 
 def _ignore(_response: Frame | None) -> None:
-    """One-way requests have no response."""
+    """Ignore the response to a one-way request."""

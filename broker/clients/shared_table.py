@@ -1,15 +1,16 @@
-"""What the members of a group tell each other about their clients. Pure: callers pass the time.
+"""The table of clients that the members of a broker group share with each other.
 
-The table has one entry for each client id in each producer group or consumer group. It comes from
-this member's own connection to the client, or from another member.
+The table has one entry for each client id in each producer group or consumer group. An entry comes
+either from this member's own connection to the client or from another member. This module does no
+I/O, and callers pass in the time.
 
 Invariants:
-- Of two connections of one client, the one with the later heartbeat has the entry.
-- A member passes on its own entries, and the uncertain ones of others. A member that has just
-  started thus also learns the clients of one that is down.
-- An entry that has become uncertain stays until the client is heard again, unregisters, or
-  `RETURN_MS` have passed. The end of its old connection says nothing about such a client, because a
-  load balancer cuts the connections of a member that does not respond.
+- If a client has two connections, the entry describes the one with the later heartbeat.
+- A member shares its own entries, and also other members' uncertain entries. A member that has just
+  started therefore also learns the clients of a member that is down.
+- An uncertain entry remains until the client sends another heartbeat, the client unregisters, or
+  `RETURN_MS` has passed. The closing of its old connection does not remove it, because a load
+  balancer drops the connections of any member that does not respond.
 """
 
 from typing import Final, NamedTuple
@@ -20,12 +21,12 @@ from dledger_py.broker.clients.client_table import RETURN_MS, SILENCE_MS, size_o
 from dledger_py.remoting.commands.shared_clients import Presence, SharedClient, SharedClients
 
 TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The memory for all entries: enough for 100,000 consumers with two subscriptions each."""
+"""The memory limit for all entries. It is enough for 100,000 consumers with two subscriptions."""
 
 PAGE_BYTES: Final = 512 * 1024
 """The approximate size of one response, so that encoding it does not stall the event loop."""
 
-_ENTRY_BYTES: Final = 1000  # without subscriptions
+_ENTRY_BYTES: Final = 1000  # Excluding subscriptions.
 
 
 class ClientIdentity(NamedTuple):
@@ -41,30 +42,30 @@ def identity_of(client: SharedClient) -> ClientIdentity:
 
 @define(eq=False, kw_only=True)
 class SharedEntry:
-    """The times are on this member's monotonic clock."""
+    """One client in one group. Times are on this member's monotonic clock."""
 
     client: SharedClient
     member: str | None
-    """The member from which it came; None for this member's own connections."""
+    """The member that reported the client, or None if it is connected to this member."""
     heard_ms: int
     expires_ms: int
     position: int = 0
 
     @property
     def size_bytes(self) -> int:
-        """The memory that it takes, roughly."""
+        """The approximate memory that the entry uses."""
         consumer = self.client.consumer
         return _ENTRY_BYTES + size_of(consumer.subscription_data_set if consumer else ())
 
     @property
     def is_present(self) -> bool:
-        """Whether the client counts as a member of its group."""
+        """Whether the client currently counts as part of its group."""
         return self.client.presence in (Presence.CONNECTED, Presence.UNCERTAIN)
 
 
 @define(eq=False)
 class SharedTable:
-    """The entries, in the order in which they last changed."""
+    """The shared entries, in the order in which they last changed."""
 
     position: int = field(default=0, init=False)
     """The number of changes so far."""
@@ -77,7 +78,7 @@ class SharedTable:
     # --- this member's own clients ---------------------------------------------------------------
 
     def heard(self, client: SharedClient, now_ms: int) -> bool:
-        """Record a heartbeat, or that a client has unregistered; False if there is no room."""
+        """Record a heartbeat or an unregistration. Return False if the table is full."""
         kept_ms = SILENCE_MS if client.presence is Presence.CONNECTED else RETURN_MS
         entry = SharedEntry(
             client=client, member=None, heard_ms=now_ms, expires_ms=now_ms + kept_ms
@@ -85,14 +86,14 @@ class SharedTable:
         return self._put(entry)
 
     def disconnected(self, identity: ClientIdentity, connection: str, now_ms: int) -> None:
-        """Record the end of a connection, unless the client was heard on another one since."""
+        """Record a closed connection, unless the client has since moved to another connection."""
         entry = self._entries.get(identity)
         if entry is not None and entry.client.connection == connection and entry.is_present:
             client = evolve(entry.client, presence=Presence.DISCONNECTED, consumer=None)
             self._put(evolve(entry, client=client, expires_ms=now_ms + RETURN_MS))
 
     def changes(self, after: int, now_ms: int) -> SharedClients:
-        """One page of the entries to pass on that have changed after this position."""
+        """Return one page of the shareable entries that changed after position `after`."""
         changed = []
         for entry in reversed(self._entries.values()):
             if entry.position <= after:
@@ -111,7 +112,7 @@ class SharedTable:
     # --- the clients of other members ------------------------------------------------------------
 
     def merge(self, client: SharedClient, member: str, now_ms: int) -> bool:
-        """Record what another member reports; False if this table knows better."""
+        """Record another member's report. Return False if it is outdated or does not fit."""
         entry = SharedEntry(
             client=client,
             member=member,
@@ -124,7 +125,7 @@ class SharedTable:
         return self._put(entry)
 
     def lost(self, member: str, now_ms: int) -> list[ClientIdentity]:
-        """The member is out of reach. Returns its clients, which have become uncertain."""
+        """Mark the clients of an unreachable member as uncertain, and return them."""
         entries = [
             entry
             for entry in self._entries.values()
@@ -137,7 +138,7 @@ class SharedTable:
         return [identity_of(entry.client) for entry in entries]
 
     def expire(self, now_ms: int) -> list[SharedEntry]:
-        """Remove the entries whose time is over, and return them."""
+        """Remove and return the expired entries."""
         expired = [entry for entry in self._entries.values() if entry.expires_ms <= now_ms]
         for entry in expired:
             del self._entries[identity_of(entry.client)]

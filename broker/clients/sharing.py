@@ -1,15 +1,16 @@
-"""Shares the connected clients among the members of a group that has a stable address.
+"""Shares the connected clients among the members of a broker group that has a stable address.
 
-Such clients send their heartbeats to one member only, and to another after a failover. But every
-member must list the same consumers and know their subscriptions, and the leader must reach every
-producer. So each member keeps a long poll open at each of the others, and copies their clients into
-its own client table.
+Clients of such a group send their heartbeats to only one member, and to another after a failover.
+However, every member must list the same consumers and know their subscriptions, and the leader must
+be able to reach every producer. Each member therefore long-polls every other member and copies
+their clients into its own client table.
 
-None of this is replicated state: it is rebuilt from heartbeats within 30 s. A member of an earlier
-release shares nothing, and name servers do not use the stable address while there is one.
+None of this is replicated state; it is rebuilt from heartbeats within 30 s. A member that runs an
+earlier release shares nothing, and name servers do not use the stable address while such a member
+is registered.
 
-See also: which report about a client counts (`shared_table`), requests to the clients of other
-members (`remote_connections`), and docs/decisions/stable-address.md.
+See also: `shared_table` decides between conflicting reports, `remote_connections` sends requests to
+other members' clients, and docs/decisions/stable-address.md explains the design.
 """
 
 from functools import cache
@@ -47,12 +48,12 @@ from dledger_py.remoting.wire.schema import Decode, spellings
 
 log = structlog.get_logger()
 
-HOLD_S: Final = 1.0  # how long a poll waits for a change
-POLL_TIMEOUT_S: Final = 2.5  # then the member counts as out of reach
-POLL_PAUSE_S: Final = 0.01  # so that many heartbeats share one response
+HOLD_S: Final = 1.0  # How long a poll waits for a change.
+POLL_TIMEOUT_S: Final = 2.5  # After this, the member is considered unreachable.
+POLL_PAUSE_S: Final = 0.01  # Lets many heartbeats share one response.
 REDIAL_S: Final = 0.2
-REFUSED_PAUSE_S: Final = 1.0  # after a member that is starting, stopping or of an earlier release
-LOOK_S: Final = 1.0  # for new members and expired entries
+REFUSED_PAUSE_S: Final = 1.0  # For a member that is starting, stopping or on an earlier release.
+LOOK_S: Final = 1.0  # How often to check for new members and expired entries.
 
 _CALLS: Final = frozenset(
     {
@@ -64,12 +65,12 @@ _CALLS: Final = frozenset(
         RequestCode.CONSUME_MESSAGE_DIRECTLY,
     }
 )
-"""The requests that one member sends to the clients of another."""
+"""The request codes that a member may send to another member's clients."""
 
 
 @define(eq=False)
-class _Local:
-    """A connection of this member, and the clients that have sent heartbeats on it."""
+class _LocalConnection:
+    """A connection to this member, and the clients that have sent heartbeats on it."""
 
     client: ConnectedClient
     identities: set[ClientIdentity] = field(factory=set)
@@ -77,13 +78,13 @@ class _Local:
 
 @define(eq=False)
 class ClientSharing(SupervisedTask):
-    """Codes 59006 and 59007, and the task that polls the other members."""
+    """Polls the other members for their clients, and handles their requests (59006 and 59007)."""
 
     broker: BrokerContext
     calls: ClientCalls
     _table: SharedTable = field(factory=SharedTable, init=False)
-    _locals: dict[str, _Local] = field(factory=dict, init=False)
-    _remotes: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
+    _local_connections: dict[str, _LocalConnection] = field(factory=dict, init=False)
+    _remote_connections: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _running: bool = field(default=False, init=False)
     _run_id: str = field(init=False)
@@ -108,13 +109,13 @@ class ClientSharing(SupervisedTask):
         self._wake_polls()
 
     def unregistered(self, connection: Connection, identity: ClientIdentity) -> None:
-        """Share that a client has left a group, on whichever connection it had joined it."""
+        """Share that a client has left a group, whichever connection it joined on."""
         if self._table.get(identity) is None:
             return
-        gone = SharedClient(
+        unregistered = SharedClient(
             **identity._asdict(), presence=Presence.UNREGISTERED, connection=self._name(connection)
         )
-        self._table.heard(gone, self.broker.monotonic_ms())
+        self._table.heard(unregistered, self.broker.monotonic_ms())
         self._remove_remote(identity)
         self._wake_polls()
 
@@ -123,8 +124,8 @@ class ClientSharing(SupervisedTask):
     ) -> None:
         connection = client.connection
         name = self._name(connection)
-        if name not in self._locals:
-            self._locals[name] = _Local(client)
+        if name not in self._local_connections:
+            self._local_connections[name] = _LocalConnection(client)
             connection.on_close(lambda: self._closed(name))
         shared = SharedClient(
             **identity._asdict(),
@@ -138,11 +139,11 @@ class ClientSharing(SupervisedTask):
             consumer=consumer,
         )
         if self._table.heard(shared, client.beat_ms):
-            self._locals[name].identities.add(identity)
+            self._local_connections[name].identities.add(identity)
             self._remove_remote(identity)
 
     def _closed(self, name: str) -> None:
-        local = self._locals.pop(name, None)
+        local = self._local_connections.pop(name, None)
         for identity in local.identities if local else ():
             self._table.disconnected(identity, name, self.broker.monotonic_ms())
         self._wake_polls()
@@ -158,13 +159,16 @@ class ClientSharing(SupervisedTask):
 
     @handles(GetSharedClients)
     async def changes(self, request: GetSharedClients, context: RequestContext) -> Answer[None]:
-        """Once this member stops it reports nothing more, so that the others keep the clients whose
-        connections it is about to close."""
+        """Return the changes to this member's clients, waiting briefly if there are none.
+
+        A member that is shutting down reports no further changes, so that the other members keep
+        the clients whose connections it is about to close.
+        """
         if self._running and request.after >= self._table.position:
             with trio.move_on_after(HOLD_S):
                 await self._changed.wait()
         if not self._running:
-            raise Refused("this member starts or stops, or has no stable_address")
+            raise Refused("this member is starting or stopping, or has no stable_address")
         changes = self._table.changes(request.after, self.broker.monotonic_ms())
         return Answer(body=encode_body(changes))
 
@@ -172,15 +176,15 @@ class ClientSharing(SupervisedTask):
     async def call(
         self, request: CallSharedClient, context: RequestContext
     ) -> Answer[SharedClientReply]:
-        """Send another member's request to a client of this one."""
+        """Forward another member's request to a client that is connected to this member."""
         if request.client_code not in _CALLS:
-            raise InvalidParameter(f"request {request.client_code} is not one for clients")
+            raise InvalidParameter(f"request code {request.client_code} cannot be sent to a client")
         try:
             fields = msgspec.json.decode(request.client_fields, type=dict[str, str])
         except msgspec.DecodeError as error:
             raise InvalidParameter(f"clientFields is not an object of strings: {error}") from error
         for_client = _decoder(request.client_code)(fields)
-        local, guard = self._locals.get(request.connection), self.broker.guard
+        local, guard = self._local_connections.get(request.connection), self.broker.guard
         if local is None or (guard.enforces and not guard.signers_of(local.client.connection)):
             raise ClientUnknown("the client has disconnected, or its secret key has changed")
         if request.one_way:
@@ -213,7 +217,7 @@ class ClientSharing(SupervisedTask):
         for entry in self._table.expire(self.broker.monotonic_ms()):
             identity = identity_of(entry.client)
             self._remove_remote(identity)
-            if (local := self._locals.get(entry.client.connection)) is not None:
+            if (local := self._local_connections.get(entry.client.connection)) is not None:
                 local.identities.discard(identity)
 
     async def _follow(self, member: str, followed: set[str]) -> None:
@@ -227,12 +231,12 @@ class ClientSharing(SupervisedTask):
                 if isinstance(error, ResponseError):
                     pause_s = REFUSED_PAUSE_S
             finally:
-                self._lose(member)
+                self._mark_unreachable(member)
             await trio.sleep(pause_s)
         followed.discard(member)
 
     async def _poll(self, member: str) -> None:
-        """Copy the member's clients until the connection fails. **Raises** that failure."""
+        """Copy a member's clients until the connection fails, and then raise the failure."""
         address = self.broker.client_address_of(member)
         if address is None:
             return
@@ -251,15 +255,16 @@ class ClientSharing(SupervisedTask):
                     await trio.sleep(POLL_PAUSE_S)
             except (ClientError, MalformedBody) as error:
                 failure = error
-                if has_responded:  # only a member that stops refuses a poll afterwards
+                # From then on, the member rejects polls only when it is stopping.
+                if has_responded:
                     self.broker.lost_pulls.member_left(planned=isinstance(error, ResponseError))
-                self._lose(member)
+                self._mark_unreachable(member)
                 calls.cancel_scope.cancel()
         raise failure
 
-    def _lose(self, member: str) -> None:
+    def _mark_unreachable(self, member: str) -> None:
         for identity in self._table.lost(member, self.broker.monotonic_ms()):
-            self._remotes[identity].use(None)
+            self._remote_connections[identity].use(None)
             self._wake_polls()
 
     def _merge(self, shared: SharedClient, member: str, link: MemberLink) -> None:
@@ -269,7 +274,7 @@ class ClientSharing(SupervisedTask):
         if shared.presence not in (Presence.CONNECTED, Presence.UNCERTAIN):
             self._remove_remote(identity)
             return
-        connection = self._remotes.get(identity)
+        connection = self._remote_connections.get(identity)
         if connection is None or connection.name != shared.connection:
             connection = RemoteConnection(shared)
         connection.use(link if shared.presence is Presence.CONNECTED else None)
@@ -283,16 +288,16 @@ class ClientSharing(SupervisedTask):
             beat_ms=now_ms - shared.age_ms,
             is_remote=True,
         )
-        heard = broker.client_table.beat(_heartbeat(shared), client, client.beat_ms)
-        if self._remotes.get(identity) is not connection:
-            self._remove_remote(identity)  # afterwards, so that the client never leaves its group
-            self._remotes[identity] = connection
-        notify_consumers(broker, heard.changed)
+        changes = broker.client_table.beat(_heartbeat(shared), client, client.beat_ms)
+        if self._remote_connections.get(identity) is not connection:
+            self._remove_remote(identity)  # Done last, so the client never leaves its group.
+            self._remote_connections[identity] = connection
+        notify_consumers(broker, changes.changed)
         if shared.is_consumer and shared.presence is Presence.CONNECTED:
-            ensure_groups(broker, (shared.group,))  # a follower that got the heartbeat cannot
+            ensure_groups(broker, (shared.group,))  # A follower cannot create the group itself.
 
     def _remove_remote(self, identity: ClientIdentity) -> None:
-        connection = self._remotes.pop(identity, None)
+        connection = self._remote_connections.pop(identity, None)
         if connection is not None:
             connection.end()
             notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))

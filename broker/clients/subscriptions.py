@@ -1,11 +1,11 @@
-"""Compares the subscriptions of the consumers of a group.
+"""Detects consumers in one group whose subscriptions differ.
 
-All consumers of a group have to subscribe to the same topics with the same expressions: they share
-the queues, and the broker filters by the last heartbeat. If they differ, the group loses messages.
-While a deployment changes a subscription they differ for a while, so a difference is reported only
-once it has lasted for `REPORTED_AFTER_MS`.
+All consumers in a group must subscribe to the same topics with the same expressions, because they
+share the queues and the broker filters according to the latest heartbeat. If their subscriptions
+differ, the group loses messages. They differ briefly whenever a deployment changes a subscription,
+so a difference is reported only after it has lasted for `REPORTED_AFTER_MS`.
 
-Pure, but for the table that a `ConsumerGroup` keeps.
+This module does no I/O. Its only state is the `Subscriptions` of each `ConsumerGroup`.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,39 +22,39 @@ from dledger_py.remoting.commands.heartbeats import (
 )
 
 REPORTED_AFTER_MS: Final = 60_000
-"""Two heartbeats of every client: long enough for one consumer to be replaced by another."""
+"""Two heartbeat intervals, which is long enough for one consumer to be replaced by another."""
 
-TOPIC_BYTES: Final = 200  # of memory for a topic and an expression, besides their characters
+TOPIC_BYTES: Final = 200  # Memory per topic and expression, excluding their characters.
 
 NOT_SUBSCRIBED: Final = ""
-"""The expression of a member that does not subscribe to a topic that others do."""
+"""The expression shown for a consumer that does not subscribe to a topic that others do."""
 
 Subscribed = Mapping[str, str]
-"""Topic → expression, spelt in one way."""
+"""A consumer's normalised expression for each topic."""
 
 
 @frozen(kw_only=True)
 class Disagreement:
-    """A topic to which members of one group subscribe differently."""
+    """A topic for which the consumers in one group have different subscriptions."""
 
     group: str
     topic: str
     expressions: Mapping[str, tuple[str, ...]]
-    """Expression → ids of the clients that have it, both sorted; `NOT_SUBSCRIBED` for none."""
+    """The client ids for each expression, all sorted. `NOT_SUBSCRIBED` means no subscription."""
 
 
 @define(eq=False)
 class Subscriptions:
-    """Of one consumer group."""
+    """The subscriptions of each consumer in one group."""
 
     size: int = 0
-    """Bytes of memory, roughly."""
+    """The approximate memory used, in bytes."""
     _members: dict[str, Subscribed] = field(factory=dict)
     _differ_since_ms: int | None = None
     _reported: bool = False
 
-    def tell(self, client_id: str, data: ConsumerData, now_ms: int) -> None:
-        """Record the subscriptions of a member."""
+    def record(self, client_id: str, data: ConsumerData, now_ms: int) -> None:
+        """Record a consumer's subscriptions."""
         subscribed = subscribed_by(data)
         if subscribed is None:
             self.leave(client_id)
@@ -62,11 +62,13 @@ class Subscriptions:
         before = self._members.get(client_id)
         if before == subscribed:
             return
-        # Members that agree share one table, so that comparing them costs nothing.
-        alike = next((each for each in self._members.values() if each == subscribed), subscribed)
-        self._members[client_id] = alike
+        # Consumers that agree share one mapping, so they can be compared by identity.
+        shared = next(
+            (other for other in self._members.values() if other == subscribed), subscribed
+        )
+        self._members[client_id] = shared
         self._measure()
-        if alike is subscribed:  # a member that agrees with one side adds nothing to report
+        if shared is subscribed:  # Only a new variant needs to be reported again.
             self._reported = False
         if not self._differ():
             self._differ_since_ms = None
@@ -74,7 +76,7 @@ class Subscriptions:
             self._differ_since_ms = now_ms
 
     def leave(self, client_id: str) -> None:
-        """Forget a member."""
+        """Remove a consumer."""
         if self._members.pop(client_id, None) is None:
             return
         self._measure()
@@ -83,11 +85,11 @@ class Subscriptions:
             self._reported = False
 
     def has(self, topic: str, expression: str) -> bool:
-        """Whether any member subscribes to the topic with this expression, as `spelt` writes it."""
+        """Check whether any consumer subscribes to `topic` with this normalised expression."""
         return any(subscribed.get(topic) == expression for subscribed in self._members.values())
 
     def due(self, now_ms: int) -> bool:
-        """Whether a disagreement has lasted long enough to be reported; true once for each."""
+        """Return True, once per disagreement, when it has lasted long enough to be reported."""
         since_ms = self._differ_since_ms
         if self._reported or since_ms is None or now_ms - since_ms < REPORTED_AFTER_MS:
             return False
@@ -95,13 +97,15 @@ class Subscriptions:
         return True
 
     def disagreements(self, group: str) -> tuple[Disagreement, ...]:
-        """Each topic to which members subscribe differently at this moment, sorted."""
+        """Return the topics for which subscriptions currently differ, sorted by name."""
         if not self._differ():
             return ()
         topics = sorted({topic for subscribed in self._members.values() for topic in subscribed})
-        return tuple(found for topic in topics if (found := self._of(group, topic)) is not None)
+        return tuple(
+            found for topic in topics if (found := self._disagreement(group, topic)) is not None
+        )
 
-    def _of(self, group: str, topic: str) -> Disagreement | None:
+    def _disagreement(self, group: str, topic: str) -> Disagreement | None:
         clients: dict[str, list[str]] = {}
         for client_id, subscribed in sorted(self._members.items()):
             clients.setdefault(subscribed.get(topic, NOT_SUBSCRIBED), []).append(client_id)
@@ -114,7 +118,7 @@ class Subscriptions:
         )
 
     def _measure(self) -> None:
-        tables = {id(each): each for each in self._members.values()}
+        tables = {id(mapping): mapping for mapping in self._members.values()}
         self.size = sum(
             TOPIC_BYTES + len(topic) + len(expression)
             for subscribed in tables.values()
@@ -128,8 +132,11 @@ class Subscriptions:
 
 
 def subscribed_by(data: ConsumerData) -> Subscribed | None:
-    """What a member subscribes to; None if it chooses its queues by itself, so that it need not
-    agree with others. Retry topics are not compared: clients add them by themselves."""
+    """Return a consumer's subscriptions, or None if they do not have to match the others'.
+
+    That is the case for a consumer that chooses its own queues. Retry topics are omitted, because
+    clients add them automatically.
+    """
     if data.consume_type is ConsumeType.CONSUME_ACTIVELY:
         return None
     return {
@@ -140,7 +147,7 @@ def subscribed_by(data: ConsumerData) -> Subscribed | None:
 
 
 def spelt(expression_type: str, expression: str) -> str:
-    """An expression as it is compared and shown: tags sorted, `*` for all."""
+    """Normalise an expression for comparison and display. Tags are sorted, and `*` means all."""
     if expression_type not in ("", TAG_EXPRESSION):
         kind = "" if expression_type == SQL_EXPRESSION else f"{expression_type}: "
         return f"{kind}{expression}"

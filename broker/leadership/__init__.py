@@ -1,1 +1,1 @@
-"""The duties of a leader, the forwarding of writes to it, and leadership transfers."""
+"""Leader-only tasks, forwarding of writes to the leader, and leadership transfers."""

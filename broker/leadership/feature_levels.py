@@ -1,11 +1,12 @@
-"""Raises the feature level of the group once every member supports a higher one.
+"""Raises the broker group's feature level once every member supports a higher one.
 
-While this member leads and the group is at a lower level than this release supports, it asks all
-other members for the highest level that they support. Releases before feature levels refuse the
-question and count as the first level. A member that does not answer keeps the group at its level:
-it may run such a release, and would have to stop at the first entry that it does not understand.
+While this member is the leader and the group is below the highest level that this release supports,
+it queries the other members for their highest levels. Releases that predate feature levels reject
+the request and count as the first level. A member that does not respond keeps the group at its
+current level, because it might run such a release and would have to stop at the first entry that it
+does not understand.
 
-See also: what the levels bring (`state.feature_level`).
+See also: `state.feature_level` lists the features of each level.
 """
 
 from typing import Final
@@ -26,23 +27,23 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 log = structlog.get_logger()
 
 ASK_S: Final = 1.0
-"""Between two rounds, and the time that a member has to answer."""
+"""The interval between rounds of queries, and the timeout for each query."""
 
 SOON_S: Final = 0.1
-"""Between the first rounds: the members of a new group start one after another."""
+"""The shorter interval for the first rounds, because a new group's members start one by one."""
 
 SOON_ROUNDS: Final = 20
 
 
 @define(eq=False)
 class FeatureLevelUpgrader(SupervisedTask):
-    """Asks the other members and proposes the new level."""
+    """Queries the other members and proposes the new feature level."""
 
     broker: BrokerContext
     _changed: trio.Event = field(factory=trio.Event, init=False)
 
     def role_changed(self) -> None:
-        """This member may have become the leader."""
+        """Wake the task, because this member may have become the leader."""
         self._changed.set()
 
     async def work(self) -> None:
@@ -61,7 +62,7 @@ class FeatureLevelUpgrader(SupervisedTask):
         levels = [HIGHEST]
 
         async def ask(member: str) -> None:
-            levels.append(await self._ask(member))
+            levels.append(await self._highest_level_of(member))
 
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():
@@ -77,8 +78,8 @@ class FeatureLevelUpgrader(SupervisedTask):
         else:
             log.info("feature_level.raised", to_level=level)
 
-    async def _ask(self, member: str) -> int:
-        """The highest level that a member supports; the first if it does not say."""
+    async def _highest_level_of(self, member: str) -> int:
+        """Return the highest level that a member supports, or the first level if it is unknown."""
         address = self.broker.client_address_of(member)
         if address is None:
             return FIRST

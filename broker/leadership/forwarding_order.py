@@ -1,10 +1,10 @@
-"""Keeps the writes of one client connection in order while a member forwards or holds them.
+"""Preserves the order of a client connection's writes while a member forwards or queues them.
 
 Invariants:
-- A write is sent to the leader only after all earlier writes of its connection have been sent or
-  have ended.
-- Once a write has had to wait, the writes go one at a time until one has ended. A new leader
-  refuses writes until it is ready, so a later write could otherwise overtake a refused one.
+- A write is sent to the leader only after all earlier writes on its connection have been sent or
+  have completed.
+- Once a write has had to wait, writes are sent one at a time until one completes. A new leader
+  rejects writes until it is ready, so a later write could otherwise overtake a rejected one.
 """
 
 from bisect import insort
@@ -26,21 +26,21 @@ class ForwardedWrite:
     repeatable: bool
     came_at: float
     number: int
-    """Later writes have higher numbers."""
+    """The sequence number, which increases with each write."""
     may_be_stored: bool = False
-    """Whether a leader has failed with an unknown outcome."""
+    """Whether an earlier attempt failed with an unknown outcome."""
     is_in_flight: bool = False
     has_ended: bool = False
     turn: trio.Event | None = None
 
     def is_open(self) -> bool:
-        """False once its client has left, or this member has become the leader and handled it."""
+        """Return False once the client has disconnected or the write has been handled."""
         return not self.has_ended and not self.deferred.abandoned
 
 
 @define(eq=False)
 class ConnectionOrder:
-    """The open writes of one connection."""
+    """The outstanding writes of one connection."""
 
     _unsent: list[ForwardedWrite] = field(factory=list)
     _in_flight: int = 0
@@ -51,27 +51,27 @@ class ConnectionOrder:
         return not self._unsent and not self._in_flight
 
     def unsent(self) -> tuple[ForwardedWrite, ...]:
-        """The writes that wait, oldest first."""
+        """Return the writes that are waiting to be sent, oldest first."""
         return tuple(self._unsent)
 
     def add(self, write: ForwardedWrite) -> None:
         self._unsent.append(write)
 
     async def wait_turn(self, write: ForwardedWrite) -> None:
-        """Wait until the write may be sent or has ended. Does not yield if that is so already."""
+        """Wait until the write may be sent or has completed. This yields only if it must wait."""
         while not write.has_ended and not self._is_next(write):
             write.turn = trio.Event()
             await write.turn.wait()
 
     def sent(self, write: ForwardedWrite) -> None:
-        """The write is handed to the leader's connection in this step of the event loop."""
+        """Record that the write is being sent to the leader in this step of the event loop."""
         self._unsent.remove(write)
         write.is_in_flight = True
         self._in_flight += 1
         self._wake_next()
 
     def must_wait(self, write: ForwardedWrite) -> None:
-        """The write has found no leader that accepts it, and keeps its place."""
+        """Record that no leader accepted the write. It keeps its position in the order."""
         self._one_at_a_time = True
         if write.is_in_flight:
             write.is_in_flight = False
@@ -80,7 +80,7 @@ class ConnectionOrder:
             self._wake_next()
 
     def end(self, write: ForwardedWrite) -> None:
-        """The write needs no further attempt. A second call has no effect."""
+        """Record that the write needs no further attempts. A second call has no effect."""
         if write.has_ended:
             return
         write.has_ended = True

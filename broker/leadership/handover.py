@@ -1,12 +1,12 @@
-"""The first step of a planned stop: hands leadership over, so that the group needs no election.
+"""Transfers leadership as the first step of a graceful shutdown, which avoids an election.
 
-The supervisor starts this task last and so stops it first, while all other parts still work. A
-process that leads several groups hands them over side by side.
+The supervisor starts this task last and therefore stops it first, while all other components are
+still running. A process that leads several broker groups transfers them concurrently.
 
-From this step on, the probes fail. Behind a load balancer the member then serves for another
+From this step on, the member's probes fail. Behind a load balancer, it keeps serving for another
 `drain_ms`, so that no new connection arrives at a closed port.
 
-See also: the next step, which closes the connections of clients (`listening`).
+See also: `client_listener` performs the next step, which closes client connections.
 """
 
 from typing import Final, Never
@@ -21,25 +21,25 @@ from dledger_py.ledger.errors import LedgerError
 
 log = structlog.get_logger()
 
-HANDOVER_S: Final = 2.5  # then the process stops all the same, and the group elects a leader
-SLACK_S: Final = 1.0  # until the supervisor cancels this task, which ends by itself before
+HANDOVER_S: Final = 2.5  # After this, the process stops anyway and the group elects a leader.
+SLACK_S: Final = 1.0  # Lets the task finish before the supervisor would cancel it.
 
 
 def handover_child(members: tuple[BrokerContext, ...]) -> Child[Never]:
-    """The task for the members of one process."""
+    """Return the supervisor child that transfers leadership for the members of one process."""
     grace_s = max(map(_drain_s, members)) + 2 * HANDOVER_S + SLACK_S
     return Child("handover", lambda: LeadershipHandover(members), grace_s=grace_s)
 
 
 @define(eq=False)
 class LeadershipHandover:
-    """Waits for the stop, then hands over what this process leads."""
+    """Waits for shutdown, and then hands over every group that this process leads."""
 
     members: tuple[BrokerContext, ...]
 
     async def run(self, inbox: Inbox[Never]) -> None:
         for member in self.members:
-            member.stopping = False  # a restart of other tasks also stops this one
+            member.stopping = False  # This task is also stopped when other tasks restart.
         inbox.ready()
         await inbox.wait_closed()
         async with trio.open_nursery() as nursery:
@@ -57,7 +57,7 @@ async def _leave(member: BrokerContext) -> None:
     await _hand_over(member)
     if trio.current_time() < drained_at:
         await trio.sleep_until(drained_at)
-        await _hand_over(member)  # a preferred leader may have become the leader again
+        await _hand_over(member)  # A preferred leader may have been given leadership again.
 
 
 async def _hand_over(member: BrokerContext) -> None:

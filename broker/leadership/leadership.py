@@ -1,24 +1,24 @@
 """Decides whether this member may write, and forwards writes to the leader if it may not.
 
-Clients keep a route for up to 30 seconds, so after a change of leader they still send to the old
-address. A follower forwards such a request to the leader as it came, and returns the answer.
-Without a leader the request waits for one, at most `forward_wait_ms`; then it is refused with the
-code that makes every client try again. A member that hears no other member refuses at once, so that
-clients lose no time before they try another.
+Clients cache a route for up to 30 seconds, so they keep sending to the old address after the leader
+changes. A follower forwards such a request to the leader unchanged, and returns the leader's
+response. If there is no leader, the request waits for at most `forward_wait_ms`, and is then
+rejected with a code that makes every client retry. A member that cannot reach any other member
+rejects the request immediately, so that clients can try another member without delay.
 
 Invariants:
 - A forwarded request carries the name of the member that forwarded it, and is never forwarded
   again.
-- A request is sent a second time only if the first leader certainly did nothing with it: the
-  request was not written to the connection, or the leader answered SERVICE_NOT_AVAILABLE, which
-  members use for definite refusals only. The exception is a send that the next leader would
-  deduplicate: Go's client and ordered sends do not repeat it themselves.
-- During a handover writes wait for the next leader, as they do during an election.
-- The writes of one connection keep their order (`forwarding_order`).
-- Where that is uncertain the client is told so, and soon: a deposed leader answers within
-  `LAST_ANSWERS_S` or not at all. The connection is then closed, which discards what has not
-  arrived: the client tries again elsewhere, and a commit that arrives after that would undo later
-  ones.
+- A request is sent a second time only if the first leader definitely did not execute it. Either the
+  request was never written to the connection, or the leader responded with SERVICE_NOT_AVAILABLE,
+  which members use only for definite rejections. The exception is a send that the next leader would
+  deduplicate, because Go's client and ordered sends do not retry by themselves.
+- During a handover, writes wait for the next leader, as they do during an election.
+- The writes on one connection keep their order (`forwarding_order`).
+- If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
+  `LAST_ANSWERS_S` to respond. After that, the connection to it is aborted, which discards any
+  requests that have not arrived. This matters because the client retries elsewhere, and an offset
+  commit that arrived late would overwrite newer ones.
 """
 
 from collections import deque
@@ -59,29 +59,30 @@ from dledger_py.remoting.router import (
 from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, render_fields
 
-IN_HAND_MAX: Final = 10_000  # requests forwarded or waiting
-IN_HAND_BYTES_MAX: Final = 256 * 1024 * 1024  # as the server allows incomplete frames altogether
-ANSWER_TIMEOUT_S: Final = 3.0  # from when a request came: what clients themselves allow a send
-LAST_ANSWERS_S: Final = 0.05  # for a deposed leader: it answers all waiting requests at once
-DIAL_S: Final = 0.5  # time for a connection to the leader, if waiting for one allows no more
-REDIAL_S: Final = 0.05  # pause after a leader that could not be reached or was none
-TURN_S: Final = 1.5  # time for the connection's earlier writes, if `wait_ms` allows no more
-PREPARE_S: Final = 1.0  # how long a handover waits for its successor to get ready
-SETTLE_S: Final = 0.25  # how long a handover waits for the entries in flight
+PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
+# The same as the server's total for incomplete frames.
+PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
+ANSWER_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
+LAST_ANSWERS_S: Final = 0.05  # A deposed leader responds to all pending requests immediately.
+DIAL_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
+REDIAL_S: Final = 0.05  # The pause after the leader was unreachable or rejected the request.
+TURN_S: Final = 1.5  # The minimum time allowed for the connection's earlier writes.
+PREPARE_S: Final = 1.0  # How long a handover waits for the successor to prepare.
+SETTLE_S: Final = 0.25  # How long a handover waits for the entries in flight.
 SETTLE_LOOK_S: Final = 0.001
 
 
 @frozen(kw_only=True)
 class LeadershipStatistics:
-    """Requests forwarded to the leader, and those that wait for one, since the start."""
+    """The numbers of requests forwarded and rejected since startup, and of those in progress."""
 
     forwarded: int
     refused: int
-    in_hand: int
+    pending: int
 
 
 class LocalMember(Protocol):
-    """What the parts of a `BrokerContext` use of it; they cannot import it."""
+    """The part of `BrokerContext` that its own components use. They cannot import the class."""
 
     @property
     def ledger(self) -> Ledger: ...
@@ -93,43 +94,49 @@ class LocalMember(Protocol):
 
 @define(eq=False)
 class Leadership:
-    """Checks before every write; an actor, because it keeps connections to the other members."""
+    """Tracks whether this member may write, and forwards requests to other members.
+
+    It is an actor because it owns the connections to those members.
+    """
 
     node: str
     broker: LocalMember
     wait_ms: int
     dialer: Dialer = field(factory=Dialer)
     leads: bool = field(default=False, init=False)
-    """Whether this member may write: it leads, and has applied all earlier entries."""
+    """Whether this member may write: it is the leader and has applied all earlier entries."""
     on_handover: Callable[[], None] = field(default=lambda: None, init=False)
-    """Called when the start or the end of a handover may have changed `leads`."""
+    """Called when a handover starts or ends, which may change `leads`."""
     _handovers: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event)
     _nursery: trio.Nursery | None = None
     _connections: dict[str, Connection] = field(factory=dict)
     _dialling: dict[str, trio.Lock] = field(factory=dict)
-    _asked: dict[trio.CancelScope, str] = field(factory=dict)  # requests to members that led
-    _orders: dict[int, ConnectionOrder] = field(factory=dict)  # by the id of a client's connection
+    # The member each request was sent to.
+    _leader_calls: dict[trio.CancelScope, str] = field(factory=dict)
+    _orders: dict[int, ConnectionOrder] = field(factory=dict)  # By client connection id.
     _unstarted: deque[ForwardedWrite] = field(factory=deque)
     _numbers: Iterator[int] = field(factory=count)
-    _in_hand: int = 0
-    _in_hand_bytes: int = 0
+    _pending: int = 0
+    _pending_bytes: int = 0
     _forwarded: int = 0
     _refused: int = 0
 
     def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
-        """Forward the request to the leader; the client is answered later. A `repeatable` request
-        has no further effect if it is carried out a second time.
+        """Forward a request to the leader, and return the client's deferred response.
 
-        Raises: NoLeader for a request that another member forwarded already, TooBusy.
+        `repeatable` means that executing the request a second time has no further effect.
+
+        **Raises** NoLeader if another member has already forwarded the request, and TooBusy if too
+        many requests are in progress.
         """
         if FORWARDED_BY in context.frame.fields:
-            raise NoLeader(f"member {self.node} does not lead")
+            raise NoLeader(f"member {self.node} is not the leader")
         size = context.frame.size
         if (
             self._nursery is None
-            or self._in_hand >= IN_HAND_MAX
-            or self._in_hand_bytes + size > IN_HAND_BYTES_MAX
+            or self._pending >= PENDING_MAX
+            or self._pending_bytes + size > PENDING_BYTES_MAX
         ):
             raise TooBusy
         write = ForwardedWrite(
@@ -139,17 +146,17 @@ class Leadership:
             came_at=trio.current_time(),
             number=next(self._numbers),
         )
-        self._in_hand += 1
-        self._in_hand_bytes += size
+        self._pending += 1
+        self._pending_bytes += size
         if context.connection.id not in self._orders:
             self._orders[context.connection.id] = ConnectionOrder()
         self._orders[context.connection.id].add(write)
         self._unstarted.append(write)
-        self._nursery.start_soon(self._carry)
+        self._nursery.start_soon(self._forward_next)
         return write.deferred
 
     def serve_waiting(self) -> None:
-        """Handle the writes that have waited for this member to lead, before any newer one."""
+        """Handle the writes that were waiting for this member to lead, before any newer writes."""
         for order in list(self._orders.values()):
             for write in order.unsent():
                 if self.leads and not write.may_be_stored and not write.has_ended:
@@ -158,8 +165,11 @@ class Leadership:
                         self.broker.redispatch(write.context.connection, write.context.frame)
 
     async def ask(self, member: str, context: RequestContext, timeout_s: float) -> Frame | None:
-        """The answer of another member to this request, whether it leads or not; None if it could
-        not be asked or did not answer in time. It may have carried the request out in that case."""
+        """Forward a request to a specific member, leader or not, and return its response.
+
+        Return None if the member is unreachable or does not respond in time. It may still have
+        executed the request in that case.
+        """
         if self._nursery is None:
             return None
         connection = None
@@ -173,8 +183,12 @@ class Leadership:
             return None
 
     async def hand_over(self, successor: str) -> None:
-        """Hand leadership over without failing a write: those in flight complete first, and new
-        ones wait for the successor. **Raises** as `Ledger.transfer_leadership`."""
+        """Transfer leadership without failing any write.
+
+        Writes in flight complete first, and new writes wait for the successor.
+
+        **Raises** the same errors as `Ledger.transfer_leadership`.
+        """
         ledger = self.broker.ledger
         await self._prepare(successor)
         self.broker.flush()
@@ -188,7 +202,10 @@ class Leadership:
             self._count_handovers(-1)
 
     async def _prepare(self, successor: str) -> None:
-        """This only shortens the pause, so a failure is ignored. Earlier releases refuse it."""
+        """Ask the successor to prepare for leadership.
+
+        This only shortens the pause, so failures are ignored. Earlier releases reject the request.
+        """
         address = self.broker.client_address_of(successor)
         if address is None or successor == self.node:
             return
@@ -203,30 +220,32 @@ class Leadership:
         self.on_handover()
 
     def role_changed(self) -> None:
-        """Have waiting requests look for the leader again. To be called at once when the role or
-        the leader changes."""
+        """Update `leads` and wake the waiting requests.
+
+        Call this immediately whenever the role or the leader changes.
+        """
         view = self.broker.view()
         self.leads = view.role == "leader" and view.ready and not self._handovers
         self._changed.set()
         self._changed = trio.Event()
         leader = view.leader
-        for asking, member in self._asked.items():
+        for scope, member in self._leader_calls.items():
             if member == leader:
-                asking.deadline = inf
+                scope.deadline = inf
             else:
-                asking.deadline = min(asking.deadline, trio.current_time() + LAST_ANSWERS_S)
+                scope.deadline = min(scope.deadline, trio.current_time() + LAST_ANSWERS_S)
 
     def next_role_change(self) -> trio.Event:
-        """An event that is set when this member's role or the leader changes."""
+        """Return an event that is set the next time this member's role or the leader changes."""
         return self._changed
 
     def statistics(self) -> LeadershipStatistics:
         return LeadershipStatistics(
-            forwarded=self._forwarded, refused=self._refused, in_hand=self._in_hand
+            forwarded=self._forwarded, refused=self._refused, pending=self._pending
         )
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """Forward requests until a stop is asked for."""
+        """Forward requests until the actor is stopped."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             inbox.ready()
@@ -234,12 +253,12 @@ class Leadership:
             self._nursery = None
             nursery.cancel_scope.cancel()
 
-    async def _carry(self) -> None:
-        """Trio starts tasks in any order, so each one takes the oldest write that has no task."""
+    async def _forward_next(self) -> None:
+        """Forward the oldest write that has no task yet, since Trio starts tasks in any order."""
         write = self._unstarted.popleft()
         connection_id = write.context.connection.id
         try:
-            answer = await self._answer(write)
+            answer = await self._forward(write)
         finally:
             if not write.has_ended:
                 self._end(write, self._orders[connection_id])
@@ -249,14 +268,17 @@ class Leadership:
 
     def _end(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
         order.end(write)
-        self._in_hand -= 1
-        self._in_hand_bytes -= write.context.frame.size
+        self._pending -= 1
+        self._pending_bytes -= write.context.frame.size
         if order.is_empty:
             del self._orders[write.context.connection.id]
 
-    async def _answer(self, write: ForwardedWrite) -> Answer[Any] | None:
-        """The answer; None if this member became the leader and answers by itself, or the client
-        has disconnected."""
+    async def _forward(self, write: ForwardedWrite) -> Answer[Any] | None:
+        """Forward a write, retrying where that is safe, and return the response for the client.
+
+        Return None if the client has disconnected, or if this member became the leader and handled
+        the write itself.
+        """
         deadline = write.came_at + self.wait_ms / 1000
         refused: Answer[Any] = refusal(NoLeader())
         while write.is_open():
@@ -274,12 +296,12 @@ class Leadership:
                 break
             pause_until = deadline
             if leader is not None and (leader != self.node or self.leads):
-                answer, final = await self._ask(leader, write, order, deadline)
+                answer, final = await self._send_to_leader(leader, write, order, deadline)
                 if answer is not None and write.repeatable and _is_outcome_unknown(answer):
                     write.may_be_stored = True
                     deadline = write.came_at + ANSWER_TIMEOUT_S - LAST_ANSWERS_S
                 elif answer is not None and final:
-                    return _as_far_as_known(write, answer)
+                    return _account_for_unknown_outcome(write, answer)
                 refused = answer or refused
                 pause_until = min(trio.current_time() + REDIAL_S, deadline)
             if not write.is_open():
@@ -293,13 +315,16 @@ class Leadership:
 
     def _give_up(self, write: ForwardedWrite, refused: Answer[Any]) -> Answer[Any]:
         self._refused += 1
-        return _as_far_as_known(write, refused)
+        return _account_for_unknown_outcome(write, refused)
 
-    async def _ask(
+    async def _send_to_leader(
         self, leader: str, write: ForwardedWrite, order: ConnectionOrder, deadline: float
     ) -> tuple[Answer[Any] | None, bool]:
-        """The leader's answer, and whether it is final: if not, the leader certainly did nothing
-        with the request, and another may."""
+        """Send a write to the leader. Return the response and whether it is final.
+
+        If it is not final, the leader definitely did not execute the request, so it may be sent
+        again.
+        """
         connection = self._connections.get(leader)
         if connection is None or connection.closed:
             connection = None
@@ -322,10 +347,10 @@ class Leadership:
                 reply = await connection.call_frame(
                     self._forwarded_frame(write.context), timeout_s=left_s
                 )
-        except (Indefinite, ClientClosed):  # closed by this member: it may have been written before
+        except (Indefinite, ClientClosed):  # The request may have been written before the close.
             pass
         if reply is None:
-            connection.abort(lambda: ConnectionLost(f"{leader} did not answer"))
+            connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
             return refusal(OutcomeUnknown()), True
         answer: Answer[Any] = Answer(
             body=reply.body,
@@ -336,8 +361,7 @@ class Leadership:
         return answer, reply.code != ResponseCode.SERVICE_NOT_AVAILABLE or LASTING in reply.fields
 
     def _forwarded_frame(self, context: RequestContext) -> Frame:
-        """The request as it is sent to another member: with the name of this one and the address of
-        the client."""
+        """Return the request with this member's name and the client's address added."""
         host, port = context.connection.remote[:2]
         fields = forwarded_fields(
             context.frame.fields, member=self.node, client=f"{host}:{port}", keys=self.dialer.keys
@@ -346,16 +370,19 @@ class Leadership:
 
     @contextmanager
     def _while_leading(self, member: str) -> Iterator[None]:
-        """Cancel the block `LAST_ANSWERS_S` after this member has ceased to lead."""
-        with trio.CancelScope() as asking:
-            self._asked[asking] = member
+        """Cancel the block `LAST_ANSWERS_S` after `member` stops being the leader."""
+        with trio.CancelScope() as scope:
+            self._leader_calls[scope] = member
             try:
                 yield
             finally:
-                del self._asked[asking]
+                del self._leader_calls[scope]
 
     async def _connection(self, member: str) -> Connection:
-        """The connection to a member; it is opened if there is none. Raises: Unreachable."""
+        """Return the connection to a member, opening it if necessary.
+
+        **Raises** Unreachable if it cannot be opened.
+        """
         assert self._nursery is not None
         async with self._dialling.setdefault(member, trio.Lock()):
             connection = self._connections.get(member)
@@ -367,7 +394,7 @@ class Leadership:
     async def _keep_connection(self, member: str, task_status: trio.TaskStatus[Connection]) -> None:
         address = self.broker.client_address_of(member)
         if address is None:
-            raise Unreachable(member, "its address for clients is not known yet")
+            raise Unreachable(member, "its client address is not known yet")
         host, port = split_address(address, of=member)
         async with self.dialer.open_for_clients(host, port) as connection:
             task_status.started(connection)
@@ -378,9 +405,13 @@ def _is_outcome_unknown(answer: Answer[Any]) -> bool:
     return answer.code == OutcomeUnknown.code and OUTCOME_UNKNOWN in (answer.remark or "")
 
 
-def _as_far_as_known(write: ForwardedWrite, answer: Answer[Any]) -> Answer[Any]:
-    """A refusal says that nothing was stored, which is not known after an unknown outcome. To see
-    the refusal, a member sends such a write over a connection even if it leads by itself."""
+def _account_for_unknown_outcome(write: ForwardedWrite, answer: Answer[Any]) -> Answer[Any]:
+    """Replace a rejection with `OutcomeUnknown` if an earlier attempt may have stored the write.
+
+    A rejection claims that nothing was stored, which would be wrong in that case. So that its
+    response passes through this function, such a write is sent over a connection even if this
+    member is the leader.
+    """
     if write.may_be_stored and answer.code != ResponseCode.SUCCESS:
         return refusal(OutcomeUnknown())
     return answer

@@ -1,22 +1,25 @@
-"""Hands leadership to the preferred member once that is safe, and does not repeat it in vain.
+"""Transfers leadership to the preferred member when that is safe, and backs off after failures.
 
-A process may have members of several groups; each group has its preferred leader, so that the load
-is spread again after a node was down. If this member leads and another is preferred, it hands over
-when the preferred member
+A process may have members of several broker groups. Each group has its own preferred leader, so
+that the load is spread evenly again after a node has been down. If this member is the leader and
+another member is preferred, leadership is transferred once the following has been true continuously
+for a waiting period:
 
-    is a voter, is connected, has a correct clock, and its log is close behind the commit index;
-    and that has been so, and this member has led, for a pause without interruption.
+- This member is the leader.
+- The preferred member is a voter, is connected, and has a correct clock.
+- The preferred member's log is close to the commit index.
 
-The pause is short in a new group, and `LOST_PAUSE_S` after the preferred member has lost
-leadership. It is four times as long after each handover that failed or did not last, so a member
-with a bad disk, which still looks healthy from here, is left alone for longer and longer. The pause
-is reset once the preferred member has led for `STEADY_S`. (DLedger has no pause: a preferred member
-that cannot lead takes leadership again and again, issue 287.)
+The waiting period is short in a new group, and is `LOST_PAUSE_S` after the preferred member has
+lost leadership. It quadruples after each transfer that failed or did not last. A member with a bad
+disk, which still looks healthy to the leader, is therefore tried less and less often. The period is
+reset once the preferred member has been the leader for `STEADY_S`. (DLedger has no back-off, so a
+preferred member that cannot lead takes over repeatedly; see DLedger's issue 287.)
 
-This member cannot see that another may not lead because its disk is nearly full: the handover
-fails, and writes wait for an election timeout. Hence the long pauses.
+The leader cannot see that another member refuses leadership because its disk is nearly full. Such a
+transfer fails and blocks writes for an election timeout, which is why the waiting periods are long.
 
-`HandoverPolicy` decides and has no clock; `PreferredLeader` observes and acts.
+`HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
+performs the transfer.
 """
 
 from typing import Final
@@ -34,44 +37,44 @@ from dledger_py.ledger.ledger import LedgerStatistics
 log = structlog.get_logger()
 
 LOOK_S: Final = 0.5
-"""Between two checks."""
+"""The interval between checks."""
 
 BEGINNING_S: Final = 1.0
-"""Pause if the preferred member has never led: nothing speaks against it."""
+"""The waiting period if the preferred member has not lost leadership before."""
 
 LOST_PAUSE_S: Final = 5.0
-"""Pause after the preferred member has lost leadership once: longer than a few elections."""
+"""The waiting period after the preferred member's first failure. It outlasts a few elections."""
 
 PAUSE_FACTOR: Final = 4
-"""For each further failure; after five of them the pause is the longest."""
+"""The factor by which the waiting period grows after each further failure."""
 
 FACTORS_MAX: Final = 5
-"""Enough for the longest pause; more would only make large numbers."""
+"""The maximum exponent of `PAUSE_FACTOR`, which is enough to reach `PAUSE_MAX_S`."""
 
 PAUSE_MAX_S: Final = 600.0
-"""A handover that fails stops writes for an election timeout: at most one in this time."""
+"""The longest waiting period. Each failed transfer blocks writes for an election timeout."""
 
 STEADY_S: Final = 600.0
-"""Once the preferred member has led for so long, its failures are forgotten."""
+"""How long the preferred member must stay the leader for its failures to be forgotten."""
 
 LAG_ENTRIES_MAX: Final = 256
-"""Behind the commit index; a handover begins with sending these entries."""
+"""How far the preferred member may be behind the commit index. A transfer sends these first."""
 
 
 @frozen(kw_only=True)
 class Observation:
-    """The group at one moment, as this member sees it."""
+    """A snapshot of the broker group, as this member sees it."""
 
     leader: str | None
     leads: bool
-    """This member leads, and is ready."""
+    """Whether this member is the leader and is ready."""
     in_step: bool
-    """The preferred member could take over at once, as far as this member can tell."""
+    """Whether the preferred member appears able to take over immediately."""
 
 
 @define(eq=False)
 class HandoverPolicy:
-    """Decides when to hand over, from what it is shown and when."""
+    """Decides when to transfer leadership, based on a series of timed observations."""
 
     preferred: str
     failures: int = 0
@@ -88,8 +91,11 @@ class HandoverPolicy:
         return min(LOST_PAUSE_S * factor, PAUSE_MAX_S)
 
     def look(self, observation: Observation, now_s: float) -> bool:
-        """Whether to hand over now. To be called at each change of role, and in between."""
-        self._follow(observation.leader, now_s)
+        """Record an observation, and return True if leadership should be transferred.
+
+        Call this on every role change, and periodically in between.
+        """
+        self._track_leader(observation.leader, now_s)
         if not (observation.leads and observation.in_step):
             self._ready_since = None
             return False
@@ -98,13 +104,13 @@ class HandoverPolicy:
         return now_s - self._ready_since >= self.pause_s
 
     def failed(self) -> None:
-        """The handover failed."""
+        """Record a failed transfer."""
         self.failures += 1
         self._ready_since = None
 
-    def _follow(self, leader: str | None, now_s: float) -> None:
+    def _track_leader(self, leader: str | None, now_s: float) -> None:
         if leader is None or leader == self._leader:
-            return  # without a new leader, the old one has not lost leadership to another
+            return  # Leadership counts as lost only once another member has it.
         if self._leader == self.preferred:
             if now_s - self._leader_since >= STEADY_S:
                 self.failures = 0
@@ -114,7 +120,7 @@ class HandoverPolicy:
 
 
 def in_step(statistics: LedgerStatistics, preferred: str, *, silence_ticks_max: int) -> bool:
-    """Whether the preferred member is connected and close behind; asked by the leader."""
+    """Check, on the leader, whether the preferred member is connected and nearly up to date."""
     raft = statistics.raft
     if preferred not in raft.voters or raft.transferring_to is not None:
         return False
@@ -129,7 +135,7 @@ def in_step(statistics: LedgerStatistics, preferred: str, *, silence_ticks_max: 
 
 @define(eq=False)
 class PreferredLeader(SupervisedTask):
-    """Watches a group whose preferred leader is another member."""
+    """Transfers leadership to the preferred member. It runs on all other members."""
 
     broker: BrokerContext
     clocks: ClockMonitor
@@ -139,7 +145,7 @@ class PreferredLeader(SupervisedTask):
         self.policy = HandoverPolicy(self.broker.config.preferred_leader)
 
     def role_changed(self) -> None:
-        """Tell the policy: leaders may change more often than this task checks."""
+        """Update the policy, because the leader may change more often than this task polls."""
         self.policy.look(self._observe(), trio.current_time())
 
     async def work(self) -> None:

@@ -1,10 +1,10 @@
-"""Runs work when it is due, as long as this member leads.
+"""Runs work when it is due, while this member is the leader.
 
-Invariants: a scheduler remembers only what it can derive from the replicated state, so a new leader
-continues where the old one stopped. Work on one key is in flight once at a time.
+Invariants: a scheduler keeps only information that it can derive from the replicated state, so a
+new leader continues where the old one stopped. Each key has at most one piece of work in flight.
 
-See also: what is scheduled: delayed messages (`delay.deliveries`), popped messages whose invisible
-time ends (`pop.redelivery`), checks of transactions (`transaction.check_back`).
+See also: the subclasses for delayed messages (`delay.deliveries`), popped messages whose invisible
+time expires (`pop.redelivery`), and transaction checks (`transaction.check_back`).
 """
 
 from collections.abc import Iterable
@@ -18,21 +18,22 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 
 IN_FLIGHT_MAX: Final = 8
-"""Keys of one scheduler whose work has begun and not finished: a log entry each."""
+"""The maximum number of keys per scheduler with work in flight. Each one needs a log entry."""
 
 SLEEP_MAX_S: Final = 1.0
-"""Longest sleep between checks: the group time decides what is due, and it may be corrected."""
+"""The longest sleep between checks. Due times are in group time, which may be adjusted."""
 
 KeyT = TypeVar("KeyT")
 
 
 @define(eq=False)
 class DueList(Generic[KeyT]):
-    """Keys in the order of their due times, each key once."""
+    """A priority queue of unique keys, ordered by due time."""
 
     _due_ms: dict[KeyT, int] = field(factory=dict, init=False)
     _heap: list[tuple[int, KeyT]] = field(factory=list, init=False)
-    """Behind its first element it may hold times that were replaced by sooner ones."""
+    """The heap. Elements other than the first may be stale, if their key was rescheduled earlier.
+    """
 
     def __len__(self) -> int:
         return len(self._due_ms)
@@ -41,13 +42,13 @@ class DueList(Generic[KeyT]):
         return key in self._due_ms
 
     def add(self, key: KeyT, due_ms: int) -> None:
-        """List the key; of two times for one key the sooner counts."""
+        """Add a key. If it is already present, the earlier due time is kept."""
         if key not in self._due_ms or due_ms < self._due_ms[key]:
             self._due_ms[key] = due_ms
             heappush(self._heap, (due_ms, key))
 
     def first(self) -> tuple[int, KeyT]:
-        """The soonest time and its key. The list must not be empty."""
+        """Return the earliest due time and its key. The list must not be empty."""
         return self._heap[0]
 
     def pop_due(self, now_ms: int) -> KeyT | None:
@@ -68,8 +69,10 @@ class DueList(Generic[KeyT]):
 
 @define(eq=False)
 class Scheduler(SupervisedTask, Generic[KeyT]):
-    """Sleeps until a key is due, then begins its work. A subclass defines the first three
-    methods."""
+    """Sleeps until a key is due, and then starts its work.
+
+    Subclasses implement `all_keys`, `due_ms` and `begin`.
+    """
 
     broker: BrokerContext
     due: DueList[KeyT] = field(factory=DueList, init=False)
@@ -77,19 +80,19 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     _woken: trio.Event = field(factory=trio.Event, init=False)
 
     def all_keys(self) -> Iterable[KeyT]:
-        """The keys that may have work, according to the replicated state."""
+        """Return the keys that may have work, according to the replicated state."""
         raise NotImplementedError
 
     def due_ms(self, key: KeyT) -> int | None:
-        """When the key's next work is due, in group time; None if it has none."""
+        """Return the group time at which the key's next work is due, or None if it has none."""
         raise NotImplementedError
 
     def begin(self, key: KeyT, now_ms: int) -> None:
-        """Begin the work that is due, and call `finish` when it is over."""
+        """Start the work that is due for a key. Call `finish` when it has completed."""
         raise NotImplementedError
 
     async def work(self) -> None:
-        """**Raises** what `begin` raises."""
+        """Run the scheduler. Exceptions from `begin` propagate."""
         self.role_changed()
         while True:
             self.start_due()
@@ -98,14 +101,14 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
                 await self._woken.wait()
 
     def role_changed(self) -> None:
-        """Start anew: list what is due, if this member leads."""
+        """Clear the schedule, and rebuild it if this member is the leader."""
         self.due.clear()
         if self.broker.leadership.leads:
             for key in self.all_keys():
                 self.schedule(key)
 
     def schedule(self, key: KeyT, not_before_ms: int = 0) -> None:
-        """Look up when the key is due: it may be sooner than before."""
+        """Schedule a key, or move it forward if its work is due earlier than before."""
         if key in self._in_flight or not self.broker.leadership.leads:
             return
         due_ms = self.due_ms(key)
@@ -114,25 +117,25 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
             self._woken.set()
 
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
-        """The key's work is over: schedule its next."""
+        """Record that a key's work has completed, and schedule its next work."""
         self._in_flight.discard(key)
         self.schedule(key, not_before_ms)
         self._woken.set()
 
     def start_due(self) -> None:
-        """Begin the work that is due."""
+        """Start all work that is due, up to the limit on work in flight."""
         now_ms = self.broker.now_ms()
         while self.may_start() and (key := self.due.pop_due(now_ms)) is not None:
             self._in_flight.add(key)
             self.begin(key, now_ms)
 
     def may_start(self) -> bool:
-        """Whether there is a first key, and only its time keeps it from starting."""
+        """Check whether a key is scheduled and could be started as soon as it is due."""
         leads = self.broker.leadership.leads
         return leads and bool(self.due) and len(self._in_flight) < IN_FLIGHT_MAX
 
     def sleep_s(self) -> float:
-        """How long to sleep at most."""
+        """Return the maximum time to sleep before the next check."""
         if not self.may_start():
             return SLEEP_MAX_S
         due_ms, _key = self.due.first()

@@ -1,4 +1,4 @@
-"""Creates the topics and groups that every broker has, once a member leads."""
+"""Creates the topics and groups that every broker has, when a member becomes the leader."""
 
 from attrs import evolve
 
@@ -11,7 +11,7 @@ from dledger_py.broker.state.topics import standard_topics
 
 
 def create_standard_tables(broker: BrokerContext) -> None:
-    """Propose those that are missing; only the leader does so."""
+    """Propose any standard topics and groups that are missing. Only the leader calls this."""
     config, state = broker.config, broker.state
     topics = standard_topics(
         config.cluster_name,
@@ -29,7 +29,7 @@ def create_standard_tables(broker: BrokerContext) -> None:
     )
     groups = tuple(group for group in standard_groups() if group.name not in state.groups)
     timers = state.topics.get(TIMER_TOPIC)
-    if timers is not None and timers.queues < WHEEL_QUEUES:  # as earlier releases created it
+    if timers is not None and timers.queues < WHEEL_QUEUES:  # Created by an earlier release.
         broker.proposer.propose(
             PutTopic(
                 stamped_ms=broker.now_ms(),

@@ -1,1 +1,1 @@
-"""What a member tells its operators: metrics, readiness and events."""
+"""The metrics, readiness checks and events that a member reports to operators."""

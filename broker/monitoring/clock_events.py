@@ -1,4 +1,4 @@
-"""Turns a wrong wall clock, and steps of the group time, into events."""
+"""Reports events when the wall clock is wrong or the group time is stepped."""
 
 from attrs import define, field
 
@@ -9,14 +9,14 @@ from dledger_py.monitoring.health import describe_skew, describe_span
 
 @define(eq=False)
 class ClockEvents:
-    """Reports each change once."""
+    """Reports each change in the state of the clock once."""
 
     broker: BrokerContext
     events: Events
     _wrong: bool = field(default=False, init=False)
 
     def check(self) -> None:
-        """Report it if this member's wall clock has become wrong, or correct again."""
+        """Report an event if this member's wall clock has become wrong or has recovered."""
         clock, node = self.broker.clock, self.broker.config.node
         if not clock.chosen or clock.is_wrong() == self._wrong:
             return

@@ -1,4 +1,4 @@
-"""The newest events of one member, in memory and in its log."""
+"""Keeps a member's most recent events in memory and writes them to its log output."""
 
 import logging
 from collections import Counter, deque
@@ -32,26 +32,28 @@ LEVELS: Final = {
 }
 
 KEPT_MAX: Final = 100
-"""Of each key, so that many stuck consumers do not displace the elections."""
+"""The number of events kept per key. The limit is per key so that events about many stuck consumers
+cannot displace those about elections.
+"""
 
 
 @define(eq=False)
 class Events:
-    """Keeps them, and answers code 59005."""
+    """Stores recent events and handles `GetEvents` requests (code 59005)."""
 
     broker: BrokerContext
     counts: Counter[str] = field(factory=Counter, init=False)
-    """By key, since the start."""
+    """The number of events since startup, by key."""
     _kept: dict[str, deque[tuple[int, Event]]] = field(factory=dict, init=False)
 
     def report(self, key: str, subject: str, text: str, **details: object) -> None:
-        """Keep an event and log it. The details are further fields of the log line."""
+        """Store an event and log it. `details` are added to the log line as fields."""
         self.keep(key, subject, text)
         group = self.broker.config.broker_name
         log.log(LEVELS[key], key, group=group, subject=subject, text=text, **details)
 
     def keep(self, key: str, subject: str, text: str) -> None:
-        """Keep an event that another part logs under the same key."""
+        """Store an event without logging it, for components that log the event themselves."""
         broker = self.broker
         event = Event(
             at_ms=broker.now_ms(),
@@ -67,8 +69,8 @@ class Events:
         self._kept.setdefault(key, deque(maxlen=KEPT_MAX)).append((self.counts.total(), event))
 
     def all(self) -> tuple[Event, ...]:
-        """The oldest first."""
-        numbered = sorted(each for of_key in self._kept.values() for each in of_key)
+        """Return all stored events, oldest first."""
+        numbered = sorted(entry for entries in self._kept.values() for entry in entries)
         return tuple(event for _number, event in numbered)
 
     @handles(GetEvents)

@@ -1,4 +1,4 @@
-"""One member as a source of metrics and readiness, and the task that looks for its events."""
+"""Provides a member's metrics and readiness, and runs the periodic checks that report events."""
 
 from itertools import count
 from typing import Final
@@ -26,15 +26,18 @@ from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 log = structlog.get_logger()
 
 LOOK_S: Final = 1.0
-START_LOOKS: Final = 10  # members that start together get so long to answer for the first time
-SURVEYS: Final = 5  # in `metrics.consumer_stuck_s`, unless scrapes ask for more
+START_LOOKS: Final = 10  # Time for members that start together to respond for the first time.
+SURVEYS: Final = 5  # Surveys per `metrics.consumer_stuck_s`. Scrapes can trigger more.
 FAILURE_PAUSE_S: Final = 60.0
 PART_S: Final = 2.0
-"""How long a scrape waits for new lags, and then for their ages. Prometheus gives up after 10 s."""
+"""How long a scrape waits for a lag survey, and then again for the message ages.
+
+Prometheus times out after 10 s.
+"""
 
 
 class BrokerMonitor(SupervisedTask):
-    """It runs while the member serves clients."""
+    """Monitors one member for as long as it serves clients."""
 
     def __init__(
         self,
@@ -43,7 +46,7 @@ class BrokerMonitor(SupervisedTask):
         redelivery: Redelivery,
         shared_credentials: PeerCredentials | None,
     ) -> None:
-        """`shared_credentials` are those of a listener for peers that several groups use."""
+        """`shared_credentials` belong to the peer listener, if several broker groups share one."""
         self.events = Events(broker)
         self.group_events = GroupEvents(self.events)
         self.clock_events = ClockEvents(broker, self.events)
@@ -61,11 +64,11 @@ class BrokerMonitor(SupervisedTask):
     def why_not_ready(self) -> list[str]:
         config = self._broker.config
         if (ledger := self._ledger()) is None or self._broker.stopping:
-            return [f"{config.node} of {config.broker_name} starts or stops"]
+            return [f"{config.node} of {config.broker_name} is starting or stopping"]
         return readiness.why_not_ready(self._broker, ledger)
 
     def serves_as_leader(self) -> bool:
-        """Whether a load balancer that follows the leader should send clients to this member."""
+        """Check whether a load balancer that follows the leader should route clients here."""
         return self._running and self._broker.leadership.leads and not self._broker.stopping
 
     async def collect(self, samples: Samples) -> None:
@@ -78,7 +81,12 @@ class BrokerMonitor(SupervisedTask):
         )
         collect_server(out, broker.server.statistics(), ready=not self.why_not_ready())
         for key in LEVELS:
-            out.counter("dledger_events_total", "Events.", self.events.counts[key], key=key)
+            out.counter(
+                "dledger_events_total",
+                "The number of events reported.",
+                self.events.counts[key],
+                key=key,
+            )
         if (ledger := self._ledger()) is None:
             return
         member_metrics.collect_consensus(out, broker, ledger)
@@ -92,19 +100,19 @@ class BrokerMonitor(SupervisedTask):
             await self._collect_names(NameMetrics(broker, out))
 
     async def work(self) -> None:
-        self._broker.disk.look()  # the clock's first look may come after the first scrape
+        self._broker.disk.look()  # The first scrape may precede the ticker's first disk check.
         self._running = True
         try:
             for second in count(1):
                 await trio.sleep(LOOK_S)
                 try:
-                    await self._look(second)
+                    await self._check(second)
                 except Exception:
                     log.exception("metrics.failed")
                     await trio.sleep(FAILURE_PAUSE_S)
         finally:
             self._running = False
-            self._reading.cancel()  # the files that it reads are about to be closed
+            self._reading.cancel()  # A scrape reads files that are about to be closed.
 
     async def _collect_names(self, metrics: NameMetrics) -> None:
         await metrics.add_topics()
@@ -118,28 +126,30 @@ class BrokerMonitor(SupervisedTask):
             with trio.move_on_after(PART_S):
                 await metrics.add_ages(lags)
 
-    async def _look(self, second: int) -> None:
+    async def _check(self, second: int) -> None:
         if (ledger := self._ledger()) is None:
             return
         up = readiness.followers_up(self._broker, ledger)
         if second < START_LOOKS:
-            up = {each.peer: up[each.peer] for each in ledger.raft.peers if each.match}
+            up = {
+                follower.peer: up[follower.peer] for follower in ledger.raft.peers if follower.match
+            }
         self.group_events.followers_are(up)
-        self._look_at_disk()
+        self._check_disk()
         self.clock_events.check()
-        self._look_at_certificates()
+        self._check_certificates()
         if second % max(1, self._broker.config.metrics.consumer_stuck_s // SURVEYS) == 0:
             await self._survey.refresh()
 
-    def _look_at_disk(self) -> None:
+    def _check_disk(self) -> None:
         disk, node = self._broker.disk.statistics(), self._broker.config.node
         if disk.refusing != self._disk_low:
             self._disk_low = disk.refusing
             free, floor = disk.free_bytes >> 20, disk.floor_bytes >> 20
-            text = f"{node} has {free} MiB of disk left, and keeps {floor} MiB free"
+            text = f"{node} has {free} MiB of free disk space; the required minimum is {floor} MiB"
             self.events.keep("disk.ran_low" if disk.refusing else "disk.recovered", node, text)
 
-    def _look_at_certificates(self) -> None:
+    def _check_certificates(self) -> None:
         soon_s = self._broker.now_ms() / 1000 + WARNING_DAYS * DAY_S
         expiries = self._expiries()
         self._expiring.intersection_update(expiries.values())
@@ -150,13 +160,13 @@ class BrokerMonitor(SupervisedTask):
                 self.events.keep("tls.certificate_expiring", expiry.file, text)
 
     def _expiries(self) -> dict[str, Expiry]:
-        broker, found = self._broker, {}
+        broker, expiries = self._broker, {}
         if broker.tls and broker.tls.files.loaded and broker.tls.files.loaded.expires:
-            found["clients"] = broker.tls.files.loaded.expires
+            expiries["clients"] = broker.tls.files.loaded.expires
         members = self._shared_credentials or broker.ledger.parts.links.credentials
         if members and members.expires:
-            found["members"] = members.expires
-        return found
+            expiries["members"] = members.expires
+        return expiries
 
     def _ledger(self) -> LedgerStatistics | None:
         return self._broker.ledger.statistics() if self._running else None

@@ -1,4 +1,4 @@
-"""Judges a member's group by what that member knows, without asking any other server."""
+"""Evaluates the health of a broker group from one member's local state, without any requests."""
 
 from attrs import evolve
 
@@ -9,49 +9,59 @@ from dledger_py.monitoring.health import Finding, MemberReport, Severity, judge_
 
 
 def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
-    """The findings by which the group is unavailable, or why this member cannot serve it.
+    """Return the reasons why the broker group is unavailable or this member cannot serve clients.
 
-    A low disk is no reason: consumers must reach the member to catch up.
+    Low disk space is not such a reason, because consumers must still reach the member to catch up.
     """
     config = broker.config
     if config.node not in broker.ledger.members.names:
-        return [f"{config.node} was not added to {config.broker_name} yet, or was removed"]
+        return [f"{config.node} has not been added to {config.broker_name} yet, or was removed"]
     reasons = [
-        each.text for each in findings(broker, ledger) if each.severity is Severity.UNAVAILABLE
+        finding.text
+        for finding in findings(broker, ledger)
+        if finding.severity is Severity.UNAVAILABLE
     ]
     if not reasons and not broker.has_caught_up():
-        return [f"{config.node} of {config.broker_name} catches up with its group"]
+        return [f"{config.node} of {config.broker_name} is catching up with its group"]
     return reasons
 
 
 def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, ...]:
-    """What this member finds missing. It takes a name server that knows it to know the others."""
+    """Return the problems that this member can detect in its broker group.
+
+    A name server that knows this member is assumed to know the other members too.
+    """
     members = _members(broker, ledger)
-    ids = {LEADER_ID if each.leads else n: each.address for n, each in enumerate(members, 1)}
+    ids = {LEADER_ID if member.leads else n: member.address for n, member in enumerate(members, 1)}
     known_by = broker.registrar.statistics().known_by
     if broker.config.stable_address and broker.registrar.has_registered:
-        known_by = broker.config.namesrv  # clients keep their routes while name servers are down
-    routes = {each: ids if each in known_by else {} for each in broker.config.namesrv}
+        known_by = broker.config.namesrv  # Clients keep their routes while name servers are down.
+    routes = {
+        name_server: ids if name_server in known_by else {} for name_server in broker.config.namesrv
+    }
     return judge_group(members, routes)
 
 
 def followers_up(broker: BrokerContext, ledger: LedgerStatistics) -> dict[str, bool]:
-    """Whether each follower is connected and was heard lately; empty unless this member leads."""
+    """Return, for each follower, whether it is connected and has responded recently.
+
+    The result is empty unless this member is the leader.
+    """
     config = broker.ledger.config
     connected = {link.peer for link in ledger.links if link.connected}
     return {
-        each.peer: each.peer in connected
-        and each.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
-        for each in ledger.raft.peers
+        follower.peer: follower.peer in connected
+        and follower.ticks_since_contact * config.tick_ms <= config.election_timeout_ms
+        for follower in ledger.raft.peers
     }
 
 
 def _members(broker: BrokerContext, ledger: LedgerStatistics) -> list[MemberReport]:
     config, view = broker.config, broker.view()
-    roles = {each.name: each.role for each in broker.ledger.members.views()}
+    roles = {member.name: member.role for member in broker.ledger.members.views()}
     if view.role == "leader":
         up = followers_up(broker, ledger)
-    elif view.leader is not None:  # a leader without a quorum would have stepped down
+    elif view.leader is not None:  # A leader without a quorum would have stepped down.
         up = dict.fromkeys(roles, True)
     else:
         up = {link.peer: link.connected and not broker.ledger.alone for link in ledger.links}

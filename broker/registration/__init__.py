@@ -1,1 +1,1 @@
-"""Registration of this member, its topics and its users with the name servers."""
+"""Registers this member, its topics and its users with the name servers."""

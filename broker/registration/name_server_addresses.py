@@ -1,7 +1,7 @@
-"""The name servers that the entries of the setting `namesrv` stand for.
+"""Resolves the entries of the `namesrv` setting to the addresses of name servers.
 
-Name servers share nothing, so a broker must register at every address of a name. A name is resolved
-again from time to time, and keeps its addresses while it cannot be resolved.
+Name servers share no state, so a broker must register with every address of a host name. Names are
+resolved again periodically. If resolution fails, the previous addresses are kept.
 """
 
 import socket
@@ -18,13 +18,13 @@ from dledger_py.runtime.addresses import is_ip, join_address
 
 log = structlog.get_logger()
 
-RESOLVE_S: Final = 5.0  # until then, clients of a new name server find no routes there
-RESOLVE_MIN_S: Final = 0.5  # while the name has no address, or one that cannot be reached
+RESOLVE_S: Final = 5.0  # Until the next lookup, a new name server has no routes for clients.
+RESOLVE_MIN_S: Final = 0.5  # Used while the name does not resolve or an address is unreachable.
 
 
 @frozen
 class NameServerAddress:
-    """One address of an entry."""
+    """One IP address of a `namesrv` entry."""
 
     entry: str
     ip: str
@@ -40,7 +40,7 @@ class NameServerAddress:
 
 @define(eq=False)
 class NameServerName:
-    """One entry, and its current addresses."""
+    """One `namesrv` entry and its current addresses."""
 
     entry: str
     addresses: tuple[NameServerAddress, ...] = ()
@@ -53,7 +53,7 @@ class NameServerName:
         self.host, self.port = split_address(self.entry, of="namesrv")
 
     async def resolve(self) -> None:
-        """Update `addresses`. A failure is logged once."""
+        """Update `addresses`. Repeated failures are logged only once."""
         if is_ip(self.host):
             self.addresses = (NameServerAddress(self.entry, self.host),)
             return
@@ -62,7 +62,9 @@ class NameServerName:
             found = await trio.socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:
             if not self._failing:
-                reason = f"the broker waits for the name {self.host!r}, which has no address"
+                reason = (
+                    f"the broker is waiting for the name {self.host!r}, which cannot be resolved"
+                )
                 log.warning("registrar.failed", name_server=self.entry, reason=f"{reason}: {error}")
             self._failing = True
             return
@@ -73,7 +75,7 @@ class NameServerName:
         self.addresses, self._failing = addresses, False
 
     def suspect_change(self) -> None:
-        """An address cannot be reached, perhaps because its name server has moved."""
+        """Resolve the name again soon, because an unreachable name server may have moved."""
         self._suspected.set()
 
     async def wait_stale(self) -> None:
@@ -86,13 +88,15 @@ class NameServerName:
                 await self._suspected.wait()
 
     def is_alternative(self, address: NameServerAddress) -> bool:
-        """Whether this is an IPv6 address of a name that has IPv4 addresses too. Servers often do
-        not listen there, as with `localhost`."""
+        """Check whether this is an IPv6 address of a name that also has IPv4 addresses.
+
+        Servers often do not listen on such an address, for example with `localhost`.
+        """
         return address.is_ipv6 and not all(other.is_ipv6 for other in self.addresses)
 
 
 def count_servers(addresses: Iterable[NameServerAddress]) -> int:
-    """How many name servers these are, if each may have one address in each family."""
+    """Count the name servers, assuming that each may have both an IPv4 and an IPv6 address."""
     counts = Counter((address.entry, address.is_ipv6) for address in addresses)
     entries = {entry for entry, _ in counts}
     return sum(max(counts[entry, False], counts[entry, True]) for entry in entries)

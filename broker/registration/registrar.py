@@ -1,17 +1,18 @@
-"""Registers this member and the topics and users of its group with the name servers.
+"""Registers this member, and its group's topics and users, with the name servers.
 
-Each name server has a task and a connection that stays open: a name server forgets a broker the
-moment its connection ends, so a killed leader disappears from routes too. A registration
-is sent every `register_period_s`, and immediately when the role or the topics have changed. Which
-topics it carries is decided by `topic_updates`.
+Each name server has its own task and a persistent connection. A name server removes a broker as
+soon as its connection closes, so even a leader that is killed disappears from the routes. A
+registration is sent every `register_period_s`, and immediately when the role or the topics change.
+`topic_updates` decides which topics it contains. One DNS name may resolve to several name servers;
+see `name_server_addresses`.
 
-One DNS name may stand for several name servers: see `name_server_addresses`.
+The leader registers as id 0, and each follower under its own id. The term is sent as
+`stateVersion`. A name server keeps the highest version, so a deposed leader cannot reclaim id 0.
 
-The leader registers as id 0, a follower as its own number. The term travels as `stateVersion`: a
-name server keeps the highest, so a deposed leader cannot take id 0 back. The ids of the data
-directories travel, too: this project's name servers refuse a member of another group of the same
-name while a member of the first is registered. They also show clients the group's stable address
-instead of the members, if it has one.
+The registration also contains the ids of the group's data directories. This project's name servers
+use them to reject a member of a different group with the same name, as long as a member of the
+first group is registered. If the group has a stable address, they give clients that address instead
+of the members' addresses.
 
 Source: docs/development/protocol/name-servers.md.
 """
@@ -47,30 +48,32 @@ from dledger_py.remoting.wire.schema import Request
 log = structlog.get_logger()
 
 LEADER_ID: Final = 0
-REDIAL_S: Final = 0.2  # a name server that is down costs five attempts a second
-ASK_TIMEOUT_S: Final = 1.0  # consumers wait three seconds for what it is asked for
+REDIAL_S: Final = 0.2  # Five connection attempts per second while a name server is down.
+ASK_TIMEOUT_S: Final = 1.0  # The consumer that needs the result waits three seconds.
 KNOWN_S: Final = 1.0
-"""How long the answer to a client that created a topic waits for the name servers. Clients give up
-after three seconds."""
-RETRY_S: Final = 1.0  # after a refusal, or while this member does not know the ids of its group
-EXPIRY_PERIODS: Final = 4  # a name server waits so many periods before it forgets a silent broker
+"""How long the response to a topic creation waits for the name servers to learn the topic.
+
+Clients time out after three seconds.
+"""
+RETRY_S: Final = 1.0  # After a rejection, or while the data directory ids are unknown.
+EXPIRY_PERIODS: Final = 4  # Registration periods after which a name server removes a silent broker.
 
 
 @frozen(kw_only=True)
 class RegistrarStatistics:
-    """Name servers that accepted the latest registration."""
+    """Counts of name servers. `registered` counts those that accepted the latest registration."""
 
     name_servers: int
     registered: int
     knowing: int
-    """Those that have this member in their routes, perhaps without its latest change."""
+    """The number that have this member in their routes, though perhaps not its latest change."""
     known_by: tuple[str, ...]
-    """The entries of the setting `namesrv` that stand for at least one of those."""
+    """The `namesrv` entries with at least one name server that has this member in its routes."""
 
 
 @frozen
-class _Waiting:
-    """A callback for when the name servers know a change, or for `deadline`."""
+class _Waiter:
+    """A callback that runs once the name servers have received a change, or at `deadline`."""
 
     change: int
     deadline: float
@@ -79,7 +82,7 @@ class _Waiting:
 
 @define(eq=False, kw_only=True)
 class Registrar:
-    """Keeps all name servers informed."""
+    """Keeps this member registered with all name servers."""
 
     config: BrokerConfig
     topics: Topics
@@ -88,20 +91,23 @@ class Registrar:
     dialer: Dialer
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
-    _served: set[NameServerAddress] = field(factory=set)  # those that have a task
-    _registered: dict[NameServerAddress, int] = field(factory=dict)  # the change it has heard of
-    _unreachable: set[NameServerAddress] = field(factory=set)  # those whose failure was logged
-    _refused: dict[NameServerAddress, str] = field(factory=dict)  # why, as it was logged
+    _served: set[NameServerAddress] = field(factory=set)  # The servers that have a task.
+    # The last change each accepted.
+    _registered: dict[NameServerAddress, int] = field(factory=dict)
+    _unreachable: set[NameServerAddress] = field(factory=set)  # Failure already logged.
+    _refused: dict[NameServerAddress, str] = field(factory=dict)  # The last reason logged.
     _any_registered: trio.Event = field(factory=trio.Event)
     _connections: dict[NameServerAddress, Connection] = field(factory=dict)
-    _waiting: list[_Waiting] = field(factory=list)  # the first deadline first
+    _waiting: list[_Waiter] = field(factory=list)  # Ordered by deadline.
     _waits: trio.Event = field(factory=trio.Event)
-    _late: set[NameServerAddress] = field(factory=set)  # those that did not answer in time
-    _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # of each connection
+    _late: set[NameServerAddress] = field(factory=set)  # Did not respond in time.
+    _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
 
     def changed(self, topics: Collection[str] | None = None) -> None:
-        """Register immediately: the role, the topics or the users have changed. `topics` names the
-        topics that have changed; without it, all of them are sent."""
+        """Register immediately, because the role, the topics or the users have changed.
+
+        `topics` lists the topics that changed. If it is None, all topics are sent.
+        """
         for updates in self._updates.values():
             updates.changed(topics)
         self._changes += 1
@@ -109,15 +115,15 @@ class Registrar:
         self._changed = trio.Event()
 
     def once_known(self, then: Callable[[], None]) -> None:
-        """Call `then` once the name servers know all topics, at the latest after `KNOWN_S`.
+        """Call `then` once the name servers know all topics, or after `KNOWN_S` at the latest.
 
-        That is at once if they do. Name servers do not count that cannot be reached, that refuse
-        this member, or that did not answer in time when a client last waited for them.
+        If they already do, it is called immediately. Name servers are not waited for if they are
+        unreachable, reject this member, or timed out the last time a client waited for them.
         """
         if self._known_change() >= self._changes:
             then()
             return
-        self._waiting.append(_Waiting(self._changes, trio.current_time() + KNOWN_S, then))
+        self._waiting.append(_Waiter(self._changes, trio.current_time() + KNOWN_S, then))
         self._waits.set()
 
     @property
@@ -126,13 +132,15 @@ class Registrar:
         return self._any_registered.is_set()
 
     async def wait_registered(self) -> None:
-        """Wait until one name server has accepted a registration; at once if none is configured."""
+        """Wait until a name server has accepted a registration, if any are configured."""
         if self.config.namesrv:
             await self._any_registered.wait()
 
     async def ask(self, request: Request[Any]) -> bytes:
-        """The body of the answer of the first name server that can be reached. Raises:
-        ClientError."""
+        """Send a request to the first reachable name server, and return the response body.
+
+        **Raises** ClientError if none is reachable or the request is rejected.
+        """
         failure: ClientError = Unreachable("name servers", "none of them is connected")
         for connection in tuple(self._connections.values()):
             try:
@@ -144,7 +152,7 @@ class Registrar:
         raise failure
 
     def statistics(self) -> RegistrarStatistics:
-        current = [server for server, heard in self._registered.items() if heard == self._changes]
+        current = [server for server, change in self._registered.items() if change == self._changes]
         unresolved = set(self.config.namesrv) - {server.entry for server in self._served}
         return RegistrarStatistics(
             name_servers=count_servers(self._served) + len(unresolved),
@@ -169,26 +177,26 @@ class Registrar:
             self._call_waiting()
 
     def _known_change(self) -> int:
-        """The last change that all name servers know that count."""
-        heard = (
+        """Return the latest change that every responsive name server has accepted."""
+        accepted = (
             self._registered.get(name_server, -1)
             for name_server in self._connections
             if name_server not in self._late and name_server not in self._refused
         )
-        return min(heard, default=self._changes)
+        return min(accepted, default=self._changes)
 
     def _call_waiting(self) -> None:
-        """Call what waited for changes that the name servers know."""
-        heard, now = self._known_change(), trio.current_time()
-        count = 0  # later ones wait for later changes, and longer
-        for each in self._waiting:
-            if each.change > heard and each.deadline > now:
+        """Run the callbacks whose change has been accepted or whose deadline has passed."""
+        accepted, now = self._known_change(), trio.current_time()
+        count = 0  # Waiters are ordered by both change and deadline.
+        for waiter in self._waiting:
+            if waiter.change > accepted and waiter.deadline > now:
                 break
             count += 1
         if count:
-            over, self._waiting = self._waiting[:count], self._waiting[count:]
-            for each in over:
-                each.then()
+            finished, self._waiting = self._waiting[:count], self._waiting[count:]
+            for finished_waiter in finished:
+                finished_waiter.then()
             self.broker.flush()
 
     async def _limit_waits(self) -> None:
@@ -217,8 +225,11 @@ class Registrar:
             await name.wait_stale()
 
     async def _serve(self, name: NameServerName, name_server: NameServerAddress) -> None:
-        """An address that leaves the name is served until its connection ends, since clients may
-        still be connected to that name server."""
+        """Stay registered with one name server, reconnecting as needed.
+
+        If the name stops resolving to this address, the registration continues until the connection
+        closes, because clients may still be using that name server.
+        """
         while name_server in name.addresses:
             try:
                 opening = self.dialer.open_as_server(name.host, name.port, ip=name_server.ip)
@@ -226,13 +237,14 @@ class Registrar:
                     self._connections[name_server] = connection
                     await self._keep_registered(name_server, connection)
             except ClientError as error:
-                if name_server not in self._unreachable:  # one line per outage, not five a second
+                if name_server not in self._unreachable:  # Log only once per outage.
                     level = log.debug if name.is_alternative(name_server) else log.warning
                     level("registrar.failed", name_server=str(name_server), reason=str(error))
                 self._unreachable.add(name_server)
                 name.suspect_change()
             if self._registered.pop(name_server, None) is not None and len(name.addresses) > 1:
-                self.changed()  # another address may lead to the server that has just forgotten us
+                # Another address may lead to the same server, which has just removed us.
+                self.changed()
             self._connections.pop(name_server, None)
             self._updates.pop(name_server, None)
             self._call_waiting()
@@ -246,14 +258,15 @@ class Registrar:
         self, name_server: NameServerAddress, connection: Connection
     ) -> None:
         if name_server in self._refused:
-            await trio.sleep(RETRY_S)  # after its restart, members that it accepted before go first
-        told: list[User] | None = None
+            # After a restart, let previously accepted members register first.
+            await trio.sleep(RETRY_S)
+        sent_users: list[User] | None = None
         updates = TopicUpdates(self.topics, self.config.register_period_s)
         self._updates[name_server] = updates
         while not connection.closed:
             changes, changed = self._changes, self._changed
             wait_s: float = self.config.register_period_s
-            if len(self.topics) > 1:  # name servers refuse a first registration of one topic
+            if len(self.topics) > 1:  # Name servers reject a first registration with one topic.
                 request, body = self._registration(updates)
                 reply = await self._register(name_server, connection, request, body)
                 if reply is None:
@@ -262,9 +275,9 @@ class Registrar:
                     continue
                 if not updates.responded(has_all_topics=bool(reply.ledger_has_all_topics)):
                     continue
-                if self.dialer.keys is not None and told != list(self.users):
-                    told = list(self.users)
-                    await self._register_users(connection, told)
+                if self.dialer.keys is not None and sent_users != list(self.users):
+                    sent_users = list(self.users)
+                    await self._register_users(connection, sent_users)
                 if self._registered.get(name_server) != changes:
                     log.info(
                         "registrar.registered",
@@ -285,7 +298,10 @@ class Registrar:
                     nursery.start_soon(_then_cancel, nursery, changed.wait)
 
     async def _register_users(self, connection: Connection, users: list[User]) -> None:
-        """Apache's name servers do not know this request, and check no client."""
+        """Register the users.
+
+        Apache's name servers reject this request, and do not authenticate clients.
+        """
         request = RegisterUsers(
             cluster_name=self.config.cluster_name,
             broker_name=self.config.broker_name,
@@ -296,7 +312,8 @@ class Registrar:
             ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
             ResponseCode.NO_PERMISSION,
         )
-        # A permissive name server with another key logs that; the routes have to stay.
+        # A permissive name server with a different key logs the mismatch. Ignore its rejection, so
+        # that the routes stay registered.
         await connection.call(request, msgspec.json.encode(users), accept=accept)
 
     async def _register(
@@ -306,7 +323,10 @@ class Registrar:
         request: RegisterBroker,
         body: bytes,
     ) -> RegisterReply | None:
-        """The response, or None for a refusal; logs each reason once. Raises: ClientError."""
+        """Send a registration and return the response, or None if it is rejected.
+
+        Each reason for a rejection is logged once. **Raises** ClientError if the request fails.
+        """
         try:
             reply = await connection.call(request, body)
         except ResponseError as error:
@@ -321,7 +341,7 @@ class Registrar:
         return reply.header
 
     def _registration(self, updates: TopicUpdates | None = None) -> tuple[RegisterBroker, bytes]:
-        """The next registration of a connection; without `updates`, a complete one."""
+        """Build the next registration for a connection, or a full one if `updates` is None."""
         updates = updates or TopicUpdates(self.topics, self.config.register_period_s)
         view = self.broker.view()
         body = encode_registration(updates.next_body(view.term, trio.current_time()))

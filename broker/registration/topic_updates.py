@@ -1,13 +1,13 @@
-"""Decides which topics a registration carries: all of them, or only those that have changed.
+"""Decides whether a registration contains all topics or only those that have changed.
 
-Sending the whole table after each change would make the creation of n topics cost n² steps. A name
-server of this project therefore says in its response that it holds the complete table, and the next
-registration on that connection is partial. Apache's name servers and earlier releases never say so.
-They always get the whole table, because with `deleteTopicWithBrokerRegistration` they would delete
-every topic that a registration leaves out.
+If the whole table were sent after each change, creating n topics would take O(n²) time. This
+project's name servers therefore confirm in their response that they have the complete table, and
+the next registration on that connection is partial. Apache's name servers and earlier releases
+never confirm this. They always receive the whole table, because with
+`deleteTopicWithBrokerRegistration` they would delete every topic that a registration omits.
 
-Invariant: a registration is complete if the last complete one is a period old, so a name server
-that has lost a route gets it back however often topics change.
+Invariant: a full registration is sent if the last full one is at least one period old. A name
+server that has lost a route therefore recovers it, however often topics change.
 
 See also: `docs/decisions/partial-registrations.md`.
 """
@@ -24,7 +24,7 @@ from dledger_py.remoting.commands.registrations import RegisterBody
 
 @define(eq=False)
 class TopicUpdates:
-    """What one name server has not received yet over one connection."""
+    """Tracks the topic changes that have not been sent over one name server connection."""
 
     topics: Topics
     period_s: float
@@ -33,14 +33,14 @@ class TopicUpdates:
     _is_partial: bool = field(default=False, init=False)
 
     def changed(self, names: Iterable[str] | None) -> None:
-        """These topics were created, changed or deleted; None means that anything may differ."""
+        """Record that topics were created, updated or deleted. None forces a full registration."""
         if names is None:
             self._complete_due_s = -math.inf
         else:
             self._changed.update(names)
 
     def next_body(self, term: int, now_s: float) -> RegisterBody:
-        """The body of the next registration."""
+        """Return the body of the next registration."""
         changed, self._changed = tuple(sorted(self._changed)), set()
         self._is_partial = now_s < self._complete_due_s
         if not self._is_partial:
@@ -52,8 +52,11 @@ class TopicUpdates:
         return RegisterBody(topic_config_serialize_wrapper=table, changed_topics=changed)
 
     def responded(self, *, has_all_topics: bool) -> bool:
-        """Record the response. False if the name server has ignored a partial registration, so that
-        a complete one has to follow immediately."""
+        """Record the name server's response.
+
+        Return False if it ignored a partial registration, so that a full one must follow
+        immediately.
+        """
         if not has_all_topics:
             self._complete_due_s = -math.inf
         return has_all_topics or not self._is_partial

@@ -1,1 +1,1 @@
-"""Deletion of old messages from the beginning of the log."""
+"""Deletes old messages from the beginning of the log."""

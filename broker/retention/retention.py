@@ -1,24 +1,23 @@
-"""Trims the oldest messages: the leader decides what goes, and all members carry it out alike.
+"""Trims the oldest messages from the log. The leader decides, and all members apply the decision.
 
-From time to time the leader checks how far back its log reaches. Entries may go, in whole segment
-files, if they are older than `retention_hours` or make the log longer than `retention_bytes`. The
-decision is an entry of the log like any other (`TrimLog`): it says where each queue begins from
-then on, and each member drops the entries as soon as it has a snapshot that does not need them
-(`Ledger.trim`).
+The leader periodically checks the age and size of its log. Entries may be deleted, in whole segment
+files, if they are older than `retention_hours` or make the log larger than `retention_bytes`. The
+decision is an ordinary log entry (`TrimLog`) that gives the new first offset of each queue. Each
+member deletes the entries as soon as it has a snapshot that does not need them (`Ledger.trim`).
 
 Invariants:
-- A voter or learner that is behind holds the log back, by at most `HELD_BYTES_MAX`. Beyond that the
-  leader trims what the member still needs and logs a warning; the member gets a copy of the log and
-  the state once it is back.
-- A delayed message holds the log back until it is moved, which happens at least twice a day; a half
-  message until its transaction ends, at the latest at `transaction_hours_max`; a popped message
-  until it is acknowledged or moved.
-- Ages are measured in group time, and only as far as a majority confirms them
+- A lagging voter or learner delays trimming by at most `HELD_BYTES_MAX`. Beyond that, the leader
+  trims entries that the member still needs and logs a warning. The member receives a copy of the
+  log and the state when it returns.
+- A delayed message is retained until it is moved, which happens at least twice a day. A half
+  message is retained until its transaction ends, which takes at most `transaction_hours_max`. A
+  popped message is retained until it is acknowledged or moved.
+- Ages are measured in group time, and only to the extent that a majority confirms them
   (`GroupClock.age_limit_ms`). One member's wall clock therefore cannot make messages expire.
-- A file expires only after all earlier files have, whatever its own stamps say.
+- A segment expires only after all earlier segments have expired, regardless of its own timestamps.
 
-See also: reading from the beginning of the log (`consume.pulling`), dropping files
-(`ledger.snapshotter`).
+See also: `consume.pull_handler` handles reads at the start of the log, and `ledger.snapshotter`
+deletes the files.
 """
 
 from collections.abc import Mapping
@@ -42,17 +41,17 @@ from dledger_py.storage.formats import End
 log = structlog.get_logger()
 
 LOOK_S: Final = 10.0
-"""Between two checks (RocketMQ: 10 s)."""
+"""The interval between checks, as in RocketMQ."""
 
 HELD_BYTES_MAX: Final = 1 << 30
-"""How much longer than wanted the log may get for a member that is behind."""
+"""How far the log may grow beyond its retention limits for the sake of a lagging member."""
 
 QUEUES_MAX: Final = 100
-"""Looked up for one command: each takes a binary search in a file, on the event loop."""
+"""The number of queues per `TrimLog` command. Each needs a binary search on the event loop."""
 
 
 class Boundaries(EntrySource, Protocol):
-    """What retention reads of the log: where it could begin instead, and its entries there."""
+    """The view of the log that retention needs: its entries, and the points where it can be cut."""
 
     @property
     def boundaries(self) -> tuple[End, ...]: ...
@@ -64,7 +63,7 @@ class Boundaries(EntrySource, Protocol):
 
 @frozen(kw_only=True)
 class RetentionLimits:
-    """What the log keeps. 0 of either: no limit."""
+    """The maximum age and size of the log. 0 means no limit."""
 
     age_ms: int
     bytes: int
@@ -73,100 +72,105 @@ class RetentionLimits:
 def choose(
     boundaries: tuple[End, ...],
     end_position: int,
-    stamps: Mapping[int, int],
+    timestamps: Mapping[int, int],
     limits: RetentionLimits,
     now_ms: int,
 ) -> End | None:
-    """The furthest boundary up to which entries may go; None if none may.
+    """Return the latest boundary up to which the log may be trimmed, or None if there is none.
 
-    `stamps` has, by index, the time of the first entry behind a boundary, as far as it was looked
-    up: all entries before it are older. A stamp in the future came from a wrong clock. It says
-    nothing about the age, so the next boundary decides.
+    `timestamps` maps a boundary's index to the time of the first entry after it, for the boundaries
+    that have been looked up. All entries before the boundary are older than that. A timestamp in
+    the future came from a wrong clock and says nothing about the age, so the next boundary is used
+    instead.
     """
     chosen = None
     expired_so_far = limits.age_ms > 0
     for boundary in boundaries:
         too_long = limits.bytes > 0 and end_position - boundary.position >= limits.bytes
-        stamp_ms = stamps.get(boundary.index)
+        timestamp_ms = timestamps.get(boundary.index)
         too_old = False
-        if stamp_ms is not None and stamp_ms <= now_ms + SKEW_MAX_MS:
-            too_old = expired_so_far = expired_so_far and now_ms - stamp_ms >= limits.age_ms
+        if timestamp_ms is not None and timestamp_ms <= now_ms + SKEW_MAX_MS:
+            too_old = expired_so_far = expired_so_far and now_ms - timestamp_ms >= limits.age_ms
         if too_long or too_old:
             chosen = boundary
     return chosen
 
 
 def held_back(boundaries: tuple[End, ...], chosen: End, needed_index: int) -> End | None:
-    """The furthest boundary up to `chosen` that leaves every member what it needs; None if there is
-    none. `needed_index` is the last entry that the member furthest behind has."""
-    fitting = [b for b in boundaries if b.index <= min(chosen.index, needed_index)]
-    return fitting[-1] if fitting else None
+    """Return the latest boundary up to `chosen` that keeps the entries all members need, if any.
+
+    `needed_index` is the last entry of the member that is furthest behind.
+    """
+    candidates = [
+        boundary for boundary in boundaries if boundary.index <= min(chosen.index, needed_index)
+    ]
+    return candidates[-1] if candidates else None
 
 
 @define(eq=False)
 class Retention(SupervisedTask):
-    """Checks while this member leads, and proposes."""
+    """Periodically applies the retention limits while this member is the leader."""
 
     broker: BrokerContext
     deliveries: Deliveries
     redelivery: Redelivery
     losses: UnreadLosses
     _stamps: dict[int, int] = field(factory=dict, init=False)
-    _asked: trio.Event = field(factory=trio.Event, init=False)
+    _check_requested: trio.Event = field(factory=trio.Event, init=False)
 
     async def work(self) -> None:
         while True:
             with trio.move_on_after(LOOK_S):
-                await self._asked.wait()
-            self._asked = trio.Event()
+                await self._check_requested.wait()
+            self._check_requested = trio.Event()
             if self.broker.leadership.leads:
                 await self.look()
 
     def look_soon(self) -> None:
-        """Have `look` run at once instead of at the next regular check."""
-        self._asked.set()
+        """Run the next check immediately instead of waiting for the interval."""
+        self._check_requested.set()
 
     async def look(self) -> End | None:
         """Apply the retention limits, and return the position up to which the log was trimmed."""
-        of = self.broker.ledger.log
-        boundaries = of.boundaries
-        await self._read_stamps(of, boundaries)
+        entry_log = self.broker.ledger.log
+        boundaries = entry_log.boundaries
+        await self._read_stamps(entry_log, boundaries)
         return await self._trim_at_best(boundaries, self._stamps)
 
     async def _trim_at_best(
-        self, boundaries: tuple[End, ...], stamps: Mapping[int, int]
+        self, boundaries: tuple[End, ...], timestamps: Mapping[int, int]
     ) -> End | None:
         """Trim the log at the latest boundary that the limits allow, if there is one."""
-        of = self.broker.ledger.log
+        entry_log = self.broker.ledger.log
         now_ms = self.broker.now_ms()
-        chosen = choose(boundaries, of.end_position, stamps, self.limits, now_ms)
+        chosen = choose(boundaries, entry_log.end_position, timestamps, self.limits, now_ms)
         if chosen is not None:
             chosen = self._keep_needed_messages(boundaries, chosen)
         if chosen is not None:
-            chosen = self._keep_for_peers(of, boundaries, chosen)
+            chosen = self._limit_for_lagging_members(entry_log, boundaries, chosen)
         if chosen is None:
             return None
         try:
             await self._trim(chosen)
         except LedgerError as error:
-            log.info("retention.put_off", reason=str(error))  # the next check tries again
+            log.info("retention.put_off", reason=str(error))  # The next check tries again.
             return None
         log.info("retention.trimmed", index=chosen.index, position=chosen.position)
         return chosen
 
-    async def _read_stamps(self, of: Boundaries, boundaries: tuple[End, ...]) -> None:
+    async def _read_stamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:
             return
         known = self._stamps
-        self._stamps = {b.index: known[b.index] for b in boundaries if b.index in known}
+        self._stamps = {end.index: known[end.index] for end in boundaries if end.index in known}
         for boundary in boundaries:
             if boundary.index in known:
                 continue
-            stamp_ms = await self.broker.run_in_thread(stamp_behind, of, boundary.index)
-            if stamp_ms is None:
-                return  # the log ends there; the rest is younger still
-            self._stamps[boundary.index] = stamp_ms
-            if -SKEW_MAX_MS <= self.broker.now_ms() - stamp_ms < self.limits.age_ms:
+            timestamp_ms = await self.broker.run_in_thread(stamp_behind, entry_log, boundary.index)
+            if timestamp_ms is None:
+                return  # The log ends here, so there are no older entries to find.
+            self._stamps[boundary.index] = timestamp_ms
+            if -SKEW_MAX_MS <= self.broker.now_ms() - timestamp_ms < self.limits.age_ms:
                 return
 
     def _keep_needed_messages(self, boundaries: tuple[End, ...], chosen: End) -> End | None:
@@ -174,12 +178,15 @@ class Retention(SupervisedTask):
         if needed is None or needed >= chosen.position:
             return chosen
         log.info("retention.waits_for_messages", needs_from=needed)
-        fitting = [boundary for boundary in boundaries if boundary.position <= needed]
-        return fitting[-1] if fitting else None
+        candidates = [boundary for boundary in boundaries if boundary.position <= needed]
+        return candidates[-1] if candidates else None
 
     def _first_needed_position(self) -> int | None:
-        """The log position of the first message that is still to be delivered or acknowledged, or
-        whose transaction has not ended; None if there is none."""
+        """Return the position of the first message that must be kept, or None if there is none.
+
+        A message must be kept until it has been delivered or acknowledged, or its transaction has
+        ended.
+        """
         positions = (
             self.deliveries.first_needed_position(),
             self.redelivery.first_needed_position(),
@@ -189,27 +196,27 @@ class Retention(SupervisedTask):
 
     @property
     def limits(self) -> RetentionLimits:
-        """What the settings in force say."""
+        """The limits according to the current settings."""
         config = self.broker.config
         age_ms = config.retention_hours * 3_600_000
         return RetentionLimits(
             age_ms=age_ms and self.broker.clock.age_limit_ms(age_ms), bytes=config.retention_bytes
         )
 
-    def _keep_for_peers(
-        self, of: Boundaries, boundaries: tuple[End, ...], chosen: End
+    def _limit_for_lagging_members(
+        self, entry_log: Boundaries, boundaries: tuple[End, ...], chosen: End
     ) -> End | None:
         name, needed_index = self.broker.ledger.furthest_behind()
         if needed_index >= chosen.index:
             return chosen
-        if chosen.position - of.start.position > HELD_BYTES_MAX:
+        if chosen.position - entry_log.start.position > HELD_BYTES_MAX:
             log.warning("retention.passed_a_member", member=name, needs_from=needed_index + 1)
             return chosen
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)
         return held_back(boundaries, chosen, needed_index)
 
     async def _trim(self, chosen: End) -> None:
-        """Commit where the queues begin; the last command drops the entries."""
+        """Commit the new first offsets of the queues. The last command also drops the entries."""
         readers, lost = await self.losses.find_readers(), Losses()
         starts: list[QueueStart] = []
 
@@ -225,7 +232,7 @@ class Retention(SupervisedTask):
                 if first > self.broker.state.queues.min_offset(topic, queue_id):
                     starts.append((topic, queue_id, first))
                 if number % QUEUES_MAX == 0:
-                    if starts:  # before other tasks run, which may replace a topic
+                    if starts:  # Commit before yielding, as another task may replace a topic.
                         await commit(0)
                     await trio.lowlevel.checkpoint()
             await commit(chosen.index)

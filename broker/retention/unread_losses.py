@@ -1,7 +1,7 @@
 """Reports the messages that retention deletes before a consumer group has consumed them.
 
-The leader counts them before it proposes a trim, because applying the trim moves the offsets of
-groups that pop, and reports them once the trim is committed.
+The leader counts them before it proposes a trim, because applying the trim advances the offsets of
+pop consumers. It reports them once the trim is committed.
 """
 
 from collections import Counter, defaultdict
@@ -19,18 +19,18 @@ Readers = Mapping[str, Sequence[str]]
 """The consumer groups of each topic."""
 
 Losses = Counter[tuple[str, str]]
-"""Numbers of messages by topic and consumer group."""
+"""The number of lost messages for each topic and consumer group."""
 
 
 @define(eq=False)
 class UnreadLosses:
-    """Counts the losses of a trim, and turns them into events and metrics."""
+    """Counts the unread messages that a trim deletes, and reports them as events and metrics."""
 
     broker: BrokerContext
     events: Events
 
     async def find_readers(self) -> Readers:
-        """Find the consumer groups of each topic. Other tasks run in between."""
+        """Find the consumer groups of each topic, yielding to other tasks regularly."""
         readers, pacer = defaultdict(list), Pacer()
         for group in consumer_groups(self.broker):
             topics = consumed_topics(self.broker, group)

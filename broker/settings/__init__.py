@@ -1,8 +1,10 @@
-"""Settings of a broker: their rules, RocketMQ's names for them, and changes while it runs.
+"""A broker's settings: their definitions, validation, RocketMQ names and runtime changes.
 
-rules          values that a setting may have
-membership     addresses that follow from `members`
-start_checks   ports, addresses and folders of this machine; `founders` of the data folder
-apache         RocketMQ's `broker.conf`
-live           changes while the broker runs
+- `config` defines the settings.
+- `rules`, `delay_levels` and `stable_address` validate individual values.
+- `membership` derives addresses from `members`.
+- `start_checks` checks this machine's ports, addresses and directories at startup.
+- `group_identity` checks that the data directory belongs to the configured broker group.
+- `apache` reads RocketMQ's `broker.conf`, and `apache_view` reports settings under its names.
+- `live` changes settings while the broker is running.
 """

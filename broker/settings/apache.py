@@ -1,14 +1,15 @@
 """Reads the `broker.conf` of a RocketMQ broker.
 
-    brokerIP1, listenPort       members: the address for clients; without brokerIP1 this machine's.
-                                As in RocketMQ, the broker listens at every address
-    dLegerPeers                 ledger.peers: the addresses between members
-    dLegerSelfId                node
-    namesrvAddr                 namesrv; by default NAMESRV_ADDR of the environment
+The keys that describe addresses are translated as follows:
 
-`dLegerPeers` does not say where clients reach the other members, so `learn_members` is set.
-Settings for features that this broker does not have are refused: slaves, controllers, access
-control.
+- `brokerIP1` and `listenPort` become this node's client address in `members`. The host defaults to
+  this machine's address. As in RocketMQ, the broker listens on all interfaces.
+- `dLegerPeers` becomes `ledger.peers`, the addresses that members use for replication.
+- `dLegerSelfId` becomes `node`.
+- `namesrvAddr` becomes `namesrv`, and defaults to the environment variable NAMESRV_ADDR.
+
+`dLegerPeers` does not contain the client addresses of the other members, so `learn_members` is
+enabled. Settings that need slaves, controllers or a broker container are rejected.
 
 **Source**: RocketMQ 5.3's `BrokerConfig.java`, `MessageStoreConfig.java`, `BrokerStartup.java`.
 """
@@ -41,7 +42,7 @@ GROUP_EXAMPLE: Final = (
 )
 
 STORE_OF_ROCKETMQ: Final = ("commitlog", "config/topics.json")
-"""Files by which the data folder of a RocketMQ broker is recognised."""
+"""The files that identify a directory as the store of a RocketMQ broker."""
 
 LOCAL_HOSTS: Final = ("localhost", "0.0.0.0", "::", "[::]", "::1", "[::1]")
 _PEER: Final = re.compile(r"([^-\s]+)-(\S+:\d+)")
@@ -50,12 +51,12 @@ _PEER: Final = re.compile(r"([^-\s]+)-(\S+:\d+)")
 def _flush(text: str) -> str:
     found = {"SYNC_FLUSH": "sync", "ASYNC_FLUSH": "async"}.get(text.strip().upper())
     if found is None:
-        raise ValueError("SYNC_FLUSH or ASYNC_FLUSH is expected")
+        raise ValueError("expected SYNC_FLUSH or ASYNC_FLUSH")
     return found
 
 
 def _register_period(text: str) -> int:
-    """From ms to whole seconds, between 10 s and a minute as in RocketMQ."""
+    """Convert milliseconds to whole seconds, clamped to between 10 s and 60 s as in RocketMQ."""
     return min(max(number(text) // 1000, 10), RANGES["register_period_s"][1])
 
 
@@ -78,7 +79,7 @@ MEANINGS: Final[Mapping[str, Meaning]] = {
     "registerNameServerPeriod": Meaning("register_period_s", _register_period),
     "preferredLeaderId": Meaning("preferred_leader"),
     "mappedFileSizeCommitLog": Meaning("ledger.segment_size_bytes", number),
-    "mapedFileSizeCommitLog": Meaning("ledger.segment_size_bytes", number),  # before 4.8
+    "mapedFileSizeCommitLog": Meaning("ledger.segment_size_bytes", number),  # Before 4.8.
 }
 
 COMBINED: Final[Mapping[str, str]] = {
@@ -112,11 +113,11 @@ INSTEAD: Final = (
         *("clean.+", "destroyMapp?edFile.+", "redelete.+"),
     ),
     instead(
-        "disk_floor_bytes says how much of the disk stays free",
+        "use disk_floor_bytes to set how much disk space must stay free",
         *("disk.+", "logicalDisk.+"),
     ),
     instead(
-        "members of a group replicate to a majority of them, by Raft: dLegerPeers",
+        "messages are replicated with Raft to a majority of the members listed in dLegerPeers",
         *("brokerIP2", "ha[A-Z].+", "slave.+", "totalReplicas", "(min)?[iI]nSyncReplicas"),
         *("allAck.+", "enableAutoInSync.+", "enableSlave.+", "enableRemoteEscape", "skipPreOnline"),
         *("sync(Flush|Master|Broker|From).+", "maxSlave.+", "offsetCheckInSlave", "asyncLearner"),
@@ -124,11 +125,11 @@ INSTEAD: Final = (
         *("brokerHeartbeatInterval", "brokerNotActive.+", "sendHeartbeat.+", "replicasPer.+"),
     ),
     instead(
-        "a group elects its leader itself, without a controller",
+        "a broker group elects its own leader and does not use a controller",
         *(".*Controller.*", "controller.+", "checkSyncStateSetPeriod"),
     ),
     instead(
-        "all files are in storePathRootDir (data_dir)",
+        "all files are stored in storePathRootDir (data_dir)",
         *("storePath.+", "storeCheckpoint", "abortFile", "readOnlyCommitLogStorePaths"),
     ),
     instead(
@@ -150,7 +151,7 @@ INSTEAD: Final = (
         *("startAcceptSendRequestTimeStamp", ".+ThreadPoolNum", "lockInStrictMode"),
     ),
     instead(
-        "buffers and limits of connections are fixed",
+        "connection buffers and limits are not configurable",
         *("(server|client)(Socket|Channel|Pooled|Close).+", "writeBuffer.+", "useEpoll.+"),
         *("connectTimeoutMillis", "channel.+", "(is)?[sS]canAvailable.+", "socksProxy.+"),
         *("maxReconnect.+", "enableReconnect.+", "enableShutdown.+", "shutdownWait.+"),
@@ -158,12 +159,12 @@ INSTEAD: Final = (
         *("useTLS", "maxTransfer.+", "(long|short)Polling.+", "serverLoadBalancerEnable"),
     ),
     instead(
-        "flushDiskType alone says when a message is on disk (flush)",
+        "only flushDiskType controls when messages are written to disk (flush)",
         *("flush.+", "commit.+", "transientStorePool.+", "fastFailIfNoBuffer.+", "wake.+"),
         *("warmMapp?edFile.+", "writeWithoutMmap", ".+Swap.+", "enableRunningFlagsInFlush"),
     ),
     instead(
-        "queues and indexes are derived from the log, in files of fixed sizes",
+        "consume queues and indexes are derived from the log and use fixed file sizes",
         *("mapp?(ed|er)FileSize.+", "maxHashSlotNum", "maxIndexNum", "messageIndex.+", "sample.+"),
         *("putMsgIndex.+", "putConsumeQueue.+", ".+ConsumeQueue.*", "combineCQ.+", "searchBcq.+"),
         *("bitMap.+", "maxOffsetMap.+", "travelCq.+", "correctLogic.+", "maxRecovery.+"),
@@ -172,27 +173,27 @@ INSTEAD: Final = (
         *("accessMessage.+", "dataReadAhead.+", "defaultQueryMaxNum"),
     ),
     instead(
-        "popping, and delays that are no levels, need no settings",
+        "pop consumption and arbitrary delays need no configuration",
         *("pop.+", "revive.+", ".*Pop[A-Z].*", ".*RetryTopic.*", "enableSkipLong.+", "timer.+"),
         *("append(Ack|Ck).+", "skipWhenCK.+", "disappearTime.+", ".*Schedule.*", "schedule.+"),
         *("delayOffset.+", "recallMessageEnable", "allowRecall.+"),
     ),
     instead(
-        "statistics are always available: dledger admin brokerStatus",
+        "statistics are always enabled; see dledger admin brokerStatus",
         *("metric.+", "enable.*Metrics", ".*Stats.*", "commercial.+", "enableDetailStat"),
         *("estimateAccumulation",),
     ),
     instead(
-        "users are in the replicated log: dledger access init, dledger access import",
+        "users are stored in the replicated log; see dledger access init and dledger access import",
         *("auth.+", "userCache.+", "aclCache.+", "stateful.+", "initAuth.+", "innerClient.+"),
         *("migrateAuth.+",),
     ),
     instead(
-        "name servers are those that namesrvAddr lists (namesrv)",
+        "only the name servers listed in namesrvAddr are used (namesrv)",
         *("fetchName?[sS]rvAddr.+", "fetchNamesrv.+", "rmqAddressServer.+", "updateNameServer.+"),
     ),
     instead(
-        "topics and brokers have permissions instead: dledger admin updateTopic, wipeWritePerm",
+        "set permissions with dledger admin updateTopic or wipeWritePerm instead",
         "brokerPermission",
     ),
     instead(
@@ -243,7 +244,7 @@ INSTEAD: Final = (
 def broker_conf(
     environ: Mapping[str, str], address: Callable[[], str] = own_address
 ) -> PropertyFormat:
-    """The file format; `environ` and `address` give defaults of this process and machine."""
+    """Return the file format. `environ` and `address` supply the defaults for this machine."""
     return PropertyFormat(
         name="the broker.conf of a RocketMQ broker",
         meanings=MEANINGS,
@@ -260,15 +261,15 @@ def _combine(given: Properties, *, environ: Mapping[str, str], address: Callable
             given.give("access.mode", "enforcing", key)
     roles = [key for key in ("brokerId", "brokerRole") if key in given.entries]
     if roles:
-        given.notes.append(f"{', '.join(roles)}: the members of a group elect who leads")
+        given.notes.append(f"{', '.join(roles)}: the members of a broker group elect their leader")
     _name_servers(given, environ)
-    _folder(given)
+    _data_directory(given)
     peers = _peers(given)
     node = given.text("dLegerSelfId", "n0") if peers else "n0"
     if peers:
         if node not in peers:
             listed = ", ".join(peers)
-            raise ValueError(f"dLegerSelfId = {node!r}: dLegerPeers lists {listed}")
+            raise ValueError(f"dLegerSelfId = {node!r} is not in dLegerPeers, which lists {listed}")
         given.give("node", node, "dLegerSelfId")
         given.give("ledger.peers", peers, "dLegerPeers")
         given.give("learn_members", len(peers) > 1, "dLegerPeers")
@@ -280,11 +281,12 @@ def _combine(given: Properties, *, environ: Mapping[str, str], address: Callable
         if not host or host in LOCAL_HOSTS or host.startswith("127."):
             host = address()
         given.notes.append(
-            f"clients and name servers are told the address {host}:{port}; brokerIP1 names another"
+            f"the broker advertises {host}:{port} to clients and name servers; set brokerIP1 to "
+            "use another address"
         )
     given.give("members", {node: f"{host}:{port}"}, "brokerIP1", "listenPort")
     bind_host = given.text("bindAddress", "0.0.0.0")
-    if bind_host == "0.0.0.0":  # in Java it includes IPv6
+    if bind_host == "0.0.0.0":  # In Java, this address includes IPv6.
         bind_host = any_address(host if ":" in host or is_ip(host) else address())
     given.give("listen", f"{bind_host}:{port}", "listenPort")
     _metrics(given, bind_host)
@@ -303,62 +305,66 @@ def _metrics(given: Properties, bind_host: str) -> None:
 
 
 def _refuse_unsupported(given: Properties) -> None:
-    """Refuse settings for features that this broker does not have."""
+    """Raise ValueError if a setting needs a feature that this broker does not have."""
     if given.read("enableControllerMode", flag, False):
         raise ValueError(
-            "enableControllerMode = true: there is no controller here, a group elects its leader"
-            f" itself; name its members instead: {GROUP_EXAMPLE}"
+            "enableControllerMode = true: controllers are not supported, because a broker group "
+            f"elects its own leader; list the members instead, for example {GROUP_EXAMPLE}"
         )
     if given.text("brokerConfigPaths"):
         raise ValueError(
-            "brokerConfigPaths: a process has no brokers in files of their own; start one for each"
-            " file, or list several groups in a TOML file (groups)"
+            "brokerConfigPaths: running brokers from several files in one process is not "
+            "supported; start one process for each file, or list several groups in a TOML file "
+            "(groups)"
         )
     if given.read("enableDLegerCommitLog", flag, False):
         return
     if given.text("brokerRole").upper() == "SLAVE" or given.read("brokerId", number, 0) > 0:
         raise ValueError(
-            "brokerRole = SLAVE: there are no slaves here, a group has members that replicate to"
-            f" each other; name them all, in the file of each: {GROUP_EXAMPLE}"
+            "brokerRole = SLAVE: slaves are not supported, because the members of a broker "
+            "group replicate to each other; list all members in each member's file, for example "
+            f"{GROUP_EXAMPLE}"
         )
     if len(words(given.text("dLegerPeers"))) > 1:
         raise ValueError(
-            "dLegerPeers lists several members, and enableDLegerCommitLog is not true: set it to"
-            " true, or remove dLegerPeers for a single broker"
+            "dLegerPeers lists several members, but enableDLegerCommitLog is not true; set it "
+            "to true, or remove dLegerPeers to run a single broker"
         )
 
 
 def _name_servers(given: Properties, environ: Mapping[str, str]) -> None:
-    found = words(given.text("namesrvAddr"))
-    if found:
-        given.give("namesrv", found, "namesrvAddr")
+    addresses = words(given.text("namesrvAddr"))
+    if addresses:
+        given.give("namesrv", addresses, "namesrvAddr")
     elif NAMESRV_VARIABLE in environ:
         given.give("namesrv", words(environ[NAMESRV_VARIABLE]), NAMESRV_VARIABLE)
 
 
-def _folder(given: Properties) -> None:
+def _data_directory(given: Properties) -> None:
     root = given.read("storePathRootDir", path, "")
     log = given.read("storePathCommitLog", path, "")
     if root:
         given.give("data_dir", root, "storePathRootDir")
         if log and not log.startswith(root):
             given.notes.append(
-                f"storePathCommitLog: the log is in storePathRootDir, {root}, with all other files"
+                "storePathCommitLog: the log is stored with all other files in "
+                f"storePathRootDir, {root}"
             )
     elif log:
         given.give("data_dir", log, "storePathCommitLog")
-    folder = Path(root or log)
-    if (root or log) and not (folder / "hard-state").exists():
-        found = next((name for name in STORE_OF_ROCKETMQ if (folder / name).exists()), None)
+    directory = Path(root or log)
+    if (root or log) and not (directory / "hard-state").exists():
+        found = next((name for name in STORE_OF_ROCKETMQ if (directory / name).exists()), None)
         if found is not None:
             raise ValueError(
-                f"{folder} has {found}, so it is the store of a RocketMQ broker: its messages are"
-                " not read here, and its files would be mixed with others; name an empty folder"
+                f"{directory} contains {found}, so it is the store of a RocketMQ broker; this "
+                "broker cannot read its messages and must not share the directory, so use an "
+                "empty directory"
             )
 
 
 def _peers(given: Properties) -> dict[str, str]:
-    """The addresses between members; empty for a single broker."""
+    """Return the replication address of each member, or an empty dict for a single broker."""
     if not given.read("enableDLegerCommitLog", flag, False):
         return {}
     for key in ("dLegerPeers", "dLegerSelfId"):
@@ -366,13 +372,13 @@ def _peers(given: Properties) -> dict[str, str]:
             raise ValueError(f"enableDLegerCommitLog needs {key}, for example {GROUP_EXAMPLE}")
     peers: dict[str, str] = {}
     for word in words(given.text("dLegerPeers")):
-        found = _PEER.fullmatch(word)
-        if not found or found[1] in peers:
+        match = _PEER.fullmatch(word)
+        if not match or match[1] in peers:
             raise ValueError(
-                f"dLegerPeers: {word!r} is no member, or is listed twice; for example"
-                f" {GROUP_EXAMPLE}"
+                f"dLegerPeers: {word!r} is not of the form name-host:port, or the name is listed "
+                f"twice; a valid example is {GROUP_EXAMPLE}"
             )
-        peers[found[1]] = found[2]
+        peers[match[1]] = match[2]
     return peers
 
 
@@ -381,4 +387,4 @@ def _group_name(given: Properties, *, with_peers: bool) -> None:
     if name or (group and with_peers):
         given.give("broker_name", name or group, "brokerName" if name else "dLegerGroup")
     if with_peers and name and group and name != group:
-        given.notes.append(f"dLegerGroup: the group has the name that clients see, {name}")
+        given.notes.append(f"dLegerGroup: the broker group is named after brokerName, {name}")

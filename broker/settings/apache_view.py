@@ -1,4 +1,4 @@
-"""The settings of a member under RocketMQ's names, for `getBrokerConfig` and `exportConfigs`."""
+"""Shows a member's settings under RocketMQ's names, for `getBrokerConfig` and `exportConfigs`."""
 
 import os
 from typing import Final
@@ -7,7 +7,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.ledger.config import split_address
 
 FIXED: Final = {
-    "clientCallbackExecutorThreads": str(os.cpu_count() or 1),  # exportMetrics calls it cpuNum
+    "clientCallbackExecutorThreads": str(os.cpu_count() or 1),  # `cpuNum` in exportMetrics.
     "enableDLegerCommitLog": "true",
     "enablePropertyFilter": "true",
     "filterServerNums": "0",
@@ -16,11 +16,11 @@ FIXED: Final = {
     "slaveReadEnable": "true",
     "traceOn": "true",
 }
-"""Settings of RocketMQ that have a fixed value here."""
+"""The RocketMQ settings that have a fixed value in this broker."""
 
 
 def shown_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
-    """Names and values. The leader is the broker with id 0, as for name servers."""
+    """Return the settings by name. The leader reports broker id 0, as it does to name servers."""
     values: dict[str, object] = {
         "brokerClusterName": config.cluster_name,
         "brokerName": config.broker_name,
@@ -50,7 +50,9 @@ def shown_settings(config: BrokerConfig, *, leads: bool) -> dict[str, str]:
         "registerNameServerPeriod": config.register_period_s * 1000,
         "dLegerGroup": config.broker_name,
         "dLegerSelfId": config.node,
-        "dLegerPeers": ";".join(f"{name}-{at}" for name, at in config.ledger.peers.items()),
+        "dLegerPeers": ";".join(
+            f"{name}-{address}" for name, address in config.ledger.peers.items()
+        ),
         "preferredLeaderId": config.preferred_leader,
         "transactionTimeOut": config.transaction_timeout_ms,
         "transactionCheckInterval": config.transaction_check_interval_ms,

@@ -1,10 +1,10 @@
-"""The configuration of a broker: a member of one broker group, or of several.
+"""The configuration of a broker process, which is a member of one or more broker groups.
 
-`dledger broker --config broker.toml` reads it; `dledger broker --print-config` shows each value and
-where it comes from.
+`dledger broker --config broker.toml` reads the configuration, and `dledger broker --print-config`
+shows each value and its source.
 
-See also: rules for values (`settings.rules`), addresses that follow from `members`
-(`settings.membership`), changes while the broker runs (`settings.live`).
+See also: `settings.rules` validates values, `settings.membership` derives addresses from `members`,
+and `settings.live` changes settings while the broker is running.
 """
 
 from operator import attrgetter
@@ -40,133 +40,170 @@ from dledger_py.runtime.settings import setting
 from dledger_py.runtime.tls import TlsFiles
 
 TAIL_BYTES = 2 << 20
-"""Of the newest synced entries in memory: four full ones. A leader holds them twice."""
+"""The size of the in-memory cache of recently synced entries.
+
+It has room for four full entries. A leader keeps two copies of them.
+"""
 
 
 @frozen(kw_only=True)
 class LedgerSettings:
-    """The replicated log, and the connections between members."""
+    """Settings for the replicated log and the connections between members."""
 
     peers: dict[str, str] = setting(
         Factory(dict),
-        doc="node -> host:port of its peer listener, this node's own included; if left out, the"
-        " port after the one in members",
+        doc="the replication address (host:port) of every node, including this one; defaults to "
+        "the port after the one in members",
     )
     listen: str = setting(
-        "", doc="host:port where this node listens for its peers; its entry in peers if left out"
+        "",
+        doc="the host:port on which this node listens for its peers; defaults to its entry "
+        "in peers",
     )
     join: bool = setting(
         False,
-        doc="this member is added to an existing group, and waits for that; members lists it and"
-        " any of the others",
+        doc="wait to be added to an existing broker group; members must list this node and at "
+        "least one existing member",
     )
-    tick_ms: int = setting(20, doc="length of one tick of the consensus core, in ms")
-    heartbeat_ms: int = setting(100, doc="pause between two heartbeats of a leader, in ms")
+    tick_ms: int = setting(20, doc="the length of one Raft tick, in ms")
+    heartbeat_ms: int = setting(100, doc="the interval between a leader's heartbeats, in ms")
     election_timeout_ms: int = setting(
         1000,
-        doc="silence of the leader after which members elect another, in ms (DLedger: about 6000)",
+        doc="how long members wait without hearing from the leader before they elect another, "
+        "in ms (DLedger: about 6000)",
     )
     lease_reads: bool = setting(
         False,
-        doc="let the leader answer reads by its lease, without asking the other members: it relies"
-        " on clocks, and elections wait longer (docs/operations/configuration.md); the same on all"
-        " members",
+        doc="let the leader serve reads under a lease, without contacting the other members; "
+        "this relies on clocks and makes elections slower (docs/operations/configuration.md); "
+        "must be the same on all members",
     )
     segment_size_bytes: int = setting(
-        64 * 1024 * 1024, doc="size at which a log segment is closed (RocketMQ: 1 GiB)"
+        64 * 1024 * 1024, doc="the size at which a log segment is closed (RocketMQ: 1 GiB)"
     )
     snapshot_every_bytes: int = setting(
         256 * 1024 * 1024,
-        doc="growth of the log between two snapshots: the most that a start replays",
+        doc="how much the log grows between snapshots, which limits how much is replayed at "
+        "startup",
     )
     scrub_max_bytes_per_s: int = setting(
         5 * 1024 * 1024,
-        doc="speed at which the log is checked for corruption in the background, in bytes/s;"
-        " 0: never, but each start reads all of it",
+        doc="the rate at which the log is checked for corruption in the background, in bytes/s; "
+        "0 disables the check, and the whole log is read at every startup instead",
     )
     fetch_max_bytes_per_s: int = setting(
         32 * 1024 * 1024,
-        doc="speed at which this member sends its log to members that repair theirs, in bytes/s",
+        doc="the maximum rate at which this member sends its log to members that are repairing "
+        "theirs, in bytes/s",
     )
     tls_certificate: str = setting(
         "",
-        doc="PEM file: this member's certificate, with the node as a DNS entry of its"
-        " subjectAltName; with the next two, members use TLS and authenticate each other",
+        doc="the PEM file with this member's certificate, which must have the node name as a "
+        "DNS entry in its subjectAltName; together with tls_key and tls_ca, it makes members "
+        "use TLS and authenticate each other",
     )
-    tls_key: str = setting("", doc="PEM file: its key, not encrypted")
-    tls_ca: str = setting("", doc="PEM file: a CA that signs only certificates of members")
+    tls_key: str = setting("", doc="the PEM file with the certificate's unencrypted private key")
+    tls_ca: str = setting("", doc="the PEM file of a CA that signs only member certificates")
 
     @property
     def tls(self) -> TlsFiles | None:
-        """The files of this member's certificate, if it has one. **Raises** ValueError."""
+        """The files of this member's certificate, or None if it has no certificate.
+
+        **Raises** ValueError if only some of the files are configured.
+        """
         return TlsFiles.of(certificate=self.tls_certificate, key=self.tls_key, ca=self.tls_ca)
 
 
 @frozen(kw_only=True)
 class BrokerMetricsSettings(MetricsSettings):
-    """Metrics, probes and events."""
+    """Settings for metrics, probes and events."""
 
     names_max: int = setting(
         1000,
-        doc="topics, or pairs of topic and consumer group, that have series of their own in a"
-        " metric; further ones share one",
+        doc="the maximum number of topics, or pairs of topic and consumer group, with their own "
+        "series in a metric; the rest share one series",
     )
     consumer_stuck_s: int = setting(
-        300, doc="how long messages wait in a queue without progress until its group is stuck, in s"
+        300,
+        doc="how long a consumer group may make no progress in a queue with waiting "
+        "messages before it is reported as stuck, in s",
     )
 
 
 @frozen(kw_only=True)
 class GroupSettings:
-    """One of several groups in this process."""
+    """Settings for one of several broker groups in this process."""
 
-    broker_name: str = setting("", doc="name of the group")
-    listen: str = setting("", doc="host:port for clients; by default this node's entry in members")
-    members: dict[str, str] = setting(Factory(dict), doc="node -> host:port that clients reach")
-    preferred_leader: str = setting("", doc="node that leads while it is healthy; by default any")
+    broker_name: str = setting("", doc="the name of the broker group")
+    listen: str = setting(
+        "", doc="the host:port to listen on for clients; defaults to this node's entry in members"
+    )
+    members: dict[str, str] = setting(
+        Factory(dict), doc="the client address (host:port) of every node in the broker group"
+    )
+    preferred_leader: str = setting(
+        "",
+        doc="the node that should be the leader while it is healthy; by default there is no "
+        "preference",
+    )
     stable_address: str = setting(
-        "", doc="host:port at which clients reach any member of the group"
+        "", doc="the host:port at which clients can reach any member of the broker group"
     )
 
 
 @frozen(kw_only=True)
 class BrokerConfig:
-    """One process: a member of a broker group, or of each of `groups`."""
+    """The settings of one process, which is a member of one broker group or of several `groups`."""
 
-    cluster_name: str = setting("DefaultCluster", doc="name of the cluster, as clients see it")
+    cluster_name: str = setting("DefaultCluster", doc="the cluster name that clients see")
     cluster_id: str = setting(
         "dledger",
-        doc="identity of the cluster between members, which refuse peers of another cluster",
+        doc="the id with which members identify their cluster; they reject peers with a "
+        "different id",
     )
-    broker_name: str = setting("broker-a", doc="name of the group: all its members share it")
-    node: str = setting("n0", doc="this member: a letter and a number; the broker id is number + 1")
+    broker_name: str = setting(
+        "broker-a", doc="the name of the broker group; must be the same on all members"
+    )
+    node: str = setting(
+        "n0",
+        doc="this member's name: a letter followed by a number; its broker id is that number + 1",
+    )
     listen: str = setting(
         "",
-        doc="host:port for clients; by default this node's entry in members, or"
-        f" {LISTEN} without members",
+        doc="the host:port to listen on for clients; defaults to this node's entry in members, "
+        f"or to {LISTEN} if members is empty",
     )
     vip: bool = setting(
         True, doc="also listen on port - 2, to which old clients and dashboards connect"
     )
-    data_dir: Path = setting(Path("data/broker"), doc="folder of the log and the derived files")
+    data_dir: Path = setting(
+        Path("data/broker"), doc="the directory for the log and the files derived from it"
+    )
     namesrv: tuple[str, ...] = setting(
-        ("127.0.0.1:9876",), doc="name servers; each member registers with all of them"
+        ("127.0.0.1:9876",),
+        doc="the addresses of the name servers; each member registers with all of them",
     )
     members: dict[str, str] = setting(
         Factory(dict),
-        doc="node -> host:port that clients reach, for every member of the group; the same on all"
-        " members",
+        doc="the client address (host:port) of every node in the broker group; must be the same "
+        "on all members",
     )
     learn_members: bool = setting(
         False,
-        doc="members names only this node, ledger.peers all: learn from the others where clients"
-        " reach them; set by RocketMQ's dLegerPeers",
+        doc="learn the other members' client addresses from those members, so that members "
+        "lists only this node and ledger.peers lists all nodes; enabled by RocketMQ's "
+        "dLegerPeers",
     )
-    preferred_leader: str = setting("", doc="node that leads while it is healthy; by default any")
+    preferred_leader: str = setting(
+        "",
+        doc="the node that should be the leader while it is healthy; by default there is no "
+        "preference",
+    )
     stable_address: str = setting(
         "",
-        doc="host:port of a load balancer or virtual IP address in front of the members, which"
-        " clients get instead of the members' addresses; the same on all members",
+        doc="the host:port of a load balancer or virtual IP address in front of the members, "
+        "which is advertised to clients instead of the members' addresses; must be the same on "
+        "all members",
     )
     drain_ms: int = setting(
         1000,
@@ -175,89 +212,111 @@ class BrokerConfig:
     )
     groups: tuple[GroupSettings, ...] = setting(
         (),
-        doc="several groups in one process: each has its own broker_name and members, and a"
-        " folder in data_dir; they share all other settings and the listener for peers",
+        doc="several broker groups to run in one process; each has its own broker_name, members "
+        "and subdirectory of data_dir, and they share the peer listener and all other settings",
     )
     flush: str = setting(
         "sync",
-        doc="an acknowledged message is at a majority of members, sync: on disk; async: in"
-        " memory, and on disk soon",
+        doc="when a message is acknowledged: with sync, once a majority of members have it on "
+        "disk; with async, once a majority have it in memory, shortly before it reaches the disk",
     )
     deduplication_messages: int = setting(
         60_000,
-        doc="how many of the newest messages are deduplicated when a producer sends them again,"
-        " and not stored twice; each takes 80 bytes of memory; 0: none",
+        doc="how many recent messages are remembered so that they are not stored twice when a "
+        "producer resends them; each uses 80 bytes of memory; 0 disables deduplication",
     )
     deduplication_s: int = setting(
-        120, doc="how long a message is deduplicated after it was stored, in s; 0: not at all"
+        120,
+        doc="how long a stored message is remembered for deduplication, in s; 0 disables "
+        "deduplication",
     )
-    deduplication_not_in: tuple[str, ...] = setting((), doc="topics without deduplication")
+    deduplication_not_in: tuple[str, ...] = setting(
+        (), doc="the topics that are excluded from deduplication"
+    )
     auto_create_topics: bool = setting(True, doc="create a topic when a producer first sends to it")
     auto_create_groups: bool = setting(
         True,
-        doc="create a consumer group with its first consumer; else consumers are refused until an"
-        " operator creates the group (autoCreateSubscriptionGroup)",
+        doc="create a consumer group when its first consumer connects; otherwise consumers are "
+        "rejected until an operator creates the group (autoCreateSubscriptionGroup)",
     )
     delay_levels: str = setting(
         delay_levels.DEFAULT,
-        doc="the delay levels, level 1 first: a number and s, m, h or d; the same on all members"
-        " (messageDelayLevel)",
+        doc="the duration of each delay level, starting with level 1, as a number followed by "
+        "s, m, h or d; must be the same on all members (messageDelayLevel)",
     )
     trace_topic: bool = setting(
         True,
         doc="create RMQ_SYS_TRACE_TOPIC, to which clients send traces (traceTopicEnable,"
         " which is off by default in RocketMQ)",
     )
-    default_topic_queues: int = setting(8, doc="most queues of a topic that is created on use")
+    default_topic_queues: int = setting(
+        8, doc="the maximum number of queues in an automatically created topic"
+    )
     check_message_types: bool = setting(
         False,
-        doc="accept only the kind of message that a topic's attribute message.type names (NORMAL by"
-        " default); such sends take longer (enableTopicMessageTypeCheck of RocketMQ's proxies)",
+        doc="accept only messages of the type in the topic's message.type attribute (NORMAL by "
+        "default); this makes sends slower (enableTopicMessageTypeCheck in RocketMQ's proxies)",
     )
     mixed_topics: bool = setting(
-        False, doc="let message.type be MIXED: any kind of message (enableMixedMessageType)"
+        False,
+        doc="allow message.type to be MIXED, which accepts messages of any type "
+        "(enableMixedMessageType)",
     )
     server_side_reset: bool = setting(
         True,
-        doc="keep a reset of offsets until consumers adopt it; else send it only to connected"
-        " consumers, as before RocketMQ 5 (useServerSideResetOffset)",
+        doc="store an offset reset until consumers have applied it; otherwise it is sent only "
+        "to connected consumers, as before RocketMQ 5 (useServerSideResetOffset)",
     )
-    max_message_bytes: int = setting(4 * 1024 * 1024, doc="largest message body, or batch")
+    max_message_bytes: int = setting(
+        4 * 1024 * 1024, doc="the maximum size of a message body or a batch"
+    )
     client_memory_bytes: int = setting(
         0,
-        doc="memory for unread responses, requests in progress and incomplete frames, in"
-        " bytes; 0: a quarter of what this process may use, 64 MiB to 1 GiB",
+        doc="the memory limit for unread responses, requests in progress and incomplete frames, "
+        "in bytes; 0 means a quarter of the memory available to this process, between 64 MiB "
+        "and 1 GiB",
     )
     disk_floor_bytes: int = setting(
         256 * 1024 * 1024,
-        doc="free disk below which sends are refused; below half of it this member does not lead"
-        " (RocketMQ: 90 % used, whatever that leaves)",
+        doc="the free disk space below which sends are rejected; below half of this value, the "
+        "member also gives up leadership (RocketMQ: when the disk is 90 % full, regardless of "
+        "its size)",
     )
     retention_hours: int = setting(
-        72, doc="age at which messages are deleted, in whole log files; 0: never (RocketMQ: 72)"
+        72,
+        doc="the age at which messages are deleted, one log segment at a time; 0 keeps them "
+        "forever (RocketMQ: 72)",
     )
     retention_bytes: int = setting(
-        0, doc="size of the log above which the oldest messages are deleted; 0: no limit"
+        0, doc="the log size above which the oldest messages are deleted; 0 means no limit"
     )
     transaction_timeout_ms: int = setting(
-        6_000, doc="age at which a producer is asked for the state of its transaction, in ms"
+        6_000,
+        doc="the age at which the broker first checks a transaction's state with its "
+        "producer, in ms",
     )
     transaction_check_interval_ms: int = setting(
-        30_000, doc="pause before it is asked again, in ms; longer after the fifth time"
+        30_000,
+        doc="the interval between checks of a transaction, in ms; it grows after the fifth check",
     )
     transaction_check_max: int = setting(
         15,
-        doc="how often it is asked before its message expires to TRANS_CHECK_MAX_TIME_TOPIC",
+        doc="how many times a transaction is checked before its message expires and moves to "
+        "TRANS_CHECK_MAX_TIME_TOPIC",
     )
-    transaction_hours_max: int = setting(72, doc="age at which a half message expires in any case")
-    register_period_s: int = setting(30, doc="pause between two registrations, in s")
+    transaction_hours_max: int = setting(
+        72, doc="the age at which a half message expires, regardless of the number of checks"
+    )
+    register_period_s: int = setting(
+        30, doc="the interval between registrations with the name servers, in s"
+    )
     forward_wait_ms: int = setting(
-        1500, doc="how long a write waits while there is no leader, in ms"
+        1500, doc="how long a write waits for a leader to be elected, in ms"
     )
     join_wait_ms: int = setting(
         3000,
-        doc="how long a starting member catches up with its group before it answers clients, in ms;"
-        " it does not wait without a majority",
+        doc="the maximum time that a starting member waits to catch up with its group before it "
+        "serves clients, in ms; it does not wait if no majority is reachable",
     )
     proxy_protocol_from: tuple[str, ...] = setting((), doc=proxy_protocol.SETTING_DOC)
     log_level: str = setting("info", doc="debug, info, warning or error")
@@ -269,9 +328,11 @@ class BrokerConfig:
 
     def __attrs_post_init__(self) -> None:
         if self.flush not in {"sync", "async"}:
-            raise ValueError(f"flush = {self.flush!r}: it is 'sync' or 'async'")
+            raise ValueError(f"flush = {self.flush!r}: expected 'sync' or 'async'")
         if not is_node_name(self.node):
-            raise ValueError(f"node = {self.node!r}: it is a letter and a number, such as 'n0'")
+            raise ValueError(
+                f"node = {self.node!r}: expected a letter followed by a number, such as 'n0'"
+            )
         self._check_values()
         if self.groups:
             self._check_groups()
@@ -279,18 +340,21 @@ class BrokerConfig:
         known = self.ledger.peers if self.learn_members else self.members
         if self.preferred_leader and self.preferred_leader not in {self.node, *known}:
             raise ValueError(
-                f"preferred_leader = {self.preferred_leader!r}: it is not among the members"
+                f"preferred_leader = {self.preferred_leader!r} is not one of the members"
             )
-        if self.groups:  # to find errors at the start
+        if self.groups:  # Build each group's configuration to detect errors at startup.
             self.by_group()
         else:
             self.ledger_config()
             check_stable_address(self.stable_address, self.members.values())
         for name_server in self.namesrv:
             if not parse_address(name_server, of="namesrv")[1]:
-                raise ValueError(f"namesrv: {name_server!r} has no port, such as 9876")
+                raise ValueError(f"namesrv: {name_server!r} has no port; add one, such as 9876")
         if self.namesrv and not split_address(self.advertised, of=self.node)[1]:
-            raise ValueError(f"listen = {self.listen!r}: name servers need a port, such as 10911")
+            raise ValueError(
+                f"listen = {self.listen!r}: the broker needs a fixed port, such as 10911, to "
+                "register with name servers"
+            )
 
     def _check_values(self) -> None:
         for name in RANGES:
@@ -299,33 +363,39 @@ class BrokerConfig:
         check_identity("cluster_id", self.cluster_id, example="dledger")
         if not self.groups:
             check_name("broker_name", self.broker_name, example="broker-a")
-        delay_levels.parse_levels(self.delay_levels)  # raises
+        delay_levels.parse_levels(self.delay_levels)  # Raises ValueError if invalid.
         for topic in self.deduplication_not_in:
             check_topic("deduplication_not_in", topic)
-        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # raises
+        proxy_protocol.TrustedBalancers(self.proxy_protocol_from)  # Raises ValueError if invalid.
         check_level("log_level", self.log_level)
 
     def _check_groups(self) -> None:
         if self.members or self.preferred_leader:
-            raise ValueError("members and preferred_leader: with groups, each has its own")
+            raise ValueError(
+                "members and preferred_leader cannot be set at the top level together with "
+                "groups; set them in each group"
+            )
         if self.stable_address:
-            raise ValueError("stable_address: with groups, set it in each of the groups")
+            raise ValueError(
+                "stable_address cannot be set at the top level together with groups; set it in "
+                "each group"
+            )
         check_distinct({group.broker_name: group.stable_address for group in self.groups})
         names = set()
         for group in self.groups:
             name = group.broker_name
             check_name("groups: broker_name", name, example="broker-a")
             if name in names:
-                raise ValueError(f"groups: two are named {name!r}")
+                raise ValueError(f"groups: two groups are named {name!r}")
             names.add(name)
 
     def _fill_in_addresses(self) -> None:
-        """Derive addresses that were not given from `members`."""
+        """Derive the addresses that were not configured from `members`."""
         groups = [
-            GroupAddresses(name=each.broker_name, members=each.members, listen=each.listen)
-            for each in self.groups
+            GroupAddresses(name=group.broker_name, members=group.members, listen=group.listen)
+            for group in self.groups
         ]
-        found = resolve(
+        addresses = resolve(
             self.node,
             groups or [GroupAddresses(members=self.members, listen=self.listen)],
             peers=self.ledger.peers,
@@ -334,23 +404,23 @@ class BrokerConfig:
             learn_members=self.learn_members,
             vip=self.vip,
         )
-        ledger = evolve(self.ledger, peers=dict(found.peers), listen=found.peer_listen)
+        ledger = evolve(self.ledger, peers=dict(addresses.peers), listen=addresses.peer_listen)
         listening = tuple(
-            evolve(each, listen=found.listen.get(each.broker_name, each.listen))
-            for each in self.groups
+            evolve(group, listen=addresses.listen.get(group.broker_name, group.listen))
+            for group in self.groups
         )
-        # The record is frozen, but not complete yet.
+        # The record is frozen, but it is still being initialised.
         object.__setattr__(self, "ledger", ledger)
         object.__setattr__(self, "groups", listening)
-        object.__setattr__(self, "listen", found.listen.get("", self.listen or LISTEN))
+        object.__setattr__(self, "listen", addresses.listen.get("", self.listen or LISTEN))
 
     def by_group(self) -> tuple["BrokerConfig", ...]:
-        """The configuration of each group that this node is a member of."""
+        """Return a configuration for each broker group that this node is a member of."""
         if not self.groups:
             return (self,)
-        return tuple(self._of(group) for group in self.groups if self.node in group.members)
+        return tuple(self._config_for(group) for group in self.groups if self.node in group.members)
 
-    def _of(self, group: GroupSettings) -> "BrokerConfig":
+    def _config_for(self, group: GroupSettings) -> "BrokerConfig":
         known = self.ledger.peers
         peers = {node: known[node] for node in group.members if node in known}
         try:
@@ -370,22 +440,22 @@ class BrokerConfig:
 
     @property
     def advertised(self) -> str:
-        """The host:port by which clients and the other members reach this one."""
+        """The host:port at which clients and the other members reach this member."""
         return self.members.get(self.node, self.listen)
 
     @property
     def routed_address(self) -> str:
-        """The host:port that clients get in routes and message ids while this member leads."""
+        """The host:port that appears in routes and message ids while this member is the leader."""
         return self.stable_address or self.advertised
 
     def listen_addresses(self) -> tuple[tuple[str, int], ...]:
-        """The addresses for clients: `listen` and, with `vip`, the port two below."""
+        """Return the addresses to listen on for clients: `listen` and, with `vip`, its port - 2."""
         host, port = split_address(self.listen, of="listen")
-        below = vip_port(port) if self.vip else None
-        return ((host, port),) if below is None else ((host, port), (host, below))
+        vip = vip_port(port) if self.vip else None
+        return ((host, port),) if vip is None else ((host, port), (host, vip))
 
     def proxy_config(self) -> ProxyConfig | None:
-        """The configuration of this process's proxy; None if it is off or has no name servers."""
+        """Return the gRPC proxy's configuration, or None if it is off or has no name servers."""
         if not self.grpc.enabled or not self.namesrv:
             return None
         host = self.by_group()[0].listen.rpartition(":")[0]
@@ -400,10 +470,10 @@ class BrokerConfig:
         )
 
     def ledger_config(self) -> LedgerConfig:
-        """The configuration of the replicated log."""
+        """Return the configuration of the replicated log."""
         return LedgerConfig(
             node=self.node,
-            # A member that is alone needs no address for peers.
+            # A single member does not need a peer address.
             peers=self.ledger.peers or {self.node: "127.0.0.1:0"},
             listen=self.ledger.listen or None,
             join=self.ledger.join,
@@ -438,5 +508,5 @@ class BrokerConfig:
 
     @property
     def broker_id(self) -> int:
-        """The id that this member registers as a follower; the leader registers 0."""
+        """The broker id with which this member registers as a follower. The leader uses 0."""
         return int(self.node[1:]) + 1

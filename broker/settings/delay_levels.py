@@ -1,4 +1,4 @@
-"""Parses the delay levels of the configuration: `1s 5s 10s 30s 1m …`, level 1 first.
+"""Parses the `delay_levels` setting, such as `1s 5s 10s 30s 1m`, which starts with level 1.
 
 **Source**: RocketMQ's `ScheduleMessageService.java` (parseDelayLevel).
 """
@@ -17,24 +17,24 @@ DURATION_MS_MAX: Final = 366 * UNITS_MS["d"]
 _LEVEL: Final = re.compile(r"(\d{1,9})([smhd])", re.ASCII)
 
 
-@lru_cache(maxsize=16)  # sends read the setting, whose text hardly ever changes
+@lru_cache(maxsize=16)  # Sends read this setting, and it rarely changes.
 def parse_levels(text: str) -> tuple[int, ...]:
-    """The duration of each level, in ms. **Raises** ValueError."""
+    """Return the duration of each level in ms. **Raises** ValueError if `text` is invalid."""
     words = text.split()
     if not 1 <= len(words) <= LEVELS_MAX:
         raise ValueError(
-            f"delay_levels has {len(words)} levels: 1 to {LEVELS_MAX} are possible, such as"
-            f" {DEFAULT!r}"
+            f"delay_levels has {len(words)} levels, but must have 1 to {LEVELS_MAX}, for example "
+            f"{DEFAULT!r}"
         )
     return tuple(map(_duration_ms, words))
 
 
 def _duration_ms(word: str) -> int:
-    found = _LEVEL.fullmatch(word)
-    duration_ms = int(found[1]) * UNITS_MS[found[2]] if found else 0
+    match = _LEVEL.fullmatch(word)
+    duration_ms = int(match[1]) * UNITS_MS[match[2]] if match else 0
     if not 0 < duration_ms <= DURATION_MS_MAX:
         raise ValueError(
-            f"delay_levels: {word!r} is no duration of at most 366 days; write a number"
-            f" and s, m, h or d, as in '30s'"
+            f"delay_levels: {word!r} is not a duration between 1 second and 366 days; write a "
+            "number followed by s, m, h or d, such as '30s'"
         )
     return duration_ms

@@ -1,12 +1,13 @@
-"""Checks that a data folder belongs to the group that the settings name.
+"""Checks that a data directory belongs to the configured broker group.
 
-A member whose settings name only itself founds a group of one. If such members are later named
-together, their logs differ, and the elected one would replace messages that the others have
-acknowledged. So each data folder has the founders of its group in `founders.json`. If that file is
-missing, the log tells: a group of several members, or one that a member was added to, has a
-configuration entry.
+A member whose settings list only itself creates a single-member group. If several such members are
+later configured as one group, their logs differ, and the elected leader would overwrite messages
+that the others have acknowledged. To prevent this, each data directory records the founding members
+of its group in `founders.json`. If that file is missing, the check reads the log instead: the log
+contains a configuration entry if the group was created with several members or a member was added
+later.
 
-See also: how members are added (docs/operations/members.md).
+See also: docs/operations/members.md describes how to add members.
 """
 
 import json
@@ -28,35 +29,39 @@ NOTE_NAME: Final = "founders.json"
 
 
 class WrongSettings(FailStop):
-    """Fatal: the settings do not fit this machine or its data; a restart does not help."""
+    """Fatal: the settings do not match this machine or its data, so restarting will not help."""
 
     exit_code = EXIT_SETTINGS
 
 
 def check_founders(config: BrokerConfig) -> None:
-    """Check the data folder of a configuration, without changing it.
+    """Check that the data directory belongs to the configured group, without modifying it.
 
-    **Blocks**: without `founders.json` it reads the log up to the first configuration entry.
-    **Raises** WrongSettings.
+    **Blocks**: if `founders.json` is missing, this reads the log up to the first configuration
+    entry.
+
+    **Raises** WrongSettings if the settings list several members but the data belongs to a
+    single-member group.
     """
-    folder, peers = config.data_dir, config.ledger.peers
-    if len(peers) < 2 or config.ledger.join or len(_read_founders(folder)) > 1:
+    directory, peers = config.data_dir, config.ledger.peers
+    if len(peers) < 2 or config.ledger.join or len(_read_founders(directory)) > 1:
         return
     node = config.node
-    if not _founded_alone(folder, node):
+    if not _founded_alone(directory, node):
         return
     raise WrongSettings(
-        f"members names {', '.join(peers)}, but {node} founded its group alone, and the log in"
-        f" data_dir = '{folder}' is not the others': name only {node} in members here, and add them"
-        ' with empty folders (docs/operations/members.md, "From one member to three"); or, if'
-        " nothing in it is needed, delete the data folders of all of them"
+        f"members lists {', '.join(peers)}, but {node} was created as a single-member group, so the"
+        f" log in data_dir = '{directory}' differs from the others' logs. List only {node} in"
+        " members here, and add the others with empty data directories (docs/operations/members.md,"
+        ' "From one member to three"). If the stored data is not needed, you can instead delete the'
+        " data directories of all members"
     )
 
 
 def note_founders(config: BrokerConfig) -> None:
-    """Write `founders.json`, after `check_founders` and before the group is founded.
+    """Write `founders.json`. Call this after `check_founders` and before the group is created.
 
-    **Durability**: durable on return. **Raises** OSError.
+    **Durability**: the file is durable on return. **Raises** OSError if it cannot be written.
     """
     members = tuple(sorted(config.ledger.peers or {config.node}))
     if not config.ledger.join and _read_founders(config.data_dir) != members:
@@ -64,21 +69,21 @@ def note_founders(config: BrokerConfig) -> None:
         replace_file(RealFiles(), str(config.data_dir), NOTE_NAME, content)
 
 
-def _read_founders(folder: Path) -> tuple[str, ...]:
-    """The founders in `founders.json`; empty if there is no such file."""
+def _read_founders(directory: Path) -> tuple[str, ...]:
+    """Return the members listed in `founders.json`, or an empty tuple if it cannot be read."""
     try:
-        return tuple(json.loads((folder / NOTE_NAME).read_bytes())["founders"])
+        return tuple(json.loads((directory / NOTE_NAME).read_bytes())["founders"])
     except (OSError, ValueError, KeyError, TypeError):
         return ()
 
 
-def _founded_alone(folder: Path, node: str) -> bool:
-    """Whether the member founded its group alone: then it voted for itself.
+def _founded_alone(data_dir: Path, node: str) -> bool:
+    """Check whether the member created a single-member group, in which it voted for itself.
 
-    A member that voted for another belongs to a group of several, even if that group was killed
-    before it had a configuration entry.
+    A member that voted for another member belongs to a larger group, even if that group was killed
+    before it wrote a configuration entry.
     """
-    files, directory = RealFiles(), str(folder)
+    files, directory = RealFiles(), str(data_dir)
     try:
         if any(configuration_index(name) is not None for name in files.list(directory)):
             index, payload = read_start_configuration(files, directory)
@@ -90,4 +95,4 @@ def _founded_alone(folder: Path, node: str) -> bool:
                 return False
         return entry is not None and read_hard_state(files, directory).state.vote == node
     except (NoLog, Corrupt, DirectoryInUse, OSError, ValueError):
-        return False  # the ledger reports or repairs this
+        return False  # The ledger reports or repairs this problem.

@@ -1,10 +1,11 @@
-"""Settings that an operator changes while the broker runs.
+"""Settings that an operator can change while the broker is running.
 
-A change is validated as a whole, saved to `settings.json`, and then in force. It applies to this
-member, as in RocketMQ; the handler passes it on to the other members of the group. After a restart,
-changes override the configuration file; an empty value returns a setting to the file.
+A change is validated as a whole, saved to `settings.json`, and then takes effect. As in RocketMQ,
+it applies only to this member, so the request handler forwards it to the other members of the
+group. Saved changes override the configuration file after a restart. An empty value restores the
+value from the configuration file.
 
-See also: the settings and their limits (`config`), the request (`admin.settings`).
+See also: `config` defines the settings and their limits, and `admin.settings` handles the request.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,19 +31,19 @@ FILE_BYTES_MAX: Final = 64 * 1024
 
 def _flag(text: str) -> bool:
     if text.lower() not in ("true", "false"):
-        raise ValueError("true or false is expected")
+        raise ValueError("expected true or false")
     return text.lower() == "true"
 
 
 def _number(text: str) -> int:
     if not text.removeprefix("-").isdecimal() or len(text) > 18:
-        raise ValueError("a whole number is expected")
+        raise ValueError("expected an integer")
     return int(text)
 
 
 @frozen
 class Changeable:
-    """The field of `BrokerConfig` for a setting of RocketMQ, and the parser of its text."""
+    """The `BrokerConfig` field that corresponds to a RocketMQ setting, and its parser."""
 
     field: str
     read: Callable[[str], Any]
@@ -65,44 +66,45 @@ CHANGEABLE: Final[Mapping[str, Changeable]] = {
 }
 
 HINTS: Final[Mapping[str, str]] = {
-    "brokerId": "the members of a group elect who leads",
-    "brokerPermission": "wipeWritePerm takes a group out of the routes of sends",
-    "brokerRole": "the members of a group elect who leads",
-    "flushDiskType": "an acknowledgement must have the same meaning all the time",
+    "brokerId": "the members of a broker group elect their leader",
+    "brokerPermission": "use wipeWritePerm to stop producers from sending to a broker group",
+    "brokerRole": "the members of a broker group elect their leader",
+    "flushDiskType": "the durability of an acknowledged message must not vary over time",
 }
 """Advice for settings that `settings.apache` does not explain."""
 
 
-def _why_not(name: str) -> str:
-    """Why this setting cannot be changed while the broker runs, and what to do."""
+def _advice_for(name: str) -> str:
+    """Explain why a setting cannot be changed at runtime, or what to do instead."""
     if name in HINTS:
         return HINTS[name]
     meaning = MEANINGS.get(name)
     setting = meaning.setting if meaning is not None else COMBINED.get(name)
     if setting:
         return f"change {setting} in the configuration file, and restart the members one by one"
-    for each in INSTEAD:
-        if each.keys.fullmatch(name):
-            return each.reason
-    return f"these can be: {', '.join(CHANGEABLE)}"
+    for unsupported in INSTEAD:
+        if unsupported.keys.fullmatch(name):
+            return unsupported.reason
+    return f"the settings that can be changed are: {', '.join(CHANGEABLE)}"
 
 
 @define(eq=False, kw_only=True)
 class LiveSettings:
-    """The settings in force. One task at a time may call `change`."""
+    """The settings that are currently in effect. Only one task at a time may call `change`."""
 
     start: BrokerConfig
-    """The configuration of file, environment and command line."""
+    """The configuration from the file, the environment and the command line."""
     files: FileSystem
     host: Host
     changed: dict[str, str] = field(factory=dict, init=False)
-    """Settings that differ from it, by RocketMQ's names."""
+    """The settings that override `start`, keyed by their RocketMQ names."""
     config: BrokerConfig = field(init=False)
-    _told: list[Callable[[BrokerConfig], None]] = field(factory=list, init=False)
+    _listeners: list[Callable[[BrokerConfig], None]] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.config = self.start
-        # One by one: a setting of another release must not prevent the start.
+        # Apply the settings one by one, so that a setting saved by another release cannot prevent
+        # startup.
         for name, text in self._load().items():
             try:
                 self.config = self.with_changes({**self.changed, name: text})
@@ -112,15 +114,18 @@ class LiveSettings:
         if self.changed:
             log.info("settings.changed_before", **self.changed)
 
-    def on_change(self, told: Callable[[BrokerConfig], None]) -> None:
-        """Call `told` with the settings after every change."""
-        self._told.append(told)
+    def on_change(self, listener: Callable[[BrokerConfig], None]) -> None:
+        """Register `listener` to be called with the new configuration after every change."""
+        self._listeners.append(listener)
 
     async def change(self, changes: Mapping[str, str]) -> None:
-        """Change settings; an empty value restores that of the configuration file.
+        """Change settings. An empty value restores the value from the configuration file.
 
-        **Durability**: durable on return. **Raises** NotPermitted, InvalidParameter, OSError: then
-        nothing was changed.
+        **Durability**: the change is durable on return.
+
+        **Raises** NotPermitted if a setting cannot be changed at runtime, InvalidParameter if a
+        value is invalid, and OSError if the file cannot be written. In all three cases, nothing is
+        changed.
         """
         changed = self._merged(changes)
         config = self.with_changes(changed)
@@ -131,17 +136,22 @@ class LiveSettings:
         )
         self.changed, self.config = changed, config
         log.info("settings.changed", **changes)
-        for told in self._told:
-            told(config)
+        for listener in self._listeners:
+            listener(config)
 
     def with_changes(self, changed: Mapping[str, str]) -> BrokerConfig:
-        """The configuration with these changes. **Raises** NotPermitted, InvalidParameter."""
+        """Return the startup configuration with `changed` applied.
+
+        **Raises** NotPermitted if a setting cannot be changed at runtime, and InvalidParameter if a
+        value is invalid.
+        """
         values: dict[str, Any] = {}
         for name, text in changed.items():
             known = CHANGEABLE.get(name)
             if known is None:
                 raise NotPermitted(
-                    f"{name!r:.80} cannot be changed while the broker runs; {_why_not(name)}"
+                    f"{name!r:.80} cannot be changed while the broker is running; "
+                    f"{_advice_for(name)}"
                 )
             try:
                 values[known.field] = known.read(text)
@@ -161,7 +171,7 @@ class LiveSettings:
         try:
             file = self.files.open(f"{directory}/{FILE_NAME}")
         except OSError:
-            return {}  # no setting was ever changed
+            return {}  # No setting has ever been changed.
         try:
             text = decode_text(file.pread(FILE_BYTES_MAX, 0))
             return msgspec.json.decode(text, type=dict[str, str])

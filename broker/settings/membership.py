@@ -1,16 +1,18 @@
-"""Derives the addresses of a process and its peers from `members`, and finds contradictions.
+"""Derives the addresses of a process and its peers from `members`, and detects conflicts.
 
-    members        n0 = "10.0.0.1:10911", …     where clients reach each member; the only one needed
-    listen         10.0.0.1:10911               this node's entry in members
-    ledger.peers   n0 = "10.0.0.1:10912", …     the host of each entry, and the port after it
-    ledger.listen  10.0.0.1:10912               this node's entry in peers; or, where `listen` is
-                                                given, its host and the port after it
+Only `members`, the client address of each member, is required. For a node whose entry is
+`10.0.0.1:10911`, the other addresses are derived as follows:
 
-Several groups in one process share a listener for peers: the port after the node's lowest port for
-clients. Given settings override derived ones, and must be consistent. Pure: hosts are compared as
-text, and never resolved.
+- `listen` is this node's entry in `members`: `10.0.0.1:10911`.
+- `ledger.peers` has the host of each entry in `members`, with the next port: `10.0.0.1:10912`.
+- `ledger.listen` is this node's entry in `ledger.peers`. If `listen` is configured, it is the host
+  of `listen` with the next port.
 
-See also: checks that need the machine, such as whether a port is free (`start_checks`).
+Several broker groups in one process share a peer listener, on the port after the node's lowest
+client port. Explicit settings override derived ones and must be consistent with each other. This
+module does no I/O: hosts are compared as strings and never resolved.
+
+See also: `start_checks` has the checks that depend on the machine, such as whether a port is free.
 """
 
 import re
@@ -23,10 +25,10 @@ from attrs import frozen
 
 from dledger_py.ledger.config import split_address
 
-LISTEN: Final = "127.0.0.1:10911"  # the default of a single member
+LISTEN: Final = "127.0.0.1:10911"  # The default for a single member.
 VIP_PORT_DISTANCE: Final = 2
-"""RocketMQ's "fast" listener: old clients and dashboards connect to port - 2."""
-PEER_PORT_DISTANCE: Final = 1  # 10912 beside 10911, as RocketMQ's own replication has it
+"""The offset of RocketMQ's "fast" listener. Old clients and dashboards connect to port - 2."""
+PEER_PORT_DISTANCE: Final = 1  # RocketMQ also replicates on 10912 when it serves clients on 10911.
 PORT_MAX: Final = 65535
 ANY_ADDRESS: Final = frozenset({"", "0.0.0.0", "::", "*"})
 LOOPBACK: Final = "127.0.0.1"
@@ -40,35 +42,35 @@ _NUMBERS: Final = re.compile(r"[\d.]+")
 
 @frozen(kw_only=True)
 class GroupAddresses:
-    """The addresses in the settings of one group."""
+    """The configured addresses of one broker group."""
 
     name: str = ""
-    """Empty if the configuration has no `groups`."""
+    """The name of the group, or an empty string if the configuration has no `groups`."""
     members: Mapping[str, str]
     listen: str = ""
-    """Empty if not given."""
+    """The configured listen address, or an empty string if there is none."""
 
     @property
     def place(self) -> str:
-        """The prefix of error messages about its settings."""
+        """The prefix for error messages about this group's settings."""
         return f"group {self.name!r}: " if self.name else ""
 
 
 @frozen(kw_only=True)
 class Addresses:
-    """All addresses of a process, given or derived."""
+    """All addresses of a process, whether configured or derived."""
 
     listen: Mapping[str, str]
-    """By group, for the groups of this node."""
+    """The listen address for each broker group that this node belongs to, by group name."""
     peers: Mapping[str, str]
-    """Empty for a node without peers."""
+    """The replication address of each node. It is empty if this node has no peers."""
     peer_listen: str
-    """Empty if it is this node's entry in `peers`."""
+    """The address of the peer listener, or an empty string to use this node's entry in `peers`."""
 
 
 @frozen(kw_only=True)
 class _Claim:
-    """An address, and the setting that it comes from."""
+    """An address, together with the setting that it comes from."""
 
     setting: str
     address: str
@@ -84,67 +86,67 @@ def resolve(
     learn_members: bool = False,
     vip: bool = True,
 ) -> Addresses:
-    """Derive the addresses that were not given.
+    """Derive the addresses that were not configured.
 
-    **Raises** ValueError for settings that contradict each other, with their names and values, and
-    a correct example.
+    **Raises** ValueError if settings conflict. The message gives their names and values, and a
+    valid example.
     """
     for group in groups:
         _check_members(node, group)
     own = [group for group in groups if node in group.members or not group.name]
     if not own:
-        raise ValueError(f"groups: none has this node, {node!r}, among its members")
+        raise ValueError(f"groups: this node, {node!r}, is not a member of any group")
     listen = {group.name: _listen(node, group) for group in own}
     if learn_members and node not in peers:
-        raise ValueError(f"learn_members: ledger.peers must list every node, {node!r} included")
+        raise ValueError(f"learn_members: ledger.peers must list every node, including {node!r}")
     _check_peers(node, groups, peers, partly=join or learn_members)
     derived = _derived_peers(groups) if not peers else {}
     if join and len(peers or derived) < 2:
         raise ValueError(
-            f"ledger.join: members must name {node!r} and one of the members that are there"
-            f" already, for example {EXAMPLE}"
+            f"ledger.join: members must list {node!r} and at least one existing member, for "
+            f"example {EXAMPLE}"
         )
     if derived and not peer_listen:
         peer_listen = _peer_listen(node, own, listen)
-    found = Addresses(listen=listen, peers=peers or derived, peer_listen=peer_listen)
+    addresses = Addresses(listen=listen, peers=peers or derived, peer_listen=peer_listen)
     if peer_listen:
         parse_address(peer_listen, of="ledger.listen")
-    _check_own_ports(node, found, vip=vip)
-    _check_distinct(_claims(node, groups, found, derived=bool(derived), vip=vip))
-    return found
+    _check_own_ports(node, addresses, vip=vip)
+    _check_distinct(_claims(node, groups, addresses, derived=bool(derived), vip=vip))
+    return addresses
 
 
 def is_node_name(name: str) -> bool:
-    """Whether a node can have this name: its number becomes the broker id."""
+    """Check whether `name` is a valid node name. Its number determines the broker id."""
     return _NODE.fullmatch(name) is not None
 
 
 def vip_port(port: int) -> int | None:
-    """The port that old clients and dashboards dial; None if there is none below this one."""
+    """Return the port that old clients and dashboards connect to, or None if `port` is too low."""
     return port - VIP_PORT_DISTANCE if port > VIP_PORT_DISTANCE else None
 
 
 def parse_address(address: str, *, of: str) -> tuple[str, int]:
-    """Split `host:port`. **Raises** ValueError, also for an invalid host."""
+    """Split `host:port`. **Raises** ValueError if the host or the port is invalid."""
     host, port = split_address(address, of=of)
     if host in ANY_ADDRESS or _is_ip(host):
         return host, port
     if not _HOST.fullmatch(host) or _NUMBERS.fullmatch(host):
         raise ValueError(
-            f"address {address!r} of {of!r}: {host!r} is neither a host name nor an IP address;"
-            " host:port expected, such as 10.0.0.1:10911"
+            f"address {address!r} of {of!r}: {host!r} is neither a host name nor an IP address; "
+            "expected host:port, such as 10.0.0.1:10911"
         )
     return host, port
 
 
 def same_place(address: str) -> tuple[str, int]:
-    """A normal form: equal for two spellings of one address, without resolving names."""
+    """Normalise an address so that different spellings compare equal, without resolving names."""
     host, port = split_address(address, of=address)
     return same_host(host), port
 
 
 def same_host(host: str) -> str:
-    """The same for a host."""
+    """Normalise a host so that different spellings compare equal, without resolving names."""
     host = host.lower().removesuffix(".")
     if _is_ip(host):
         ip = ip_address(host)
@@ -161,8 +163,8 @@ def _listen(node: str, group: GroupAddresses) -> str:
     host, _ = parse_address(listen, of="listen")
     if node not in group.members and host in ANY_ADDRESS:
         raise ValueError(
-            f"listen = {listen!r} tells clients no address they can dial: members must name one"
-            f" for {node!r}, for example {_table({node: '10.0.0.1:10911'})}"
+            f"listen = {listen!r} is not an address that clients can connect to; add one for "
+            f"{node!r} to members, for example {_table({node: '10.0.0.1:10911'})}"
         )
     return listen
 
@@ -173,13 +175,13 @@ def _derived_peers(groups: Sequence[GroupAddresses]) -> dict[str, str]:
         for node, address in group.members.items():
             if node not in lowest or _port(address) < _port(lowest[node]):
                 lowest[node] = address
-    if len(lowest) < 2:  # a single member opens no port for peers
+    if len(lowest) < 2:  # A single member does not open a peer port.
         return {}
     return {node: _port_after(address) for node, address in lowest.items()}
 
 
 def _peer_listen(node: str, own: Sequence[GroupAddresses], listen: Mapping[str, str]) -> str:
-    """Where to listen for peers, if `listen` differs from the entry in `members`."""
+    """Return the peer listener's address if `listen` differs from the entry in `members`."""
     first = min(own, key=lambda group: _port(group.members[node]))
     address = listen[first.name]
     return "" if same_place(address) == same_place(first.members[node]) else _port_after(address)
@@ -189,53 +191,56 @@ def _port_after(address: str) -> str:
     port = _port(address) + PEER_PORT_DISTANCE
     if port > PORT_MAX:
         raise ValueError(
-            f"members: peers listen on the port after the one for clients, and {address!r} has"
-            f" none: take a port below {PORT_MAX}, or set ledger.peers"
+            "members: the peer port is the client port + 1, which is out of range for "
+            f"{address!r}; use a port below {PORT_MAX}, or set ledger.peers"
         )
     return f"{address.rpartition(':')[0]}:{port}"
 
 
-# --- contradictions ------------------------------------------------------------------------------
+# --- conflicts -----------------------------------------------------------------------------------
 
 
 def _check_members(node: str, group: GroupAddresses) -> None:
     members = group.members
     if members and node not in members and not group.name:
         raise ValueError(
-            f"members does not list this node, {node!r}, but {', '.join(members)}: set node to one"
-            f" of them, or add {node!r} and its address to members, on all nodes"
+            f"members does not list this node, {node!r}, only {', '.join(members)}; set node to "
+            f"one of these, or add {node!r} and its address to members on all nodes"
         )
-    with _named(group):
+    with _group_errors(group):
         for name, address in members.items():
             host, port = _parse_entry("members", name, address)
             if not is_node_name(name):
                 raise ValueError(
-                    f"members lists {name!r}: a node is a letter and a number, for example"
-                    f" {EXAMPLE}"
+                    f"members lists {name!r}, but a node name must be a letter followed by a "
+                    f"number, for example {EXAMPLE}"
                 )
             if not port or host in ANY_ADDRESS:
                 raise ValueError(
-                    f"members.{name} = {address!r} is no address for clients: they need a"
-                    f" host and a port, for example {EXAMPLE}"
+                    f"members.{name} = {address!r} is not an address that clients can connect "
+                    f"to; give a specific host and port, for example {EXAMPLE}"
                 )
 
 
 def _check_peers(
     node: str, groups: Sequence[GroupAddresses], peers: Mapping[str, str], *, partly: bool
 ) -> None:
-    """`partly`: members need not list all peers, because they are learned or in the log."""
+    """Check `ledger.peers` against `members`.
+
+    If `partly` is true, `members` may omit peers whose addresses are learned or read from the log.
+    """
     if not peers:
         return
     members = {name for group in groups for name in group.members}
     if len(peers) > 1 and not members:
         raise ValueError(
-            f"members is empty: it must say where clients reach each of the peers"
-            f" {', '.join(peers)}, for example {EXAMPLE}"
+            "members is empty, but must list the client address of each of the peers "
+            f"{', '.join(peers)}, for example {EXAMPLE}"
         )
     if node not in peers:
         raise ValueError(
-            f"ledger.peers does not list this node, {node!r}, but {', '.join(peers)}."
-            f" {_left_out(groups)}"
+            f"ledger.peers does not list this node, {node!r}, only {', '.join(peers)}. "
+            f"{_peers_advice(groups)}"
         )
     if members and members != set(peers) and not partly:
         missing = [
@@ -247,15 +252,15 @@ def _check_peers(
             if names
         ]
         raise ValueError(
-            f"members and ledger.peers must list the same nodes: {' and '.join(missing)}."
-            f" {_left_out(groups)}"
+            f"members and ledger.peers must list the same nodes: {' and '.join(missing)}. "
+            f"{_peers_advice(groups)}"
         )
     for name, address in peers.items():
         host, port = _parse_entry("ledger.peers", name, address)
         if len(peers) > 1 and (not port or (host in ANY_ADDRESS and name != node)):
             raise ValueError(
-                f"ledger.peers.{name} = {address!r} is no address that other members can reach."
-                f" {_left_out(groups)}"
+                f"ledger.peers.{name} = {address!r} is not an address that other members can "
+                f"reach. {_peers_advice(groups)}"
             )
 
 
@@ -266,33 +271,33 @@ def _parse_entry(setting: str, name: str, address: str) -> tuple[str, int]:
         raise ValueError(f"{error} in {setting}") from error
 
 
-def _left_out(groups: Sequence[GroupAddresses]) -> str:
-    """Advice for inconsistent `ledger.peers`: usually the setting is not needed."""
+def _peers_advice(groups: Sequence[GroupAddresses]) -> str:
+    """Return advice for an inconsistent `ledger.peers`, which can usually be omitted."""
     derived = _derived_peers(groups)
     if derived:
-        return f"Without ledger.peers it is {_table(derived)}"
-    return f"List every node in members, for example {EXAMPLE}; ledger.peers follows from it"
+        return f"If you omit ledger.peers, it defaults to {_table(derived)}"
+    return f"List every node in members, for example {EXAMPLE}; ledger.peers is derived from it"
 
 
-def _check_own_ports(node: str, found: Addresses, *, vip: bool) -> None:
-    """Check that the listeners of this process do not use the same port."""
+def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
+    """Check that no two listeners of this process use the same port."""
     listeners: list[tuple[str, str, int]] = []
-    for name, address in found.listen.items():
+    for name, address in addresses.listen.items():
         host, port = parse_address(address, of="listen")
-        what = f"group {name!r}" if name else "listen"
+        owner = f"group {name!r}" if name else "listen"
         below = vip_port(port) if vip else None
-        listeners.append((what, host, port))
+        listeners.append((owner, host, port))
         if below is not None:
-            listeners.append((what, host, below))
-    if found.peers:
-        address = found.peer_listen or found.peers[node]
+            listeners.append((owner, host, below))
+    if addresses.peers:
+        address = addresses.peer_listen or addresses.peers[node]
         listeners.append(("ledger.peers", *parse_address(address, of="ledger.listen")))
-    for number, (what, host, port) in enumerate(listeners):
-        for other, its_host, its_port in listeners[:number]:
-            if port == its_port != 0 and _overlap(host, its_host):
+    for number, (owner, host, port) in enumerate(listeners):
+        for other, other_host, other_port in listeners[:number]:
+            if port == other_port != 0 and _overlap(host, other_host):
                 raise ValueError(
-                    f"{other} and {what} both want port {port} of {node!r}; each has its own and,"
-                    " with vip, the one two below listen"
+                    f"{other} and {owner} both use port {port} on {node!r}; each listener needs "
+                    "its own port, and with vip a client listener also uses its port - 2"
                 )
 
 
@@ -309,32 +314,32 @@ def _claims(
             yield _Claim(setting=f"{group.place}members.{name}", address=address)
         own = group.members.get(node)
         below = vip_port(_port(own)) if own is not None and vip else None
-        # Behind a NAT the port below is another machine's.
+        # Behind a NAT, port - 2 belongs to another machine.
         if own is not None and below and same_place(found.listen[group.name]) == same_place(own):
             yield _Claim(
-                setting=f"{group.place}vip, two below members.{node},",
+                setting=f"{group.place}the vip port of members.{node} (port - 2)",
                 address=f"{own.rpartition(':')[0]}:{below}",
             )
-    follows = " (the port after that in members)" if derived else ""
+    origin = " (derived from members as port + 1)" if derived else ""
     for name, address in found.peers.items():
-        yield _Claim(setting=f"ledger.peers.{name}{follows}", address=address)
+        yield _Claim(setting=f"ledger.peers.{name}{origin}", address=address)
 
 
 def _check_distinct(claims: Iterator[_Claim]) -> None:
     taken: dict[tuple[str, int], _Claim] = {}
     for claim in claims:
-        place = same_place(claim.address)
-        other = taken.setdefault(place, claim)
-        if other is not claim and place[1]:  # with port 0 the system chooses
+        endpoint = same_place(claim.address)
+        other = taken.setdefault(endpoint, claim)
+        if other is not claim and endpoint[1]:  # With port 0, the system chooses a free port.
             raise ValueError(
-                f"{other.setting} = {other.address!r} and {claim.setting} = {claim.address!r} are"
-                f" the same address: each member has its own, for example {EXAMPLE}; on one"
-                " machine, ports ten apart"
+                f"{other.setting} = {other.address!r} and {claim.setting} = {claim.address!r} "
+                f"are the same address; each member needs its own, for example {EXAMPLE}; for "
+                "members on one machine, choose ports that are ten apart"
             )
 
 
 @contextmanager
-def _named(group: GroupAddresses) -> Iterator[None]:
+def _group_errors(group: GroupAddresses) -> Iterator[None]:
     try:
         yield
     except ValueError as error:
@@ -346,8 +351,8 @@ def _overlap(host: str, other: str) -> bool:
 
 
 def _table(addresses: Mapping[str, str]) -> str:
-    """As in a TOML file."""
-    return "{ " + ", ".join(f'{name} = "{each}"' for name, each in addresses.items()) + " }"
+    """Format the addresses as a TOML inline table."""
+    return "{ " + ", ".join(f'{name} = "{address}"' for name, address in addresses.items()) + " }"
 
 
 def _port(address: str) -> int:

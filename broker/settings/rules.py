@@ -1,6 +1,6 @@
-"""Rules for single settings of a broker: names that clients and tools can use, and ranges. Pure.
+"""Validates individual broker settings: names and numeric ranges. This module does no I/O.
 
-See also: settings that contradict each other (`membership`, `config`).
+See also: `membership` and `config` detect settings that conflict with each other.
 """
 
 import unicodedata
@@ -11,22 +11,30 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import QUEUES_MAX
 
 NAME_BYTES_MAX: Final = 64
-"""As UTF-8. The log's files store names of cluster and group of this length; topics that contain
-them have 127 bytes, of which a prefix takes 29."""
+"""The maximum length of a cluster or broker group name, in UTF-8 bytes.
+
+Log files store names of up to this length. Some topic names also contain these names, and are
+limited to 127 bytes including a prefix of 29 bytes.
+"""
 
 FORBIDDEN_IN_NAMES: Final = frozenset("/\\:;,\"'`<>")
-"""Clients, tools and name servers use some of these as separators, and folders are named after
-groups. A quote in a name is a mistake in a file where text needs no quotes."""
+"""The characters that a cluster or broker group name must not contain.
+
+Clients, tools and name servers use some of them as separators, and directories are named after
+broker groups. A quote in a name is usually a mistake, made in a file format that does not quote
+strings.
+"""
 
 DAY_MS: Final = 24 * 3_600_000
 PETABYTE: Final = 1 << 50
 TERABYTE: Final = 1 << 40
 
 DRAIN_MS_MAX: Final = 45_000
-"""The whole stop has to fit into the 60 s that the files in deploy/ allow for it."""
+"""The limit for `drain_ms`. Shutdown must finish within the 60 s that the files in deploy/ allow.
+"""
 
 MESSAGE_BYTES_LIMIT: Final = 7 * 1024 * 1024
-"""With its properties a message must fit a log entry of 8 MiB."""
+"""The limit for `max_message_bytes`. A message and its properties must fit in an 8 MiB entry."""
 
 RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "deduplication_messages": (0, 4_000_000),  # 320 MB of memory
@@ -44,7 +52,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "transaction_check_interval_ms": (1, 7 * DAY_MS),
     "transaction_check_max": (1, 7 * DAY_MS),
     "transaction_hours_max": (1, 7 * DAY_MS),
-    "register_period_s": (1, 60),  # RocketMQ's
+    "register_period_s": (1, 60),  # The upper limit is RocketMQ's.
     "forward_wait_ms": (0, 3_600_000),
     "drain_ms": (0, DRAIN_MS_MAX),
     "join_wait_ms": (0, 3_600_000),
@@ -56,59 +64,62 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "ledger.scrub_max_bytes_per_s": (0, TERABYTE),
     "ledger.fetch_max_bytes_per_s": (64 << 10, TERABYTE),
 }
-"""The least and the greatest value of each number; others are mistakes in the unit."""
+"""The minimum and maximum of each numeric setting. Other values suggest a wrong unit."""
 
 
 def check_range(setting: str, value: int) -> None:
-    """**Raises** ValueError if a number is out of range."""
-    least, most = RANGES[setting]
-    if not least <= value <= most:
-        raise ValueError(f"{setting} = {value}: {least} to {most} are possible")
+    """**Raises** ValueError if `value` is outside the range of the setting."""
+    minimum, maximum = RANGES[setting]
+    if not minimum <= value <= maximum:
+        raise ValueError(f"{setting} = {value}: must be between {minimum} and {maximum}")
 
 
 def check_name(setting: str, name: str, *, example: str, blanks: bool = False) -> None:
-    """Check the name of a cluster or a group. **Raises** ValueError.
+    """Check the name of a cluster or a broker group. **Raises** ValueError if it is invalid.
 
-    A group's name has no `blanks`, because they separate the words of receipt handles.
+    `blanks` allows spaces inside the name. Broker group names cannot contain spaces, because spaces
+    separate the fields of a receipt handle.
     """
     if not name.strip():
-        raise ValueError(f"{setting} = {name!r}: it needs a name, such as {example!r}")
+        raise ValueError(f"{setting} = {name!r}: must not be empty; use a name such as {example!r}")
     if len(name.encode()) > NAME_BYTES_MAX:
         raise ValueError(
-            f"{setting} = {name!r:.40}…: it has {len(name.encode())} bytes, {NAME_BYTES_MAX} are"
-            " possible"
+            f"{setting} = {name!r:.40}…: the name is {len(name.encode())} bytes long, but the "
+            f"maximum is {NAME_BYTES_MAX}"
         )
     if not name.strip("."):
-        raise ValueError(f"{setting} = {name!r}: it must name a folder, as {example!r} does")
-    wrong = next((each for each in name if _is_forbidden(each)), None)
-    if wrong is None and " " in (name if not blanks else name[0] + name[-1]):
-        wrong = " "
-    if wrong is not None:
         raise ValueError(
-            f"{setting} = {name!r}: {wrong!r} cannot be in a name that clients and tools use;"
-            f" take letters, digits, - and _, as in {example!r}"
+            f"{setting} = {name!r}: must be usable as a directory name, such as {example!r}"
+        )
+    forbidden = next((character for character in name if _is_forbidden(character)), None)
+    if forbidden is None and " " in (name if not blanks else name[0] + name[-1]):
+        forbidden = " "
+    if forbidden is not None:
+        raise ValueError(
+            f"{setting} = {name!r}: the name must not contain {forbidden!r}; use letters, "
+            f"digits, - and _, as in {example!r}"
         )
 
 
 def check_identity(setting: str, name: str, *, example: str) -> None:
-    """Check a `cluster_id`. **Raises** ValueError.
+    """Check a `cluster_id`. **Raises** ValueError if it is invalid.
 
-    It may contain separators, because no client sees it, and `dledger cluster up` writes
-    "cluster/group".
+    The id may contain separators, because clients never see it and `dledger cluster up` uses the
+    form "cluster/group".
     """
-    plain = "".join("-" if each in FORBIDDEN_IN_NAMES else each for each in name)
+    plain = "".join("-" if character in FORBIDDEN_IN_NAMES else character for character in name)
     check_name(setting, plain, example=example, blanks=True)
 
 
 def check_topic(setting: str, topic: str) -> None:
-    """**Raises** ValueError if no topic can have this name."""
+    """**Raises** ValueError if `topic` is not a valid topic name."""
     error = names.topic_name_error(topic)
     if error:
         raise ValueError(f"{setting}: {error}")
 
 
 def _is_forbidden(character: str) -> bool:
-    """Separators, quotes of all kinds, and invisible characters."""
+    """Check whether a character is a separator, any kind of quote, or invisible."""
     return character in FORBIDDEN_IN_NAMES or (
         character != " " and unicodedata.category(character) in _INVISIBLE_OR_QUOTES
     )

@@ -1,4 +1,4 @@
-"""Rules for the setting `stable_address`. Pure."""
+"""Validates the `stable_address` setting. This module does no I/O."""
 
 from collections.abc import Iterable, Mapping
 
@@ -6,7 +6,10 @@ from dledger_py.broker.settings.membership import ANY_ADDRESS, parse_address, sa
 
 
 def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
-    """Check the stable address of one group, which may be empty. **Raises** ValueError."""
+    """Check the stable address of one broker group, which may be empty.
+
+    **Raises** ValueError if clients cannot connect to it, or if it is the address of a member.
+    """
     if not address:
         return
     host, port = parse_address(address, of="stable_address")
@@ -24,7 +27,7 @@ def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
 
 
 def check_distinct(addresses_by_group: Mapping[str, str]) -> None:
-    """Check that no two groups have the same stable address. **Raises** ValueError."""
+    """**Raises** ValueError if two broker groups have the same stable address."""
     owners: dict[tuple[str, int], str] = {}
     for group, address in addresses_by_group.items():
         if not address:

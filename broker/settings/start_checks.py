@@ -1,8 +1,9 @@
-"""Checks the settings against this machine before anything is written: ports, addresses, folders.
+"""Checks the configured ports, addresses and directories against this machine at startup.
 
-Later, the broker would have founded its group already, and might have been elected.
+The checks run before anything is written. If they ran later, the broker would already have created
+its group and might have been elected.
 
-See also: settings that contradict each other (`settings.membership`).
+See also: `settings.membership` detects settings that conflict with each other.
 """
 
 import getpass
@@ -39,47 +40,47 @@ from dledger_py.storage.recovery import LOCK_NAME
 
 log = structlog.get_logger()
 
-METRICS_PORT: Final = 5557  # RocketMQ's
+METRICS_PORT: Final = 5557  # The same default as in RocketMQ.
 
 
 async def wait_for_names(config: BrokerConfig) -> None:
-    """Wait until the names that this process advertises, and those it listens at, can be used."""
+    """Wait until the host names that this process advertises or listens on can be used."""
     groups = config.by_group()
     async with open_name_waiter(partial(open_metrics_port, config)) as names:
         for group in groups:
             await names.wait_resolved(_advertised(group))
-            if group.stable_address:  # message ids hold its IP address
+            if group.stable_address:  # Message ids contain its IP address.
                 host, port = split_address(group.stable_address, of="stable_address")
                 await names.wait_resolved(
                     ListenAddress(setting="stable_address", host=host, port=port)
                 )
             if await trio.to_thread.run_sync(_other_node_here, group, abandon_on_cancel=True):
-                return  # `check_start` reports it
-        clients = [wanted for group in groups for wanted in _for_clients(group)]
+                return  # `check_start` reports the wrong node name.
+        clients = [address for group in groups for address in _for_clients(group)]
         others = [*_for_peers(config), *_for_grpc(config), *config.metrics.given_addresses()]
-        first_by_host = {wanted.host: wanted for wanted in reversed([*clients, *others])}
+        first_by_host = {address.host: address for address in reversed([*clients, *others])}
         for wanted in first_by_host.values():
             await names.wait_local(wanted)
 
 
 def check_start(config: BrokerConfig) -> None:
-    """Run all checks, without changing anything. **Blocks** for the resolver and the disk.
+    """Run all startup checks without changing anything. **Blocks** on DNS and disk access.
 
-    **Raises** FailStop.
+    **Raises** FailStop if a check fails.
     """
     groups = config.by_group()
     for group in groups:
         _check_node(group)
-    wanted = [each for group in groups for each in _for_clients(group)]
+    client_addresses = [address for group in groups for address in _for_clients(group)]
     try:
-        check_listening([*wanted, *_for_peers(config), *_for_grpc(config)])
+        check_listening([*client_addresses, *_for_peers(config), *_for_grpc(config)])
     except CannotListen as error:
         advice = f"; {_NAT}" if error.absent else ""
         raise FailStop(f"{config.node} {error}{advice}") from error
     _report_open_peer_port(config)
     for group in groups:
         config.access.check_start(*group.listen_addresses()[0])
-        _check_folder(group.data_dir)
+        _check_directory(group.data_dir)
         check_founders(group)
         _report_registered(group)
         _report_families(group)
@@ -88,32 +89,40 @@ def check_start(config: BrokerConfig) -> None:
 
 
 def reason_against_proxy(config: BrokerConfig) -> str | None:
-    """Why a broker with these valid settings runs without its gRPC port."""
+    """Return the reason why the gRPC port cannot be opened with these settings, if there is one."""
     if config.tls.mode == "enforcing" and not config.tls.connect:
-        return "the proxy is a client of this broker, which enforces TLS: set tls.connect = true"
-    clients = (each for group in config.by_group() for each in _for_clients(group))
-    for each in (*clients, *_for_peers(config)):
-        if each.port == DEFAULT_PORT and not config.grpc.listen:
-            return f"port {each.port} is that of {each.setting}: set grpc.listen"
+        return (
+            "the proxy connects to this broker as a client, and the broker enforces TLS; set "
+            "tls.connect = true"
+        )
+    clients = (address for group in config.by_group() for address in _for_clients(group))
+    for listener in (*clients, *_for_peers(config)):
+        if listener.port == DEFAULT_PORT and not config.grpc.listen:
+            return (
+                f"port {listener.port} is already used by {listener.setting}; set grpc.listen to "
+                "another port"
+            )
     return None
 
 
 def open_metrics_port(config: BrokerConfig) -> socket.socket | None:
-    """See `MetricsSettings.open_port`."""
-    clients = [each for group in config.by_group() for each in _for_clients(group)]
+    """Open the broker's metrics port with `MetricsSettings.open_port`."""
+    clients = [address for group in config.by_group() for address in _for_clients(group)]
     return config.metrics.open_port(
         clients[0].host,
         METRICS_PORT,
         protected=config.access.mode != "disabled" or config.tls.mode == "enforcing",
-        own_ports=[each.port for each in (*clients, *_for_peers(config), *_for_grpc(config))],
+        own_ports=[
+            listener.port for listener in (*clients, *_for_peers(config), *_for_grpc(config))
+        ],
     )
 
 
 # --- addresses -----------------------------------------------------------------------------------
 
 _NAT = (
-    "where clients reach it by another one, behind a NAT or in a container, set"
-    ' listen = "0.0.0.0:10911"'
+    "if this broker is behind a NAT or in a container, so that clients reach it at a different "
+    'address, set listen = "0.0.0.0:10911"'
 )
 
 
@@ -124,8 +133,8 @@ def _advertised(config: BrokerConfig) -> ListenAddress:
 
 
 def _for_clients(config: BrokerConfig) -> Iterator[ListenAddress]:
-    follows = config.listen == config.members.get(config.node)
-    settings = (f"members.{config.node}" if follows else "listen", "vip, two below listen")
+    is_derived = config.listen == config.members.get(config.node)
+    settings = (f"members.{config.node}" if is_derived else "listen", "vip, the listen port - 2")
     for setting, (host, port) in zip(settings, config.listen_addresses(), strict=False):
         yield ListenAddress(setting=setting, host=host, port=port)
 
@@ -140,7 +149,10 @@ def _for_peers(config: BrokerConfig) -> Iterator[ListenAddress]:
 
 
 def _for_grpc(config: BrokerConfig) -> Iterator[ListenAddress]:
-    """Only a port that was asked for: without the default one, the broker starts all the same."""
+    """Yield the gRPC address only if it was set explicitly.
+
+    The broker starts even if the default gRPC port is unavailable.
+    """
     if config.grpc.enabled and config.grpc.listen:
         host, port = split_address(config.grpc.listen, of="grpc.listen")
         yield ListenAddress(setting="grpc.listen", host=host, port=port)
@@ -154,22 +166,22 @@ def _report_open_peer_port(config: BrokerConfig) -> None:
             log.warning(
                 "access.peer_port_unprotected",
                 listen=f"{port.host}:{port.port}",
-                reason="every process that reaches this port can pose as a member and read the log;"
-                " set ledger.tls_certificate (docs/operations/tls.md)",
+                reason="any process that can reach this port can impersonate a member and read "
+                "the log; set ledger.tls_certificate (docs/operations/tls.md)",
             )
 
 
 def _check_node(config: BrokerConfig) -> None:
-    """Check that `node` was changed in a configuration file copied from another member."""
+    """Detect a configuration file that was copied from another member without changing `node`."""
     if node := _other_node_here(config):
         raise WrongSettings(
-            f"node = {config.node!r} is at {config.advertised} by members, and this machine has"
-            f' the address of {node}, {config.members[node]}: set node = "{node}" here'
+            f"node = {config.node!r} has the address {config.advertised} in members, but this "
+            f'machine has the address of {node}, {config.members[node]}; set node = "{node}" here'
         )
 
 
 def _other_node_here(config: BrokerConfig) -> str | None:
-    """The member whose address this machine has, if it does not have that of `node`."""
+    """Return the other member whose address belongs to this machine, if this node's does not."""
     own = _advertised(config).host
     if is_here(own):
         return None
@@ -181,7 +193,7 @@ def _other_node_here(config: BrokerConfig) -> str | None:
 
 
 def _report_families(config: BrokerConfig) -> None:
-    """Warn if clients are sent to an IPv6 address of this machine, and it listens for IPv4 only."""
+    """Warn if the broker advertises an IPv6 address but listens only on IPv4."""
     host, (listen_host, port) = _advertised(config).host, config.listen_addresses()[0]
     if listen_host != "0.0.0.0" or not is_here(host):
         return
@@ -189,45 +201,46 @@ def _report_families(config: BrokerConfig) -> None:
         log.warning(
             "broker.not_reachable",
             registered=config.advertised,
-            advice=f'{host} is an IPv6 host, and 0.0.0.0 is IPv4 only: set listen = "[::]:{port}"',
+            advice=f"{host} is an IPv6 host, but 0.0.0.0 accepts only IPv4 connections; set "
+            f'listen = "[::]:{port}"',
         )
 
 
 def _report_registered(config: BrokerConfig) -> None:
-    """Warn if this member registers a loopback address with other machines."""
+    """Warn if this member advertises a loopback address to other machines."""
     host, _ = split_address(config.advertised, of=config.node)
     if not is_loopback(host):
         return
     others = [address for node, address in config.members.items() if node != config.node]
-    away = [each for each in (*config.namesrv, *others) if not _is_this_machine(each)]
-    if away:
+    remote = [server for server in (*config.namesrv, *others) if not _is_this_machine(server)]
+    if remote:
         log.warning(
             "broker.reached_from_here_only",
             registered=config.advertised,
-            told=away,
-            advice=f"only this machine reaches {config.node} at {host}: give it an address in"
-            " members that the others can dial",
+            told=remote,
+            advice=f"{config.node} can be reached at {host} only from this machine; give it an "
+            "address in members that other machines can connect to",
         )
 
 
 def _report_pair(config: BrokerConfig) -> None:
-    """Warn if the group has two members: it stops when either fails."""
+    """Warn if the broker group has two members, because it cannot tolerate any failure."""
     if len(config.ledger.peers) == 2 and not config.ledger.join:
         log.warning(
             "broker.no_failure_tolerated",
             group=config.broker_name,
             members=sorted(config.ledger.peers),
-            advice="a group of two takes no messages while either member is down: with three, one"
-            " may fail",
+            advice="a group of two accepts no messages while either member is down; use three "
+            "members to tolerate one failure",
         )
 
 
 def _report_certificate(config: BrokerConfig) -> None:
-    """Warn if clients that verify host names would refuse this member at the stable address."""
+    """Warn if the certificate does not cover the stable address, which clients may verify."""
     if not config.stable_address or config.tls.mode == "disabled":
         return
     host, _ = split_address(config.stable_address, of="stable_address")
-    with suppress(OSError):  # loading the certificate reports it
+    with suppress(OSError):  # The error is reported when the certificate is loaded.
         if lacks_host(config.tls.certificate, host):
             log.warning(
                 "tls.stable_address_not_in_certificate",
@@ -244,31 +257,34 @@ def _is_this_machine(address: str) -> bool:
     return is_here(host)
 
 
-# --- folders -------------------------------------------------------------------------------------
+# --- directories ---------------------------------------------------------------------------------
 
 
-def _check_folder(folder: Path) -> None:
-    """Check that this process can use or create the folder."""
-    lock = folder / LOCK_NAME
+def _check_directory(directory: Path) -> None:
+    """Check that this process can use or create the data directory."""
+    lock = directory / LOCK_NAME
     try:
         existing = next(
-            each for each in (folder, *folder.absolute().parents) if os.path.exists(each)
+            path for path in (directory, *directory.absolute().parents) if os.path.exists(path)
         )
         if not existing.is_dir():
-            raise _unusable(folder, f"{existing} is a file")
+            raise _unusable(directory, f"{existing} is a file")
         if not os.access(existing, os.W_OK | os.X_OK):
-            raise _unusable(folder, f"the user {getpass.getuser()} may not write in {existing}")
+            raise _unusable(
+                directory, f"the user {getpass.getuser()} has no permission to write to {existing}"
+            )
         if os.path.exists(lock):
             RealFiles().lock(str(lock)).release()
     except DirectoryInUse as error:
         holder = holder_of_lock(lock) or "another process"
         raise FailStop(
-            f"the data folder is in use by {holder}: data_dir = '{folder}'; a broker needs its own"
+            f"the data directory is in use by {holder}: data_dir = '{directory}'; each broker "
+            "needs its own directory"
         ) from error
     except OSError as error:
-        raise _unusable(folder, error.strerror or str(error)) from error
+        raise _unusable(directory, error.strerror or str(error)) from error
 
 
-def _unusable(folder: Path, reason: str) -> FailStop:
-    verb = "used" if os.path.exists(folder) else "created"
-    return FailStop(f"the data folder cannot be {verb}: data_dir = '{folder}': {reason}")
+def _unusable(directory: Path, reason: str) -> FailStop:
+    verb = "used" if os.path.exists(directory) else "created"
+    return FailStop(f"the data directory cannot be {verb}: data_dir = '{directory}': {reason}")
