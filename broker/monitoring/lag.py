@@ -59,6 +59,16 @@ class Lag:
     queues: tuple[QueueBacklog, ...] = ()
 
 
+class _RankedLag(NamedTuple):
+    """A heap entry that orders lags by importance. The names break ties."""
+
+    stuck: bool
+    unconsumed: int
+    group: str
+    topic: str
+    lag: Lag
+
+
 @define(eq=False)
 class LagSurvey:
     """Collects the most important lags: those of stuck groups first, then the largest."""
@@ -86,7 +96,7 @@ class LagSurvey:
 
     async def _survey(self) -> None:
         broker, pacer = self.broker, Pacer()
-        worst: list[tuple[bool, int, str, str, Lag]] = []
+        worst: list[_RankedLag] = []
         others: Lag | None = None
         backlogs, stuck = {}, {}
         for group in consumer_groups(broker):
@@ -97,16 +107,16 @@ class LagSurvey:
                     backlogs[group, topic] = lag.queues
                 if lag.stuck:
                     stuck[group] = topic
-                ranked = (lag.stuck, lag.ready + lag.in_flight, group, topic, lag)
+                ranked = _RankedLag(lag.stuck, lag.ready + lag.in_flight, group, topic, lag)
                 if len(worst) < broker.config.metrics.names_max:
                     heappush(worst, ranked)
                     continue
-                least = heappushpop(worst, ranked)[-1]
+                least = heappushpop(worst, ranked).lag
                 others = others or Lag(OTHER, OTHER)
                 others.ready += least.ready
                 others.in_flight += least.in_flight
                 others.stuck |= least.stuck
-        self.lags = [entry[-1] for entry in worst] + ([others] if others else [])
+        self.lags = [entry.lag for entry in worst] + ([others] if others else [])
         self._backlogs = backlogs
         self._report(stuck)
 
