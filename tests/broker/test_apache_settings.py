@@ -90,7 +90,7 @@ def test_every_ignored_key_is_reported_with_its_replacement(load) -> None:
 
     for key, reason in {
         "deleteWhen": "retention_hours",
-        "brokerId, brokerRole": "the members of a group elect who leads",
+        "brokerId, brokerRole": "the members of a broker group elect their leader",
         "sendMessageThreadPoolNums, useReentrantLockWhenPutMessage": "one event loop serves",
         "keys that are not RocketMQ server settings": "colour",
     }.items():
@@ -138,13 +138,19 @@ def test_name_servers_may_come_from_the_environment_as_with_rocketmq(load) -> No
 @pytest.mark.parametrize(
     "text, complaint",
     [
-        ("brokerName=a\nbrokerId=1\nbrokerRole=SLAVE", "there are no slaves here"),
-        ("brokerName=a\nenableControllerMode=true", "there is no controller here"),
+        ("brokerName=a\nbrokerId=1\nbrokerRole=SLAVE", "slaves are not supported"),
+        ("brokerName=a\nenableControllerMode=true", "controllers are not supported"),
         ("brokerName=a\naclEnable=true", "'enforcing' needs access.key_file"),
-        ("listenPort=1\nbrokerConfigPaths=/a:/b", "start one for each file"),
+        ("listenPort=1\nbrokerConfigPaths=/a:/b", "start one process for each file"),
         (MEMBER.replace("=true", "=false"), "enableDLegerCommitLog is not true"),
-        (MEMBER.replace("=n1", "=n7"), "dLegerSelfId = 'n7': dLegerPeers lists n0, n1, n2"),
-        (MEMBER.replace("n0-", "n1-"), "'n1-10.0.0.2:40911' is no member, or is listed twice"),
+        (
+            MEMBER.replace("=n1", "=n7"),
+            "dLegerSelfId = 'n7' is not in dLegerPeers, which lists n0, n1, n2",
+        ),
+        (
+            MEMBER.replace("n0-", "n1-"),
+            "'n1-10.0.0.2:40911' is not of the form name-host:port, or the name is listed twice",
+        ),
         (MEMBER.replace("dLegerSelfId=n1", ""), "enableDLegerCommitLog needs dLegerSelfId"),
         ("brokerNmae=a\nlistenPort=1", "line 1: there is no key brokerNmae; did you mean brokerN"),
         ("fileReservedTime=48 # h", "line 1: fileReservedTime = '48 # h': a comment must be on"),
@@ -152,11 +158,11 @@ def test_name_servers_may_come_from_the_environment_as_with_rocketmq(load) -> No
         ("brokerName=\nlistenPort=1", "line 1: brokerName has no value; remove the line"),
         ("listenPort=ten", "listenPort = 'ten': expected a whole number"),
         ("autoCreateTopicEnable=yes", "expected true or false"),
-        ("flushDiskType=NEVER", "SYNC_FLUSH or ASYNC_FLUSH is expected"),
-        ('brokerName="a"', r"'\"' cannot be in a name .* \(from .*broker.conf: brokerName\)"),
+        ("flushDiskType=NEVER", "expected SYNC_FLUSH or ASYNC_FLUSH"),
+        ('brokerName="a"', r"must not contain '\"'.* \(from .*broker.conf: brokerName\)"),
         ("storePathRootDir=D:\\rocket", "a backslash escapes the next character"),
         ("storePathRootDir=${ROCKETMQ_HOME}/x", r"only supported variable is \$\{user.home\}"),
-        ("maxMessageSize=99999999", "max_message_bytes = 99999999: 1 to"),
+        ("maxMessageSize=99999999", "max_message_bytes = 99999999: must be between 1 and"),
     ],
 )
 def test_settings_that_would_weaken_the_broker_are_refused(load, text: str, complaint: str) -> None:
@@ -168,7 +174,7 @@ def test_the_store_of_a_rocketmq_broker_is_not_written_to(load, tmp_path: Path) 
     (tmp_path / "store" / "commitlog").mkdir(parents=True)
     text = f"storePathRootDir={tmp_path}/store"
 
-    with pytest.raises(SettingsError, match="has commitlog, so it is the store of a RocketMQ"):
+    with pytest.raises(SettingsError, match="contains commitlog, so it is the store of a RocketMQ"):
         load(text)
     (tmp_path / "store" / "hard-state").touch()  # it was mixed already
     assert tmp_path / "store" == load(text).config.data_dir

@@ -25,7 +25,7 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
         ({"members": {"n1": "127.0.0.1:1"}}, "members"),
         ({"ledger": LedgerSettings(peers=PEERS)}, "members is empty"),
         ({"ledger": LedgerSettings(peers=PEERS), "members": {"n0": "127.0.0.1:1"}}, "same nodes"),
-        ({"listen": "0.0.0.0:10911"}, "members must name one"),
+        ({"listen": "0.0.0.0:10911"}, "add one for 'n0' to members"),
         ({"listen": ":10911"}, "':10911' of 'listen': host:port"),
         ({"listen": "127.0.0.1:99999"}, "'127.0.0.1:99999' of 'listen': host:port"),
         ({"namesrv": ("somewhere",)}, "namesrv"),
@@ -65,14 +65,14 @@ def test_invalid_settings_are_refused(settings, complaint) -> None:
 @pytest.mark.parametrize(
     "name, complaint",
     [
-        ("", "it needs a name, such as"),
-        ("  ", "it needs a name, such as"),
-        ("..", "it must name a folder"),
-        ("“a”", "'“' cannot be in a name"),
-        (" a", "' ' cannot be in a name"),
-        ("a\tb", r"'\\t' cannot be in a name"),
-        ("a\u200b", "cannot be in a name"),
-        ("ä" * 33, "it has 66 bytes, 64 are possible"),
+        ("", "must not be empty; use a name such as"),
+        ("  ", "must not be empty; use a name such as"),
+        ("..", "must be usable as a directory name"),
+        ("“a”", "must not contain '“'"),
+        (" a", "must not contain ' '"),
+        ("a\tb", r"must not contain '\\t'"),
+        ("a\u200b", "must not contain"),
+        ("ä" * 33, "is 66 bytes long, but the maximum is 64"),
     ],
 )
 def test_a_name_that_clients_and_tools_cannot_use_is_refused(setting, name, complaint) -> None:
@@ -83,13 +83,15 @@ def test_a_name_that_clients_and_tools_cannot_use_is_refused(setting, name, comp
 @pytest.mark.parametrize("setting", ["cluster_name", "broker_name"])
 @pytest.mark.parametrize("sign", ["/", ";", ":", '"'])
 def test_a_name_with_a_separator_is_refused(setting, sign) -> None:
-    with pytest.raises(ValueError, match=f"^{setting} = .*'{sign}' cannot be in a name"):
+    with pytest.raises(ValueError, match=f"^{setting} = .*must not contain '{sign}'"):
         BrokerConfig(**{setting: f"a{sign}b"})
 
 
 def test_names_in_any_script_are_possible() -> None:
     assert "Größe 集群" == BrokerConfig(cluster_name="Größe 集群").cluster_name
-    with pytest.raises(ValueError, match="broker_name = 'a b': ' ' cannot be"):  # handles have it
+    with pytest.raises(
+        ValueError, match="broker_name = 'a b': the name must not contain ' '"
+    ):  # handles have it
         BrokerConfig(broker_name="a b")
 
 
@@ -97,7 +99,9 @@ def test_names_in_any_script_are_possible() -> None:
 def test_a_number_beyond_its_range_is_refused_by_name(setting: str) -> None:
     least, most = RANGES[setting]
     for value in (least - 1, most + 1, 10**30):
-        complaint = rf"{setting} = {value}: {least} to {most} are possible \(from --set {setting}\)"
+        complaint = (
+            rf"{setting} = {value}: must be between {least} and {most} \(from --set {setting}\)"
+        )
         with pytest.raises(SettingsError, match=complaint):
             load(BrokerConfig, overrides=[f"{setting}={value}"])
 
@@ -201,16 +205,16 @@ def test_a_group_of_other_nodes_is_left_to_them() -> None:
 @pytest.mark.parametrize(
     "groups, complaint",
     [
-        ([group(), group()], "two are named 'broker-a'"),
-        ([group("")], "groups: broker_name = '': it needs a name"),
-        ([group("..")], "it must name a folder"),
-        ([group("a/b")], "'/' cannot be in a name"),
-        ([group(members={})], "none has this node"),
-        ([group(members={"n1": "127.0.0.1:1"})], "none has this node"),
+        ([group(), group()], "two groups are named 'broker-a'"),
+        ([group("")], "groups: broker_name = '': must not be empty"),
+        ([group("..")], "must be usable as a directory name"),
+        ([group("a/b")], "must not contain '/'"),
+        ([group(members={})], "is not a member of any group"),
+        ([group(members={"n1": "127.0.0.1:1"})], "is not a member of any group"),
         ([group(members={"n0": "127.0.0.1:1", "n5": "127.0.0.1:2"})], "does not list 'n5'"),
         ([group(preferred_leader="n5")], "group 'broker-a': preferred_leader = 'n5'"),
-        ([group(), group("broker-b", first_port=10911)], "both want port 10911"),
-        ([group(), group("broker-b", first_port=10913)], "both want port 10911"),
+        ([group(), group("broker-b", first_port=10911)], "both use port 10911"),
+        ([group(), group("broker-b", first_port=10913)], "both use port 10911"),
         ([group(members={"n0": "a:1", "n1": "b"})], "group 'broker-a': address 'b' of 'n1'"),
     ],
 )
@@ -221,7 +225,7 @@ def test_incompatible_groups_are_refused(groups, complaint) -> None:
 
 @pytest.mark.parametrize("settings", [{"members": MEMBERS}, {"preferred_leader": "n0"}])
 def test_settings_of_a_group_cannot_be_set_for_all_groups(settings) -> None:
-    with pytest.raises(ValueError, match="each has its own"):
+    with pytest.raises(ValueError, match="set them in each group"):
         two_groups(**settings)
 
 

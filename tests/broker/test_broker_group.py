@@ -60,7 +60,7 @@ async def test_any_member_takes_writes_and_answers_reads(tmp_path) -> None:
     assert b"\x7f\x00\x00\x01" == record.born_host[:4]
     assert (1, 1) == (end.header.offset, offset.header.offset)
     assert (19, 5) == (beyond.code, beyond.header.next_begin_offset)
-    assert (4, 0) == (relayed.forwarded, relayed.in_hand)
+    assert (4, 0) == (relayed.forwarded, relayed.pending)
     assert 1 == len(digests)
 
 

@@ -284,7 +284,7 @@ def test_two_clients_with_one_id_are_both_told_and_logged_once(harness) -> None:
                 harness.ticks_ms += 15_000
 
     assert [0, 0, 1, 1, 1, 1] == [code for code, _remark in remarks]
-    assert "client id 'c1' is taken: in group 'shop'" in remarks[2][1]
+    assert "client id 'c1' is taken: another client in group 'shop'" in remarks[2][1]
     assert "at 10.0.0.10:1234" in remarks[2][1]
     assert "at 10.0.0.9:54321" in remarks[3][1]
     (line,) = logged(logs, "client.id_taken")

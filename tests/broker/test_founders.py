@@ -35,7 +35,9 @@ def write_log(folder: Path, *kinds: Kind, vote: str = "n0") -> None:
 def test_a_group_of_one_does_not_become_one_of_several_by_its_settings(tmp_path: Path) -> None:
     write_log(tmp_path, Kind.NOOP, Kind.COMMAND)
 
-    with pytest.raises(WrongSettings, match="names n0, n1, n2, but n0 founded its group alone"):
+    with pytest.raises(
+        WrongSettings, match="lists n0, n1, n2, but n0 was created as a single-member group"
+    ):
         check_founders(settings(tmp_path))
     assert 78 == WrongSettings.exit_code
     check_founders(settings(tmp_path, ALONE))

@@ -64,7 +64,7 @@ class Gate:
 
     async def wait_idle(self) -> None:
         with trio.fail_after(PATIENCE_S):
-            while self.leadership.statistics().in_hand:
+            while self.leadership.statistics().pending:
                 with trio.move_on_after(0.002):  # no event reports it
                     await trio.sleep_forever()
 
@@ -388,7 +388,7 @@ async def test_what_was_forwarded_once_is_not_forwarded_again() -> None:
             made.relay(**{FORWARDED_BY: "n2"})
 
 
-@pytest.mark.parametrize("name, bound", [("IN_HAND_MAX", 3), ("IN_HAND_BYTES_MAX", 3_500)])
+@pytest.mark.parametrize("name, bound", [("PENDING_MAX", 3), ("PENDING_BYTES_MAX", 3_500)])
 async def test_what_waits_is_bounded(monkeypatch, name, bound) -> None:
     monkeypatch.setattr(module, name, bound)
     async with gate(wait_ms=60) as made:

@@ -148,7 +148,7 @@ async def test_a_member_that_missed_a_change_is_named(tmp_path: Path) -> None:
         gone = next(node for node in group.members if node != leader.node)
         await group.stop(gone)
         async with dial(leader) as client:
-            with pytest.raises(ResponseError, match=f"{gone} did not answer") as caught:
+            with pytest.raises(ResponseError, match=f"{gone} did not respond") as caught:
                 await change(client, maxMessageSize="77")
         found = await shown(leader)
 
@@ -161,12 +161,12 @@ REFUSED = {
     "brokerPermission": ("4", 16, "wipeWritePerm"),
     "messageDelayLevel": ("1s", 16, "delay_levels in the configuration file"),
     "deleteWhen": ("04", 16, "fileReservedTime"),
-    "brokerRole": ("SLAVE", 16, "elect who leads"),
+    "brokerRole": ("SLAVE", 16, "elect their leader"),
     "colour": ("red", 16, "autoCreateTopicEnable"),
-    "maxMessageSize": ("big", 29, "whole number"),
-    "transactionCheckMax": ("0", 29, "1 to"),
+    "maxMessageSize": ("big", 29, "expected an integer"),
+    "transactionCheckMax": ("0", 29, "between 1 and"),
     "autoCreateTopicEnable": ("maybe", 29, "true or false"),
-    "fileReservedTime": ("-1", 29, "0 to"),
+    "fileReservedTime": ("-1", 29, "between 0 and"),
 }
 
 

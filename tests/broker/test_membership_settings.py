@@ -106,10 +106,10 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
     "settings, complaint",
     [
         # A name in one of the lists only.
-        ({"node": "n3"}, "members does not list this node, 'n3', but n0, n1, n2"),
+        ({"node": "n3"}, "members does not list this node, 'n3', only n0, n1, n2"),
         (
             {"peers": {"n0": PEERS["n0"]}},
-            "ledger.peers does not list 'n1', 'n2'. Without ledger.peers it is"
+            "ledger.peers does not list 'n1', 'n2'. If you omit ledger.peers, it defaults to"
             ' { n0 = "10.0.0.1:10912", n1 = "10.0.0.2:10912", n2 = "10.0.0.3:10912" }',
         ),
         (
@@ -121,13 +121,13 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
         ({"members": {**MEMBERS, "broker-3": "10.0.0.4:10911"}}, "members lists 'broker-3'"),
         (
             {"members": {"n3": "10.0.0.4:10911"}, "node": "n3", "ledger": {"join": True}},
-            "ledger.join: members must name 'n3' and one of the members that are there already",
+            "ledger.join: members must list 'n3' and at least one existing member",
         ),
         # One address for two.
         (
             {"members": {**MEMBERS, "n2": "10.0.0.2:10911"}},
-            "members.n1 = '10.0.0.2:10911' and members.n2 = '10.0.0.2:10911' are the same address:"
-            f" each member has its own, for example {EXAMPLE}",
+            "members.n1 = '10.0.0.2:10911' and members.n2 = '10.0.0.2:10911' are the same address;"
+            f" each member needs its own, for example {EXAMPLE}",
         ),
         ({"members": {"n0": "localhost:9", "n1": "127.0.0.1:9"}}, "are the same address"),
         ({"members": {"n0": "LocalHost:9", "n1": "[::1]:9"}}, "are the same address"),
@@ -139,35 +139,44 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
         ),
         (
             {"members": {"n0": "127.0.0.1:10911", "n1": "127.0.0.1:10912"}},
-            "members.n1 = '127.0.0.1:10912' and ledger.peers.n0 (the port after that in members)",
+            "members.n1 = '127.0.0.1:10912' and ledger.peers.n0 (derived from members as port + 1)",
         ),
         # Ports of this node that meet each other, or another member's.
-        ({"peers": MEMBERS}, "listen and ledger.peers both want port 10911 of 'n0'"),
+        ({"peers": MEMBERS}, "listen and ledger.peers both use port 10911 on 'n0'"),
         (
             {"peers": {**PEERS, "n0": "10.0.0.1:10909"}},
-            "listen and ledger.peers both want port 10909 of 'n0'",
+            "listen and ledger.peers both use port 10909 on 'n0'",
         ),
         (
             {"listen": "0.0.0.0:10911", "ledger": {"listen": "10.0.0.1:10911"}},
-            "listen and ledger.peers both want port 10911",
+            "listen and ledger.peers both use port 10911",
         ),
         (
             {"members": {"n0": "127.0.0.1:10913", "n1": "127.0.0.1:10911"}},
-            "vip, two below members.n0, = '127.0.0.1:10911' are the same address",
+            "the vip port of members.n0 (port - 2) = '127.0.0.1:10911' are the same address",
         ),
-        # What is no address to dial.
-        ({"members": {**MEMBERS, "n1": "10.0.0.2:0"}}, "members.n1 = '10.0.0.2:0' is no address"),
-        ({"members": {**MEMBERS, "n1": "0.0.0.0:1"}}, "members.n1 = '0.0.0.0:1' is no address"),
-        ({"members": {"n0": "[::]:10911"}}, "members.n0 = '[::]:10911' is no address for clients"),
+        # What is not an address to dial.
+        (
+            {"members": {**MEMBERS, "n1": "10.0.0.2:0"}},
+            "members.n1 = '10.0.0.2:0' is not an address",
+        ),
+        ({"members": {**MEMBERS, "n1": "0.0.0.0:1"}}, "members.n1 = '0.0.0.0:1' is not an address"),
+        (
+            {"members": {"n0": "[::]:10911"}},
+            "members.n0 = '[::]:10911' is not an address that clients",
+        ),
         ({"members": {**MEMBERS, "n1": "10.0.0.2"}}, "address '10.0.0.2' of 'n1': host:port"),
         ({"members": {**MEMBERS, "n1": "10.0.0.256:1"}}, "neither a host name nor an IP address"),
         ({"members": {**MEMBERS, "n1": "http://n1:1"}}, "neither a host name nor an IP address"),
         ({"members": {**MEMBERS, "n1": "n1: 10911"}}, "address 'n1: 10911' of 'n1': host:port"),
-        ({"peers": {**PEERS, "n1": "10.0.0.2:0"}}, "ledger.peers.n1 = '10.0.0.2:0' is no address"),
-        ({"members": {"n0": "a:65535", "n1": "b:1"}}, "'a:65535' has none: take a port below"),
+        (
+            {"peers": {**PEERS, "n1": "10.0.0.2:0"}},
+            "ledger.peers.n1 = '10.0.0.2:0' is not an address",
+        ),
+        ({"members": {"n0": "a:65535", "n1": "b:1"}}, "range for 'a:65535'; use a port below"),
         (
             {"members": {}, "listen": "127.0.0.1:0"},
-            "listen = '127.0.0.1:0': name servers need a port",
+            "listen = '127.0.0.1:0': the broker needs a fixed port",
         ),
         ({"namesrv": ("10.0.0.1:9876;10.0.0.2:9876",)}, "of 'namesrv': '10.0.0.1:9876;10.0.0.2'"),
         ({"namesrv": ("10.0.0.1:0",)}, "namesrv: '10.0.0.1:0' has no port"),
@@ -181,7 +190,7 @@ def test_contradicting_settings_are_refused_with_a_correct_example(settings, com
 @pytest.mark.parametrize(
     "groups, peers, complaint",
     [
-        ([group("a", 10911), group("b", 10912)], {}, "group 'b' and ledger.peers both want port"),
+        ([group("a", 10911), group("b", 10912)], {}, "group 'b' and ledger.peers both use port"),
         ([group("a", 10911)], {"n0": PEERS["n0"]}, "ledger.peers does not list 'n1', 'n2'"),
         ([group("a", 10911, 2)], PEERS, "members does not list 'n2'"),
         (

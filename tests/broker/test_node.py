@@ -213,7 +213,7 @@ async def test_a_taken_peer_port_is_reported_before_anything_is_opened(tmp_path)
 async def test_a_folder_that_cannot_be_made_is_named_in_one_line(tmp_path) -> None:
     (tmp_path / "file").touch()
 
-    with pytest.raises(FailStop, match=r"the data folder cannot be created: .*/file/n0'"):
+    with pytest.raises(FailStop, match=r"the data directory cannot be created: .*/file/n0'"):
         await serve(
             BrokerConfig(
                 data_dir=tmp_path / "file" / "n0", listen="127.0.0.1:0", vip=False, namesrv=()

@@ -228,7 +228,7 @@ async def test_a_forwarded_reply_comes_from_where_its_sender_is(harness, request
 # --- bounds ---
 
 
-@pytest.mark.parametrize("bound, limit", [("IN_HAND_MAX", 2), ("IN_HAND_BYTES_MAX", 20_000)])
+@pytest.mark.parametrize("bound, limit", [("IN_FLIGHT_MAX", 2), ("IN_FLIGHT_BYTES_MAX", 20_000)])
 async def test_what_is_under_way_is_bounded(harness, requester, monkeypatch, bound, limit) -> None:
     monkeypatch.setattr(client_calls, bound, limit)
     async with asked(harness, reply(), bytes(8_000)), asked(harness, reply(), bytes(8_000)):

@@ -156,7 +156,7 @@ def test_each_of_several_groups_needs_its_own_stable_address() -> None:
     assert ["mq:1", "mq:2"] == [group.routed_address for group in config.by_group()]
     with pytest.raises(ValueError, match="give each group its own port"):
         BrokerConfig(groups=groups("mq:1", "MQ:1"))
-    with pytest.raises(ValueError, match="set it in each of the groups"):
+    with pytest.raises(ValueError, match="set it in each group"):
         BrokerConfig(groups=groups("", ""), stable_address="mq:1")
 
 
@@ -191,7 +191,7 @@ async def test_a_stopping_leader_fails_its_probes_and_serves_while_it_drains(tmp
             probes = monitors[leader.node].serves_as_leader(), monitors[leader.node].why_not_ready()
             stored = await send(producer, "orders")
 
-    assert (False, [f"{leader.node} of broker-a starts or stops"]) == probes
+    assert (False, [f"{leader.node} of broker-a is starting or stopping"]) == probes
     assert ("192.0.2.1", 10901) == parse_offset_message_id(stored.header.msg_id)[:2]
 
 
@@ -274,7 +274,7 @@ async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
             await send(client, "orders", properties=props.encode(half), sys_flag=4)
             await group.wait_until(lambda: checks)
             info = await tool.call(GetConsumerRunningInfo(consumer_group="shop", client_id="c1"))
-            with pytest.raises(ResponseError, match="is not one for clients"):
+            with pytest.raises(ResponseError, match="cannot be sent to a client"):
                 await tool.call(CallSharedClient(connection="", client_code=10, client_fields="{}"))
 
     assert "id-1" == checks[0].fields["transactionId"]

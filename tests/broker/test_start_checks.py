@@ -41,7 +41,7 @@ def free(reserved_port: int) -> int:
         ({"members": {"n0": "127.0.0.1:{taken}"}}, "127.0.0.1:{taken} (members.n0): the port is"),
         (
             {"listen": "127.0.0.1:{above}", "vip": True},
-            "127.0.0.1:{taken} (vip, two below listen): the port is in use by",
+            "127.0.0.1:{taken} (vip, the listen port - 2): the port is in use by",
         ),
         (
             {
@@ -79,14 +79,16 @@ async def test_a_taken_port_ends_the_start_before_a_group_is_founded(
 def test_an_address_of_another_machine_ends_the_start(tmp_path: Path) -> None:
     members = {"n0": f"{NOT_HERE}:10911", "n1": "198.51.100.2:10911"}
 
-    with pytest.raises(FailStop, match=r"\(members.n0\): this machine has no such address; where"):
+    with pytest.raises(
+        FailStop, match=r"\(members.n0\): this machine has no such address; if this"
+    ):
         check_start(BrokerConfig(members=members, data_dir=tmp_path))
 
 
 def test_a_file_copied_from_another_member_without_its_node_is_noticed(tmp_path: Path) -> None:
     members = {"n0": f"{NOT_HERE}:10911", "n1": "127.0.0.1:10911"}
 
-    with pytest.raises(FailStop, match=r'has the address of n1, .*: set node = "n1" here'):
+    with pytest.raises(FailStop, match=r'has the address of n1, .*; set node = "n1" here'):
         check_start(BrokerConfig(members=members, listen="0.0.0.0:10911", data_dir=tmp_path))
 
 
@@ -96,7 +98,7 @@ def test_a_data_folder_in_use_is_refused_with_the_process_that_uses_it(
     config = BrokerConfig(listen=f"127.0.0.1:{free}", vip=False, data_dir=tmp_path)
     lock = RealFiles().lock(str(tmp_path / "LOCK"))
     try:
-        complaint = re.escape(f"the data folder is in use by pid {os.getpid()} (")
+        complaint = re.escape(f"the data directory is in use by pid {os.getpid()} (")
         with pytest.raises(FailStop, match=complaint):
             check_start(config)
     finally:

@@ -104,7 +104,7 @@ def test_too_many_pending_half_messages_refuse_further_ones(harness) -> None:
     again = harness.ask(half_send(), b"again")
 
     assert (14, 0) == (refused.code, again.code)
-    assert "2 transactions have not ended" in refused.remark
+    assert "limit of 2 open transactions" in refused.remark
     assert "true" == forwarded["__lasting"]
     assert [b"pay", b"in flight", b"again"] == [
         half.body for half in stored(harness, HALF_TOPIC, 0)

@@ -234,9 +234,13 @@ STEPS = (
     step("cleanUnusedTopic -c DefaultCluster", r"^success"),
     # What is not there says what to do instead.
     step("resetMasterFlushOffset -b {follower} -o 0", r"CODE: 3 .* haStatus shows them"),
-    step("getColdDataFlowCtrInfo -b {leader}", r"CODE: 3 .*; reads of old messages have threads"),
     step(
-        "setCommitLogReadAheadMode -b {leader} -m 1", r"CODE: 3 .*; the log is read in whole pieces"
+        "getColdDataFlowCtrInfo -b {leader}",
+        r"CODE: 3 .*; old messages are read in separate threads",
+    ),
+    step(
+        "setCommitLogReadAheadMode -b {leader} -m 1",
+        r"CODE: 3 .*; the log is read in contiguous chunks",
     ),
     # Away with it.
     step(

@@ -81,7 +81,7 @@ async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> 
         lost = "broker-a has lost its quorum: 1 of 3 voters is active, but 2 are needed"
         await group.wait_until(lambda: [lost] == monitors[0].why_not_ready())
         assert [0] == (await scrape(monitors[0])).values("dledger_raft_has_quorum")
-        assert ["n2 of broker-a starts or stops"] == monitors[2].why_not_ready()
+        assert ["n2 of broker-a is starting or stopping"] == monitors[2].why_not_ready()
 
 
 async def test_a_missing_route_makes_unready_and_a_low_disk_an_event(
