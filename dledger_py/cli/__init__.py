@@ -1,1 +1,4 @@
-"""The `dledger` command. Commands import what they need when they run: help is quick."""
+"""The `dledger` command.
+
+Commands import their dependencies when they run, so that `--help` stays fast.
+"""

@@ -1,4 +1,4 @@
-"""`python -m dledger_py.cli` is `dledger`."""
+"""Runs the `dledger` command as `python -m dledger_py.cli`."""
 
 from dledger_py.cli.main import main
 

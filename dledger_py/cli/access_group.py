@@ -1,4 +1,4 @@
-"""What the commands of `dledger access` share."""
+"""Options and helpers shared by the `dledger access` commands."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial, wraps
@@ -25,39 +25,48 @@ T = TypeVar("T")
 
 FILE = click.Path(dir_okay=False, path_type=Path)
 
-json_option = click.option("--json", "as_json", is_flag=True, help="For programs.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def access() -> None:
-    """Users and what they may do.
+    """Manage users and their permissions.
 
-    Changes go to every broker group. Begin with keygen, then init.
+    Changes are applied to every broker group. To set up access control, run keygen and then init.
     """
 
 
 @frozen(kw_only=True)
 class AccessTarget:
-    """The cluster that a command is for."""
+    """The cluster that a command operates on."""
 
     admin: "Admin"
     cluster: str | None
     has_cluster_key: bool
 
     def run(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
-        """Call a method of `admin` for this cluster."""
+        """Call a method of `admin` for this cluster, and return its result."""
         import trio
 
         return trio.run(partial(method, *arguments, **options, cluster=self.cluster))
 
 
 def with_target(command: Callable[..., None]) -> Callable[..., None]:
-    """Adds the options that make a `AccessTarget`, which becomes the command's first argument. A
-    ValueError of the command is wrong usage."""
+    """Add the options that select a cluster, and pass the command an `AccessTarget`.
+
+    The target is the command's first argument. A ValueError that the command raises is reported as
+    a usage error.
+    """
 
     @name_servers_option
-    @click.option("-c", "--cluster", help="Needed if the name servers know several.")
-    @click.option("--key-file", type=FILE, help="Sign with the servers' key, not as a user.")
+    @click.option(
+        "-c", "--cluster", help="Cluster name. Required if the name servers know several clusters."
+    )
+    @click.option(
+        "--key-file",
+        type=FILE,
+        help="Sign requests with the cluster key in this file instead of a user's credentials.",
+    )
     @wraps(command)
     def run(name_servers: str, cluster: str | None, key_file: Path | None, **options: Any) -> None:
         from dledger_py.admin import Admin
@@ -78,17 +87,22 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def say_done(what: str, groups: Sequence[str]) -> None:
-    """Report a change, with the broker groups that have made it."""
-    say(printable(f"{what} (in {', '.join(groups)})"))
+def say_done(change: str, groups: Sequence[str]) -> None:
+    """Report a change and the broker groups that applied it."""
+    say(printable(f"{change} (in {', '.join(groups)})"))
 
 
 def print_compared(
     found: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
 ) -> None:
-    """Records with the broker groups that lack them; a table has that column if some do."""
+    """Print records together with the broker groups that do not have them.
+
+    A table has the "Missing In" column only if at least one record is missing somewhere.
+    """
     if as_json:
-        print_json([{**as_document(each, fields), "missingIn": found[each]} for each in found])
+        print_json(
+            [{**as_document(record, fields), "missingIn": found[record]} for record in found]
+        )
         return
-    missing = Field("missingIn", "Missing In", lambda each: ",".join(found[each]))
+    missing = Field("missingIn", "Missing In", lambda record: ",".join(found[record]))
     print_records(found, [*fields, missing] if any(found.values()) else fields, as_json=False)

@@ -1,8 +1,9 @@
-"""What the commands of `dledger admin` share. Their names and options are mqadmin's.
+"""Options and helpers shared by the `dledger admin` commands.
 
-To add a command, follow the steps in docs/development/admin-commands.md.
+The commands have the same names and options as those of mqadmin. To add a command, follow the steps
+in docs/development/admin-commands.md.
 
-The functions here import Trio and `Admin` when they run, so that `--help` stays fast.
+The functions in this module import Trio and `Admin` when they run, so that `--help` stays fast.
 """
 
 from collections.abc import Awaitable, Callable
@@ -19,40 +20,44 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TOPIC = click.option("-t", "--topic", required=True, help="Topic name.")
-GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group.")
+GROUP = click.option("-g", "--groupName", "group", required=True, help="Consumer group name.")
 
 
 @click.group(cls=AdminGroup, context_settings={"help_option_names": ["-h", "--help"]})
 def admin() -> None:
-    """Ask and change a cluster; names and options are mqadmin's."""
+    """Inspect and change a cluster with mqadmin-style commands."""
 
 
 def common(command: Callable[..., None]) -> Callable[..., None]:
-    """The options -n and --json, which every command has."""
-    command = click.option("--json", "as_json", is_flag=True, help="For programs.")(command)
+    """Add the options -n and --json, which every admin command has."""
+    command = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
+        command
+    )
     return name_servers_option(command)
 
 
-def ask(name_servers: str, question: "Callable[[Admin], Awaitable[T]]") -> T:
+def ask(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> T:
     """Make a request through `Admin`, and return the result."""
     import trio
 
     from dledger_py.admin import Admin
 
     try:
-        asked = Admin(name_servers, **security_options())
+        client = Admin(name_servers, **security_options())
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
-    async def answered() -> T:
-        return await question(asked)
+    async def send_request() -> T:
+        return await request(client)
 
-    return trio.run(answered)
+    return trio.run(send_request)
 
 
-class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3 only
-    """The address at which a broker listens for clients; elsewhere `-b` is the name of a broker
-    group."""
+class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
+    """The address at which a broker listens for clients.
+
+    Commands that do not use this type take the name of a broker group for `-b`.
+    """
 
     name = "host:port"
 
@@ -70,16 +75,20 @@ BROKER_ADDRESS = BrokerAddress()
 
 
 def where(command: Callable[..., None]) -> Callable[..., None]:
-    """The options -b and -c. Without them a command is for the only cluster."""
+    """Add the options -b and -c. If neither is given, the command applies to the only cluster."""
     command = click.option(
-        "-c", "--clusterName", "cluster", help="On every broker group of this cluster."
+        "-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster."
     )(command)
     return click.option(
-        "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="On this broker's group."
+        "-b",
+        "--brokerAddr",
+        "broker",
+        type=BROKER_ADDRESS,
+        help="Apply to the broker group of the broker at this address.",
     )(command)
 
 
 def one_place(broker: str | None, cluster: str | None) -> None:
-    """**Raises** UsageError if both are given."""
+    """Check the options -b and -c. **Raises** UsageError if both are given."""
     if broker is not None and cluster is not None:
-        raise click.UsageError("-b and -c: one of them is possible")
+        raise click.UsageError("-b and -c cannot be used together")

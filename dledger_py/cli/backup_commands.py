@@ -1,7 +1,9 @@
-"""`dledger log backup`, `restore`, `rescue`: copies of a member's log, and new groups made from
-them.
+"""The `dledger log backup`, `restore` and `rescue` commands.
 
-See also: `dledger_py.storage.backup` and `dledger_py.ledger.group_recovery`, which do the work.
+They copy a member's log and create a new broker group from such a copy.
+
+See also: `dledger_py.storage.backup` and `dledger_py.ledger.group_recovery` implement these
+operations.
 """
 
 import sys
@@ -23,12 +25,16 @@ if TYPE_CHECKING:
     from dledger_py.storage.manifest import BackupFile, Manifest
 
 PATIENCE_S = 5.0
-"""How long a backup waits until a running member knows that what it has is committed: it writes
-that down once a second."""
+"""How long a backup waits for a running member to record that its entries are committed.
+
+A member writes its commit index to disk once per second.
+"""
 
 LOOK_S = 0.1
 
-_json = click.option("--json", "as_json", is_flag=True, help="For programs; no progress.")
+_json = click.option(
+    "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
+)
 
 
 @click.command()
@@ -40,60 +46,63 @@ _json = click.option("--json", "as_json", is_flag=True, help="For programs; no p
     type=click.FloatRange(0),
     default=PATIENCE_S,
     show_default=True,
-    help="Seconds to wait until a running member knows that its last entries are committed.",
+    help="How long to wait for a running member to learn that its last entries are committed.",
 )
 @click.option(
     "--whole-log",
     "whole",
     is_flag=True,
-    help="With what is not known to be committed. Of a stopped member, to save a lost group.",
+    help="Include entries that are not known to be committed. Use this on a stopped member to "
+    "recover a lost broker group.",
 )
 @_json
 def backup(directory: str, to: str, patience_s: float, whole: bool, as_json: bool) -> None:
-    """Copy the committed log of a member, running or not, from its data directory DIR to TO.
+    """Back up a member's committed log from the data directory DIR to TO.
 
-    What the member had on its disk when the command began is in it. TO is new or empty.
+    The member may be running or stopped. The backup covers the entries that were on the member's
+    disk when the command started. TO must be a new or empty directory.
     """
     from dledger_py.ledger.group_recovery import members_of
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import back_up
 
     with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
-        made = back_up(
+        result = back_up(
             RealFiles(),
-            _trimmed(directory),
-            _trimmed(to),
+            _without_trailing_slash(directory),
+            _without_trailing_slash(to),
             taken=datetime.now(UTC).isoformat(timespec="seconds"),
             members_of=members_of,
-            keep_waiting=_patience(0 if whole else patience_s),
-            on_file=_file_lines("copied", as_json=as_json),
+            keep_waiting=_waiter(0 if whole else patience_s),
+            on_file=_file_reporter("copied", as_json=as_json),
             progress=progress,
             whole=whole,
         )
     if as_json:
-        print_json(_as_document(to, made.manifest, ()) | {"leftOut": made.left_out})
+        print_json(_as_document(to, result.manifest, ()) | {"leftOut": result.left_out})
         return
-    if made.left_out:
+    if result.left_out:
         print(
-            f"dledger: {made.left_out} entries behind it are not known to be committed: left out",
+            f"dledger: {result.left_out} later entries were left out because they are not known "
+            "to be committed",
             file=sys.stderr,
         )
-    say(f"complete: {_summary(made.manifest)}", style="green")
+    say(f"complete: {_summary(result.manifest)}", style="green")
 
 
 def verify_backup(directory: str, *, as_json: bool) -> NoReturn:
-    """`dledger log verify` of a backup."""
+    """Run `dledger log verify` on a backup."""
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import check_backup
 
     with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
-        found = check_backup(RealFiles(), _trimmed(directory), progress=progress)
+        found = check_backup(RealFiles(), _without_trailing_slash(directory), progress=progress)
     if as_json:
         print_json(_as_document(directory, found.manifest, found.damage))
     else:
         manifest = found.manifest
-        say(f"a backup of {manifest.identity}, taken {manifest.taken}")
-        members = ", ".join(manifest.members) or "not in the log"
+        say(f"backup of {manifest.identity}, taken at {manifest.taken}")
+        members = ", ".join(manifest.members) or "not recorded in the log"
         say(f"members: {members}; term {manifest.term}; committed up to {manifest.committed}")
         for line in found.damage:
             say(f"DAMAGED: {line}", style="bold red")
@@ -105,10 +114,16 @@ def verify_backup(directory: str, *, as_json: bool) -> NoReturn:
 @click.command()
 @click.argument("source", metavar="BACKUP", type=click.Path())
 @click.argument("directory", metavar="DIR", type=click.Path())
-@click.option("--member", required=True, help="Whose data directory DIR is to be.")
-@click.option("--members", required=True, help="All members of the new group: n0,n1,n2.")
-@click.option("--cluster", help="cluster_id of the new group; the old one's if left out.")
-@click.option("--group", help="broker_name of the new group; the old one's if left out.")
+@click.option("--member", required=True, help="The member that will use DIR as its data directory.")
+@click.option(
+    "--members", required=True, help="All members of the new broker group, such as n0,n1,n2."
+)
+@click.option(
+    "--cluster", help="The cluster_id of the new broker group. Defaults to the value in the backup."
+)
+@click.option(
+    "--group", help="The broker_name of the new broker group. Defaults to the value in the backup."
+)
 @_json
 def restore(
     source: str,
@@ -119,9 +134,10 @@ def restore(
     group: str | None,
     as_json: bool,
 ) -> None:
-    """Make the data directory DIR of one member of a new group from a backup.
+    """Restore one member of a new broker group from a backup.
 
-    Once for each of the members, from the same backup and with the same --members; then start them.
+    This creates the member's data directory DIR. Run the command once for each member, with the
+    same backup and the same --members, and then start the members.
     """
     from dledger_py.ledger.group_recovery import restore_member
     from dledger_py.storage import RealFiles
@@ -130,14 +146,14 @@ def restore(
     with _reported_errors(source), shown_progress(as_json=as_json) as progress:
         restored = restore_member(
             RealFiles(),
-            _trimmed(source),
-            _trimmed(directory),
+            _without_trailing_slash(source),
+            _without_trailing_slash(directory),
             member=member,
             members=names,
             cluster=cluster,
             group=group,
             random_bits=randbits,
-            on_file=_file_lines("checked", as_json=as_json),
+            on_file=_file_reporter("checked", as_json=as_json),
             progress=progress,
         )
     end = restored.end
@@ -155,13 +171,13 @@ def restore(
         )
         return
     say(
-        f"restored: {directory} is {restored.identity} of {', '.join(restored.voters)};"
-        f" {end.index} entries, term {end.term}",
+        f"restored: {directory} belongs to {restored.identity}; members "
+        f"{', '.join(restored.voters)}; {end.index} entries, term {end.term}",
         style="green",
     )
     for other in restored.voters:
         if other != member:
-            say(f"  {other} is made from the same backup, with the same --members")
+            say(f"  restore {other} from the same backup, with the same --members")
 
 
 @click.command()
@@ -170,27 +186,35 @@ def restore(
     "--accept-data-loss",
     "accepted",
     is_flag=True,
-    help="Do it, in the one DIR given. Without this nothing is changed.",
+    help="Perform the rescue in the single DIR given. Without this option, nothing is changed.",
 )
 @_json
 def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
-    """Let one stopped member go on alone, when the majority of its group is lost for good.
+    """Recover a broker group from one stopped member.
 
-    Without --accept-data-loss: how far the log of each DIR reaches, and what would be lost.
+    Use this when a majority of the group is permanently lost. The rescued member becomes the only
+    member of the group. Without --accept-data-loss, the command only shows where the log of each
+    DIR ends and which data would be lost.
     """
     from dledger_py.ledger.group_recovery import reach
     from dledger_py.storage import RealFiles
 
     if accepted and len(directories) != 1:
-        fail("a group is rescued by one member: give the one DIR whose log reaches furthest", USAGE)
+        fail(
+            "--accept-data-loss takes exactly one DIR: give the one with the most up-to-date log",
+            USAGE,
+        )
     found = []
     for directory in directories:
         with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
-            found.append(reach(RealFiles(), _trimmed(directory), progress))
-    found.sort(key=lambda each: (each.last_term, each.last_index), reverse=True)
-    groups = {(each.identity.cluster, each.identity.group) for each in found}
+            found.append(reach(RealFiles(), _without_trailing_slash(directory), progress))
+    found.sort(key=lambda log: (log.last_term, log.last_index), reverse=True)
+    groups = {(log.identity.cluster, log.identity.group) for log in found}
     if len(groups) > 1:
-        fail(f"these are of {len(groups)} groups: {', '.join(map(str, sorted(groups)))}")
+        fail(
+            f"these directories belong to {len(groups)} different broker groups: "
+            f"{', '.join(map(str, sorted(groups)))}"
+        )
     if not accepted:
         _show_reach(found, as_json=as_json)
         return
@@ -200,37 +224,39 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
 def _show_reach(found: "list[LogReach]", *, as_json: bool) -> None:
     best = found[0]
     if as_json:
-        print_json({"reach": [_reach_document(each) for each in found], "rescued": False})
+        print_json({"reach": [_reach_document(log) for log in found], "rescued": False})
         return
     shape = columns("Directory", "Member", ">Last term", ">Last index", ">Committed", "Members")
     rows = [
         (
-            each.directory,
-            each.identity.member,
-            each.last_term,
-            each.last_index,
-            each.committed,
-            ",".join(each.members),
+            log.directory,
+            log.identity.member,
+            log.last_term,
+            log.last_index,
+            log.committed,
+            ",".join(log.members),
         )
-        for each in found
+        for log in found
     ]
     print_table(shape, rows)
     _warn(best)
     say(
-        f"Nothing was changed. To do it: {program()} log rescue --accept-data-loss {best.directory}"
+        f"Nothing was changed. To perform the rescue, run: {program()} log rescue "
+        f"--accept-data-loss {best.directory}"
     )
 
 
 def _warn(best: "LogReach") -> None:
     member = best.identity.member
-    others = ", ".join(best.others) or "the others"
+    others = ", ".join(best.others) or "the other members"
     say(
-        f"WARNING: {member} would go on alone, with entries up to {best.last_index}.\n"
-        f"  Lost is what was acknowledged and only {others} had. Committed are at least"
-        f" {best.committed}; how many more there were is not known here.\n"
-        f"  Kept is all that {member} has, also what was never acknowledged.\n"
-        f"  {others}: never start them on the folders they had; remove these first. {member} will"
-        " not hear them, but a majority of them would go on as the group it was.",
+        f"WARNING: {member} would continue as the only member, with entries up to "
+        f"{best.last_index}.\n  Acknowledged entries that were stored only on {others} are lost. "
+        f"At least {best.committed} entries were committed; this log does not show how many more "
+        f"there were.\n  All entries of {member} are kept, including those that were never "
+        f"acknowledged.\n  Never restart {others} with the old data directories; delete those "
+        f"first. {member} ignores the old members, but a majority of them would continue as the "
+        "old broker group.",
         style="bold red",
     )
 
@@ -247,16 +273,19 @@ def _rescue(found: "LogReach", *, as_json: bool) -> None:
         print_json({"reach": [_reach_document(found)], "rescued": True, "term": restored.end.term})
         return
     member = restored.identity.member
-    say(f"rescued: {member} is the only member, from term {restored.end.term} on", style="green")
     say(
-        f"  start it, then add others, with empty folders and ledger.join = true:"
-        f" {program()} admin addMember"
+        f"rescued: {member} is the only member, starting with term {restored.end.term}",
+        style="green",
+    )
+    say(
+        "  start it, then add other members with empty data directories and ledger.join = true: "
+        f"{program()} admin addMember"
     )
 
 
 @contextmanager
 def _reported_errors(directory: str) -> Iterator[None]:
-    """Report errors as a line on standard error and an exit code."""
+    """Convert errors into a message on standard error and an exit code."""
     from dledger_py.ledger.group_recovery import InvalidMembers
     from dledger_py.storage import Corrupt, DirectoryInUse
     from dledger_py.storage.backup import NotBackedUp, NotEmpty
@@ -270,19 +299,19 @@ def _reported_errors(directory: str) -> Iterator[None]:
     except InvalidMembers as error:
         fail(str(error), USAGE)
     except DirectoryInUse:
-        fail(f"{directory}: a running member has it open; stop it first", FAILED)
+        fail(f"{directory} is in use by a running member; stop the member first", FAILED)
     except (NotEmpty, NotBackedUp, BadBackup) as error:
         fail(str(error), FAILED)
     except Corrupt as error:
         fail(
-            f"{error.file}, byte {error.offset}: {error.reason}; what that means:"
-            f" {program()} log verify {directory}",
+            f"{error.file}, byte {error.offset}: {error.reason}; for details, run: {program()} "
+            f"log verify {directory}",
             FAILED,
         )
 
 
-def _patience(seconds: float) -> Callable[[], bool]:
-    """A function that waits a moment; False once *seconds* have passed."""
+def _waiter(seconds: float) -> Callable[[], bool]:
+    """Return a function that sleeps briefly and returns False once *seconds* have passed."""
     deadline = time.monotonic() + seconds
 
     def keep_waiting() -> bool:
@@ -294,7 +323,7 @@ def _patience(seconds: float) -> Callable[[], bool]:
     return keep_waiting
 
 
-def _file_lines(verb: str, *, as_json: bool) -> "Callable[[BackupFile], None]":
+def _file_reporter(verb: str, *, as_json: bool) -> "Callable[[BackupFile], None]":
     def report(file: "BackupFile") -> None:
         if not as_json:
             say(f"{verb} {file.name}, {_size(file.size_bytes)}")
@@ -314,7 +343,7 @@ def _size(size_bytes: int) -> str:
     return f"{size_bytes / (1 << 20):.1f} MiB"
 
 
-def _trimmed(directory: str) -> str:
+def _without_trailing_slash(directory: str) -> str:
     return directory.rstrip("/") or "/"
 
 

@@ -1,4 +1,4 @@
-"""`dledger admin`: settings of running brokers, permissions, and expired transactions."""
+"""The `dledger admin` commands for broker settings, permissions and expired transactions."""
 
 import click
 
@@ -20,7 +20,11 @@ from dledger_py.cli.output import columns, print_json, print_table, say
 def broker_config(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None
 ) -> None:
-    """The settings of a broker, or of a cluster's leaders, under RocketMQ's names."""
+    """Show the settings of brokers.
+
+    The command shows the settings of one broker, or of all leaders in a cluster, under RocketMQ's
+    setting names.
+    """
     from dledger_py.admin import settings
 
     one_place(broker, cluster)
@@ -39,18 +43,26 @@ def broker_config(
 @admin.command("updateBrokerConfig")
 @common
 @where
-@click.option("-k", "--key", required=True, help="Such as maxMessageSize.")
-@click.option("-v", "--value", required=True, help="Empty: as in its configuration file.")
+@click.option("-k", "--key", required=True, help="Setting name, such as maxMessageSize.")
+@click.option(
+    "-v",
+    "--value",
+    required=True,
+    help="New value. An empty value restores the value from the configuration file.",
+)
 def update_broker_config(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None, key: str, value: str
 ) -> None:
-    """Change a setting of brokers that run, on all members of a group.
+    """Change a setting on running brokers.
 
-    1 and the reason if it cannot be changed while they run, or a member could not be told.
+    The change applies to all members of a broker group. The command prints the reason and exits
+    with code 1 if the setting cannot be changed at run time or a member could not be notified.
     """
     one_place(broker, cluster)
     if "\n" in key + value or "=" in key:
-        raise click.UsageError("a key has no '=', and neither key nor value has a line end")
+        raise click.UsageError(
+            "the key must not contain '=', and neither the key nor the value may contain a newline"
+        )
 
     from dledger_py.admin import settings
 
@@ -74,12 +86,12 @@ def update_broker_config(
     "--perm",
     type=click.Choice(["0", "2", "4", "6"]),
     required=True,
-    help="0 nothing, 2 write, 4 read, 6 both.",
+    help="Permission: 0 for none, 2 for write, 4 for read, 6 for read and write.",
 )
 def update_topic_perm(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None, topic: str, perm: str
 ) -> None:
-    """Change what may be done with a topic, and nothing else of it."""
+    """Change only the permission of a topic."""
     one_place(broker, cluster)
     addresses = ask(
         name_servers,
@@ -96,20 +108,23 @@ def update_topic_perm(
 
 @admin.command("wipeWritePerm")
 @common
-@click.option("-b", "--brokerName", "broker", required=True, help="The broker group.")
+@click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
 def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
-    """Have name servers route no more sends to a broker group, until addWritePerm."""
+    """Stop routing sends to a broker group.
+
+    The name servers apply this until you run addWritePerm.
+    """
     count = ask(name_servers, lambda admin: admin.wipe_write_perm(broker))
-    _told_name_servers(as_json, broker, count, "no more sends are routed to")
+    _report_routing_change(as_json, broker, count, "sends are no longer routed to")
 
 
 @admin.command("addWritePerm")
 @common
-@click.option("-b", "--brokerName", "broker", required=True, help="The broker group.")
+@click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
 def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
-    """Have name servers route sends to a broker group again."""
+    """Resume routing sends to a broker group."""
     count = ask(name_servers, lambda admin: admin.add_write_perm(broker))
-    _told_name_servers(as_json, broker, count, "sends are routed again to")
+    _report_routing_change(as_json, broker, count, "sends are again routed to")
 
 
 @admin.command("resumeTransaction")
@@ -119,12 +134,14 @@ def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     "--msgId",
     "message_id",
     required=True,
-    help="Offset message id of the copy in TRANS_CHECK_MAX_TIME_TOPIC (printMsg --json shows it).",
+    help="Offset message id of the copy in TRANS_CHECK_MAX_TIME_TOPIC, as shown by printMsg "
+    "--json.",
 )
 def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> None:
-    """Ask a producer once more about a transaction that expired (not in mqadmin).
+    """Check an expired transaction again (not in mqadmin).
 
-    Done twice, there are two half messages, and its producer may commit both.
+    The broker asks the producer for the state of the transaction. If you run the command twice, it
+    creates two half messages, and the producer may commit both.
     """
     from dledger_py.admin import settings
 
@@ -132,12 +149,12 @@ def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> Non
     if as_json:
         print_json({"messageId": message_id, "broker": address})
     else:
-        say(f"{address} asks the producer of {message_id} again")
+        say(f"{address} will check transaction {message_id} with its producer again")
 
 
-def _told_name_servers(as_json: bool, broker: str, count: int, text: str) -> None:
+def _report_routing_change(as_json: bool, broker: str, count: int, text: str) -> None:
     if count == 0:
-        fail(f"no name server knows a broker group {broker!r}")
+        fail(f"broker group {broker!r} is not registered with any name server")
     if as_json:
         print_json({"brokerName": broker, "topics": count})
     else:

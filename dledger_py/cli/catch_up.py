@@ -1,4 +1,4 @@
-"""`--wait` of the commands for members: follows members until they have their leader's log."""
+"""The `--wait` option of the membership commands, which waits for members to catch up."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -21,33 +21,43 @@ async def wait_caught_up(
     member: tuple[str, str] | None = None,
     voting: bool = False,
 ) -> bool:
-    """Wait until all members, or one (group, node), have applied what their leader had committed at
-    the look before: under load the newest entry is always on its way. With `voting` they must have
-    a vote, too. False after `timeout_s`."""
+    """Wait until all members, or the given (broker group, node), have caught up with their leader.
+
+    A member has caught up when it has applied the entries that its leader had committed at the
+    previous poll. The previous poll is used because, under load, the newest entry is always in
+    flight. If `voting` is true, the members must also be voters. Return False if `timeout_s`
+    expires first.
+    """
     committed: dict[str, int] = {}
-    most = 0
+    missing_max = 0
     with trio.move_on_after(timeout_s):
         while True:
             states = raft_states(await admin.cluster_list(cluster=cluster))
-            wanted = [each for each in states if member in (None, (each.broker_name, each.node))]
+            wanted = [
+                state for state in states if member in (None, (state.broker_name, state.node))
+            ]
             newest = _committed(states)
             goals, committed = newest | committed, newest
             missing = sum(
-                max(0, goals.get(each.broker_name, 0) - (each.applied_index or 0))
-                for each in wanted
+                max(0, goals.get(state.broker_name, 0) - (state.applied_index or 0))
+                for state in wanted
             )
-            if missing and not most:
+            if missing and not missing_max:
                 progress.begin("catching up", missing, "entries")
-            if most := max(most, missing):
-                progress.update(most - missing, most)
-            led = all(each.broker_name in newest for each in wanted)
-            votes = not voting or all(each.membership == "voter" for each in wanted)
-            if wanted and led and votes and not missing:
+            if missing_max := max(missing_max, missing):
+                progress.update(missing_max - missing, missing_max)
+            have_leaders = all(state.broker_name in newest for state in wanted)
+            are_voters = not voting or all(state.membership == "voter" for state in wanted)
+            if wanted and have_leaders and are_voters and not missing:
                 return True
             await trio.sleep(LOOK_S)
     return False
 
 
 def _committed(states: Sequence[RaftState]) -> dict[str, int]:
-    leaders = sorted((each for each in states if each.role == "leader"), key=lambda s: s.term or 0)
-    return {each.broker_name: each.committed_index for each in leaders if each.committed_index}
+    leaders = sorted(
+        (state for state in states if state.role == "leader"), key=lambda s: s.term or 0
+    )
+    return {
+        leader.broker_name: leader.committed_index for leader in leaders if leader.committed_index
+    }

@@ -1,4 +1,4 @@
-"""`dledger cluster …`: a whole cluster on this machine."""
+"""The `dledger cluster` commands, which run a complete cluster on this machine."""
 
 import os
 import subprocess
@@ -21,7 +21,10 @@ if TYPE_CHECKING:
     from dledger_py.cluster.attached import AttachedCluster
 
 START_WAIT_S = 60.0
-"""How long `start` waits for the keeper, which itself waits for the server, but not as long."""
+"""How long `start` waits for the cluster's parent process.
+
+The parent process waits for the server with a shorter timeout.
+"""
 
 _data = click.option(
     "--data",
@@ -29,67 +32,89 @@ _data = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default=DATA,
     show_default=True,
-    help="Directory of the cluster: data, configuration, logs.",
+    help="Directory for the cluster's data, configuration and logs.",
 )
-_json = click.option("--json", "as_json", is_flag=True, help="For programs.")
+_json = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def cluster() -> None:
-    """A name server and brokers on this machine, in one Raft group or in several."""
+    """Run a cluster on this machine.
+
+    The cluster consists of a name server and brokers, which form one or more broker groups.
+    """
 
 
 @cluster.command()
 @_data
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Brokers.")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 9),
+    default=3,
+    show_default=True,
+    help="Number of broker processes.",
+)
 @click.option(
     "--groups",
     type=click.IntRange(1, 9),
     default=1,
     show_default=True,
-    help="Raft groups; each node has a member of each, and they are led in turns.",
+    help="Number of broker groups. Each node runs one member of every group, and leadership is "
+    "spread across the nodes.",
 )
 @click.option(
     "--ports",
     type=click.Choice(["fixed", "free"]),
     default="fixed",
     show_default=True,
-    help="fixed: RocketMQ's default ones; free: whichever the system gives.",
+    help="Use RocketMQ's default ports (fixed), or let the system choose unused ports (free).",
 )
-@click.option("--namesrv-port", type=int, default=9876, show_default=True)
+@click.option("--namesrv-port", type=int, default=9876, show_default=True, help="Name server port.")
 @click.option(
-    "--base-port", type=int, default=10911, show_default=True, help="First broker; the next +10."
+    "--base-port",
+    type=int,
+    default=10911,
+    show_default=True,
+    help="Port of the first broker. Each further broker adds 10.",
 )
 @click.option(
-    "--host", default="127.0.0.1", show_default=True, help="Where to listen; clients dial this."
+    "--host",
+    default="127.0.0.1",
+    show_default=True,
+    help="Address to listen on. Clients also connect to this address.",
 )
 @click.option(
     "--flush",
     type=click.Choice(["sync", "async"]),
     default="sync",
     show_default=True,
-    help="When a message is acknowledged: on disk at a majority, or in memory there.",
+    help="Acknowledge a message when a majority has it on disk (sync) or in memory (async).",
 )
 @click.option(
     "--set",
     "settings",
     multiple=True,
     metavar="KEY=VALUE",
-    help="A setting of brokers; access.* and tls.* are also the name server's.",
+    help="Set a broker setting; repeatable. The settings access.* and tls.* also apply to the "
+    "name server.",
 )
 @click.option(
     "--stable-address/--no-stable-address",
     default=True,
     show_default=True,
-    help="Give clients one address for each group, which the current leader serves.",
+    help="Give clients one address for each broker group, which the current leader serves.",
 )
-@click.option("--detach", is_flag=True, help="Return, and leave it running for `down`.")
+@click.option(
+    "--detach",
+    is_flag=True,
+    help="Run the cluster in the background until `dledger cluster down` stops it.",
+)
 @click.option("--ready-fd", type=int, hidden=True)
 def up(**options: Any) -> None:
-    """Start everything, and stop everything at Ctrl-C."""
-    for each in options["settings"]:
-        if "=" not in each:
-            raise click.BadParameter(f"{each!r}: expected KEY=VALUE", param_hint="--set")
+    """Start a cluster and run it until Ctrl-C is pressed."""
+    for setting in options["settings"]:
+        if "=" not in setting:
+            raise click.BadParameter(f"expected KEY=VALUE, got {setting!r}", param_hint="--set")
     if options["detach"]:
         _detach(options)
     else:
@@ -102,33 +127,43 @@ def up(**options: Any) -> None:
 @_data
 @_json
 def status(directory: Path, as_json: bool) -> None:
-    """Which servers run, and which lead. 0: every group has a leader; 1: one has none; 3: nothing
-    runs."""
+    """Show which servers are running and which are leaders.
+
+    The exit code is 0 if every broker group has a leader, 1 if a group has no leader, and 3 if the
+    cluster is not running.
+    """
     from dledger_py.cluster.attached import AttachedCluster
 
     attached = AttachedCluster.find(directory)
-    groups = _groups_now(attached)
+    groups = _query_groups(attached)
     if as_json:
         print_json(_status_document(attached, groups))
     else:
         _show_status(attached, groups)
         for name, address in attached.state.stable_addresses.items():
-            say(f"Clients reach {name} at {address}.")
+            say(f"Clients connect to {name} at {address}.")
         if not attached.keeper_alive:
-            say(f"nothing runs; start it: {program()} cluster up --data {directory}")
+            say(
+                f"the cluster is not running; to start it, run: {program()} cluster up --data "
+                f"{directory}"
+            )
         for group in groups if attached.keeper_alive else ():
             if group.leader is None:
-                of = "" if len(groups) == 1 else f": {group.name}"
-                say(f"no leader{of}", style="bold red")
-    led = all(group.leader is not None for group in groups)
-    code = UNREACHABLE if not attached.keeper_alive else DONE if led else FAILED
+                suffix = "" if len(groups) == 1 else f": {group.name}"
+                say(f"no leader{suffix}", style="bold red")
+    have_leaders = all(group.leader is not None for group in groups)
+    code = UNREACHABLE if not attached.keeper_alive else DONE if have_leaders else FAILED
     raise click.exceptions.Exit(code)
 
 
 def _status_document(
     attached: "AttachedCluster", groups: Sequence["GroupStatus"]
 ) -> dict[str, Any]:
-    """`leader`, and servers' `role` and `term`, are of the first group."""
+    """Return the status as a JSON document.
+
+    The top-level `leader`, and the `role` and `term` of each server, refer to the first broker
+    group.
+    """
     first = groups[0]
     return {
         "cluster": attached.state.cluster_name,
@@ -200,33 +235,48 @@ def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -
 @cluster.command("kill-leader")
 @_data
 @_json
-@click.option("--group", help="Whose leader; the first group's if left out.")
 @click.option(
-    "--wait", "wait_s", type=float, default=15.0, show_default=True, help="For the next one, in s."
+    "--group", help="The broker group whose leader is killed. Defaults to the first group."
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=float,
+    default=15.0,
+    show_default=True,
+    help="How long to wait for a new leader.",
 )
 def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float) -> None:
-    """SIGKILL the node that leads a group, and report the next leader of each group that it led."""
+    """Kill the leader of a broker group with SIGKILL.
+
+    The command then reports the new leader of every group that the killed node was leading.
+    """
     from dledger_py.cluster.attached import AttachedCluster
 
     attached = AttachedCluster.find(directory)
     attached.check_running()
     known = attached.state.broker_names
     if group is not None and group not in known:
-        fail(f"no group {group!r}: there are {', '.join(known)}")
+        fail(f"the cluster has no broker group {group!r} (it has {', '.join(known)})")
     group = group or known[0]
     leader = _wait_leaders(attached, wait_s, (group,), other_than=None).get(group)
     if leader is None:
-        fail(f"there is no leader to kill within {wait_s:g} s; see: {program()} cluster status")
-    led = tuple(each.name for each in _groups_now(attached) if each.leader == leader) or (group,)
-    began = time.monotonic()
+        fail(
+            f"found no leader to kill within {wait_s:g} s; for details, run: {program()} cluster "
+            "status"
+        )
+    led_groups = tuple(
+        state.name for state in _query_groups(attached) if state.leader == leader
+    ) or (group,)
+    started_s = time.monotonic()
     took_s: dict[str, float] = {}
     pid = attached.kill(leader)
     successors = _wait_leaders(
         attached,
         wait_s,
-        led,
+        led_groups,
         other_than=leader,
-        found=lambda name: took_s.setdefault(name, time.monotonic() - began),
+        found=lambda name: took_s.setdefault(name, time.monotonic() - started_s),
     )
     if as_json:
         print_json(
@@ -237,54 +287,63 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
                 "seconds": took_s.get(group),
                 "groups": [
                     {"name": name, "leader": successors.get(name), "seconds": took_s.get(name)}
-                    for name in led
+                    for name in led_groups
                 ],
             }
         )
     else:
-        what = "" if len(known) == 1 else f", which led {', '.join(led)}"
-        say(f"killed {leader} (pid {pid}){what}")
+        detail = "" if len(known) == 1 else f", the leader of {', '.join(led_groups)}"
+        say(f"killed {leader} (pid {pid}){detail}")
         for name, successor in successors.items():
-            of = "" if len(known) == 1 else f" {name}"
-            say(f"{successor} leads{of} since {took_s[name]:.2f} s after that", style="bold green")
-        say(f"bring {leader} back: {program()} cluster start {leader} --data {directory}")
-    if len(successors) < len(led):
-        fail(f"no other leader within {wait_s:g} s: is a majority still running?")
+            suffix = "" if len(known) == 1 else f" of {name}"
+            say(
+                f"{successor} became the leader{suffix} after {took_s[name]:.2f} s",
+                style="bold green",
+            )
+        say(f"to restart {leader}, run: {program()} cluster start {leader} --data {directory}")
+    if len(successors) < len(led_groups):
+        fail(
+            f"no new leader was elected within {wait_s:g} s; check that a majority of the "
+            "members is still running"
+        )
 
 
 @cluster.command()
 @_data
 @click.argument("name")
 def start(directory: Path, name: str) -> None:
-    """Start a server that is down again: n0, n1, … or namesrv."""
+    """Restart a server that is down.
+
+    NAME is a broker node (n0, n1, …) or namesrv.
+    """
     from dledger_py.cluster import control
     from dledger_py.cluster.attached import AttachedCluster
 
     AttachedCluster.find(directory).check_running()
     control.ask(directory.absolute(), {"start": name}, timeout_s=START_WAIT_S)
-    say(f"{name} serves again", style="green")
+    say(f"{name} is running again", style="green")
 
 
 @cluster.command()
 @_data
 def down(directory: Path) -> None:
-    """Stop a cluster that was left running, in good order. Its data stays."""
+    """Shut down a running cluster gracefully and keep its data."""
     from dledger_py.cluster.attached import AttachedCluster
 
-    ran = AttachedCluster.find(directory).down()
-    say("stopped" if ran else "nothing was running")
+    was_running = AttachedCluster.find(directory).down()
+    say("stopped" if was_running else "the cluster was not running")
 
 
 @frozen(kw_only=True)
 class GroupStatus:
-    """A group, as the name server and its members report it."""
+    """The state of a broker group, as reported by the name server and by its members."""
 
     name: str
     addresses: Mapping[str, str]
     leader: str | None
-    """The leader that the name server shows, if it runs."""
+    """The leader according to the name server, or None if there is none or it is not running."""
     roles: Mapping[str, tuple[str, str]]
-    """Role and term, as each member reports them."""
+    """The role and term that each member reports, keyed by node."""
 
     def role(self, node: str) -> str:
         return self.roles.get(node, ("", ""))[0]
@@ -293,17 +352,17 @@ class GroupStatus:
         return self.roles.get(node, ("", ""))[1]
 
 
-def _groups_now(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
-    """Every group, as far as servers answer."""
+def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
+    """Return the state of every broker group, based on the servers that respond."""
     import trio
 
     from dledger_py.client.errors import ClientError
 
     members: Sequence[MemberState] = ()
     if attached.keeper_alive:
-        asked = attached.state.security.admin(attached.state.namesrv.address, 1.0)
-        with suppress(ClientError):  # without an answer, no leader is known
-            members = trio.run(asked.cluster_list)
+        admin = attached.state.security.admin(attached.state.namesrv.address, 1.0)
+        with suppress(ClientError):  # Without a response, no leader is known.
+            members = trio.run(admin.cluster_list)
     running = {server.name for server in attached.servers() if server.state == "running"}
     groups = []
     for name in attached.state.broker_names:
@@ -329,8 +388,11 @@ def _wait_leaders(
     other_than: str | None,
     found: Callable[[str], object] = lambda group: None,
 ) -> dict[str, str]:
-    """The leaders of these groups, except of those without one after *wait_s*. *found* is called
-    for each as soon as it is known."""
+    """Wait up to *wait_s* for these groups to have a leader, and return the leaders by group.
+
+    A group that has no leader in time is omitted. *found* is called with a group's name as soon as
+    its leader is known.
+    """
     import trio
 
     from dledger_py.cluster.leaders import addresses_by_group
@@ -341,11 +403,11 @@ def _wait_leaders(
     async def wait() -> None:
         with trio.move_on_after(wait_s):
             while True:
-                shown = await addresses_by_group(
+                routes = await addresses_by_group(
                     attached.state.namesrv.address, attached.state.security
                 )
                 for group in groups:
-                    node = attached.node_at(shown.get(group, {}).get(0, ""))
+                    node = attached.node_at(routes.get(group, {}).get(0, ""))
                     if node is not None and node != other_than and group not in leaders:
                         leaders[group] = node
                         found(group)
@@ -358,8 +420,7 @@ def _wait_leaders(
 
 
 def _detach(options: dict[str, Any]) -> None:
-    """Run the same command in a session of its own, and print its report once the cluster
-    serves."""
+    """Run the same command in a new session, and print its report once the cluster is ready."""
     directory: Path = options["directory"]
     log_path = directory / "logs" / "keeper.log"
     log_path.parent.mkdir(parents=True, exist_ok=True)
@@ -369,10 +430,10 @@ def _detach(options: dict[str, Any]) -> None:
         arguments += [f"--{name.replace('_', '-')}", str(options[name])]
     if not options["stable_address"]:
         arguments.append("--no-stable-address")
-    for each in options["settings"]:
-        arguments += ["--set", each]
+    for setting in options["settings"]:
+        arguments += ["--set", setting]
     with log_path.open("wb") as log:
-        keeper = subprocess.Popen(
+        parent = subprocess.Popen(
             [sys.executable, "-P", "-m", "dledger_py.cli", "cluster", "up", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -384,8 +445,11 @@ def _detach(options: dict[str, Any]) -> None:
     with os.fdopen(read_end) as ready:
         report = ready.read()
     if not report:
-        code = keeper.wait()
+        code = parent.wait()
         click.echo(log_path.read_text(errors="replace").rstrip(), err=True)
         raise click.exceptions.Exit(code or FAILED)
     say(report.rstrip())
-    say(f"Runs in the background. Stop it: {program()} cluster down --data {directory}")
+    say(
+        f"The cluster is running in the background. To stop it, run: {program()} cluster down "
+        f"--data {directory}"
+    )

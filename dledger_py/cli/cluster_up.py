@@ -1,4 +1,4 @@
-"""`dledger cluster up`: starts a cluster, reports its state, and stops it at the end."""
+"""The `dledger cluster up` command, which starts a cluster, reports its state and stops it."""
 
 import os
 import socket
@@ -25,42 +25,54 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_a
 from dledger_py.runtime.signals import Signals, open_signals
 
 LEADER_WATCH_S = 0.5
-"""How often to look for a change of leadership once all servers run: only a person waits for it."""
+"""How often to poll for leader changes once all servers are running.
+
+The result is only printed for the user, so the interval can be long.
+"""
 
 FIRST_LEADER_WAIT_S = 30.0
 
 KEEPER_DESCRIPTORS = 384
-"""Kept from the console's browsers, for the servers' processes, ports and connections."""
+"""The file descriptors reserved for the servers' processes, ports and connections.
+
+Browser connections to the console cannot use them.
+"""
 
 PREFERRED_WAIT_S = 20.0
-"""How long to wait until each group is led by its preferred node, which takes a second or two in
-most cases. A later change is reported when it happens."""
+"""How long to wait for each broker group to be led by its preferred node.
+
+This usually takes a second or two. A later leader change is reported when it happens.
+"""
 
 
 @frozen(kw_only=True)
 class _Report:
-    """The state of the cluster once it serves: for a person, or for the process that started this
-    one."""
+    """The startup report of a cluster that is ready.
+
+    It is printed for the user, or sent to the process that started this one.
+    """
 
     cluster: LocalCluster
     leaders: Mapping[str, str]
-    """Of each group."""
+    """The leader of each broker group."""
     took_s: float
     console: str
 
     @property
     def leader(self) -> str:
-        """Of the first group."""
+        """The leader of the first broker group."""
         return next(iter(self.leaders.values()))
 
     def headline(self) -> str:
         count = len(self.cluster.members)
         brokers = "1 broker" if count == 1 else f"{count} brokers"
-        serve = f"and a name server serve after {self.took_s:.1f} s"
+        ready = f"and a name server are ready after {self.took_s:.1f} s"
         if len(self.leaders) == 1:
-            return f"{brokers} {serve}; {self.leader} leads."
-        led = ", ".join(f"{node} leads {group}" for group, node in self.leaders.items())
-        return f"{brokers} with {len(self.leaders)} groups {serve};\n{led}."
+            return f"{brokers} {ready}; {self.leader} is the leader."
+        leaders = ", ".join(
+            f"{node} is the leader of {group}" for group, node in self.leaders.items()
+        )
+        return f"{brokers} with {len(self.leaders)} broker groups {ready};\n{leaders}."
 
     def header(self) -> tuple[str, ...]:
         if len(self.leaders) == 1:
@@ -68,22 +80,22 @@ class _Report:
         return "Server", *(f"Address in {group}" for group in self.leaders)
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Each server and its address for clients; for several groups, one column each."""
-        places = self.cluster.layout.members
+        """Return a row for each server, with its client address in each broker group."""
+        members = self.cluster.layout.members
         if len(self.leaders) > 1:
-            none = ("",) * (len(self.leaders) - 1)
+            padding = ("",) * (len(self.leaders) - 1)
             return [
-                ("name server", self.cluster.namesrv_address, *none),
-                *((place.node, *place.addresses) for place in places),
+                ("name server", self.cluster.namesrv_address, *padding),
+                *((member.node, *member.addresses) for member in members),
             ]
         rows = [("name server", self.cluster.namesrv_address, "")]
-        for place in places:
+        for place in members:
             role = "leader" if place.node == self.leader else "follower"
             rows.append((place.node, place.address, role))
         return [*rows]
 
-    def others(self) -> str:
-        """The further addresses, and the folder."""
+    def other_addresses(self) -> str:
+        """Return the lines that list the remaining addresses and the data directory."""
         rows = [
             (group, f"{address}, the stable address that clients get from the name server")
             for group, address in self.cluster.layout.stable_addresses.items()
@@ -107,16 +119,16 @@ class _Report:
         )
 
     def commands(self) -> list[str]:
-        """Commands to try next; options with default values are left out."""
+        """Return commands for the user to try next, omitting options that have default values."""
         data = short_path(self.cluster.directory)
-        where = "" if data == DATA else f" --data {data}"
+        data_option = "" if data == DATA else f" --data {data}"
         address = self.cluster.namesrv_address
-        asked = "" if address == NAMESRV else f" -n {address}"
+        namesrv_option = "" if address == NAMESRV else f" -n {address}"
         return [
-            f"{program()} cluster status{where}",
-            f"{program()} cluster kill-leader{where}",
-            f"{program()} cluster start {self.leader}{where}",
-            f"{program()} admin clusterList{asked}",
+            f"{program()} cluster status{data_option}",
+            f"{program()} cluster kill-leader{data_option}",
+            f"{program()} cluster start {self.leader}{data_option}",
+            f"{program()} admin clusterList{namesrv_option}",
         ]
 
     def plain(self) -> str:
@@ -124,7 +136,7 @@ class _Report:
             f"  {name:<12} {''.join(f'{c:<22}' for c in cells)}" for name, *cells in self.rows()
         )
         table = "\n".join(line.rstrip() for line in lines)
-        return f"{self.headline()}\n{table}\n{self.others()}\n"
+        return f"{self.headline()}\n{table}\n{self.other_addresses()}\n"
 
 
 def run(
@@ -141,7 +153,10 @@ def run(
     ready_fd: int | None,
     stable_address: bool = True,
 ) -> int:
-    """Run the cluster until SIGINT or SIGTERM; returns the exit code. Raises: ClusterError."""
+    """Run the cluster until SIGINT or SIGTERM arrives, and return the exit code.
+
+    **Raises** ClusterError if the cluster cannot be started.
+    """
     cluster = LocalCluster(
         directory,
         nodes=nodes,
@@ -152,11 +167,11 @@ def run(
         host=host,
         stable_address=stable_address,
         flush="async" if flush == "async" else "sync",
-        settings=dict(each.split("=", 1) for each in settings),
-        metrics=not any(each.startswith("metrics.") for each in settings),
+        settings=dict(setting.split("=", 1) for setting in settings),
+        metrics=not any(setting.startswith("metrics.") for setting in settings),
         on_exit=lambda name, code: say(
-            f"{name} ended with {describe_exit(code)}; start it again: "
-            f"{program()} cluster start {name} --data {directory}",
+            f"{name} exited with {describe_exit(code)}; to restart it, run: {program()} cluster "
+            f"start {name} --data {directory}",
             style="bold red",
         ),
     )
@@ -169,51 +184,58 @@ async def _until_stopped(cluster: LocalCluster, ready_fd: int | None) -> None:
     with open_signals() as signals:
         failure: ClusterError | OSError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_at, signals, nursery.cancel_scope)
+            nursery.start_soon(_cancel_on_signal, signals, nursery.cancel_scope)
             try:
-                await _keep(cluster, ready_fd)
-            except (ClusterError, OSError) as error:  # out of the nursery, not as a group of one
+                await _run_cluster(cluster, ready_fd)
+            except (ClusterError, OSError) as error:
+                # Raised after the nursery exits, so that it is not wrapped in an exception group.
                 failure = error
             nursery.cancel_scope.cancel()
         if failure is not None:
             raise failure
 
 
-async def _cancel_at(signals: Signals, scope: trio.CancelScope) -> None:
+async def _cancel_on_signal(signals: Signals, scope: trio.CancelScope) -> None:
     await signals.wait_stop()
     say("stopping …")
     scope.cancel()
 
 
-async def _keep(cluster: LocalCluster, ready_fd: int | None) -> None:
-    began = time.monotonic()
+async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
+    started_s = time.monotonic()
     descriptors.reserve(KEEPER_DESCRIPTORS)
     async with cluster.running():
         await cluster.wait_leaders(timeout_s=FIRST_LEADER_WAIT_S)
         await cluster.wait_preferred(timeout_s=PREFERRED_WAIT_S)
         leaders = await cluster.wait_leaders(timeout_s=FIRST_LEADER_WAIT_S)
-        pages = _listen_for_console(cluster)
+        console_socket = _listen_for_console(cluster)
         report = _Report(
             cluster=cluster,
             leaders=leaders,
-            took_s=time.monotonic() - began,
-            console="http://{}:{}/".format(*pages.getsockname()),
+            took_s=time.monotonic() - started_s,
+            console="http://{}:{}/".format(*console_socket.getsockname()),
         )
         _show(report)
         if ready_fd is not None:
             os.write(ready_fd, report.plain().encode())
             os.close(ready_fd)
         async with trio.open_nursery() as nursery:
-            # Without the servers' certificate, which would let every local user in.
+            # The console does not use the servers' certificate, because that would give every local
+            # user access.
             security = SecurityFiles.of(cluster.settings)
             tls = security.tls and (security.ca or True)
-            nursery.start_soon(partial(console.serve, pages, cluster.namesrv_address, tls=tls))
+            nursery.start_soon(
+                partial(console.serve, console_socket, cluster.namesrv_address, tls=tls)
+            )
             await nursery.start(_serve_control, cluster)
             await _watch_leaders(cluster, leaders)
 
 
 def _listen_for_console(cluster: LocalCluster) -> socket.socket:
-    """At its default port beside the default ones, if that is free."""
+    """Listen on the console's default port if the cluster uses default ports and it is free.
+
+    Otherwise, listen on any free port.
+    """
     wanted = partial(ListenAddress, setting="console", host="127.0.0.1")
     if cluster.ports == FixedPorts():
         with suppress(CannotListen):
@@ -228,27 +250,27 @@ async def _serve_control(
 
 
 async def _watch_leaders(cluster: LocalCluster, leaders: Mapping[str, str | None]) -> None:
-    """Report each change of leadership, until cancelled."""
-    shown = leaders
+    """Report every leader change until the task is cancelled."""
+    previous = leaders
     while True:
         await trio.sleep(LEADER_WATCH_S)
-        now = await cluster.leaders()
-        for group, leader in now.items():
-            if leader == shown[group]:
+        current = await cluster.leaders()
+        for group, leader in current.items():
+            if leader == previous[group]:
                 continue
-            of = "" if len(now) == 1 else f" {group}"
+            suffix = "" if len(current) == 1 else f" of {group}"
             if leader is None:
-                say(f"no leader of{of}" if of else "no leader", style="bold red")
+                say(f"{group} has no leader" if suffix else "no leader", style="bold red")
             else:
-                say(f"{leader} leads{of} now", style="bold green")
-        shown = now
+                say(f"{leader} became the leader{suffix}", style="bold green")
+        previous = current
 
 
 def _show(report: _Report) -> None:
     say(report.headline(), style="bold green")
     print_table(columns(*report.header()), report.rows())
     say()
-    say(report.others())
+    say(report.other_addresses())
     say()
     say("Send a message:", style="bold")
     say()
@@ -260,4 +282,4 @@ def _show(report: _Report) -> None:
     for command in report.commands():
         say(f"    {command}")
     say()
-    say("Ctrl-C stops everything; the data stays.")
+    say("Press Ctrl-C to stop the cluster. Its data is kept.")

@@ -1,6 +1,6 @@
-"""All commands of `dledger`. A new module of commands is imported here."""
+"""The list of all `dledger` commands. Import any new command module here."""
 
-from dledger_py.cli import (  # noqa: F401 (their commands join `admin` and `access`)
+from dledger_py.cli import (  # noqa: F401 (importing them registers their commands)
     broker_commands,
     dead_letter_commands,
     group_commands,

@@ -1,4 +1,4 @@
-"""The cluster that a command talks to: from `-n`, the environment, or `dledger use`."""
+"""Selects the cluster that a command connects to, from `-n`, the environment or `dledger use`."""
 
 import os
 from collections.abc import Awaitable, Callable
@@ -17,31 +17,38 @@ T = TypeVar("T")
 NAMESRV: Final = "127.0.0.1:9876"
 
 DATA: Final = "data/cluster"
-"""The directory of a cluster on this machine, unless `--data` names another."""
+"""The default directory of a local cluster. The option `--data` overrides it."""
 
 VARIABLES: Final = ("DLEDGER_NAMESRV", "NAMESRV_ADDR")
-"""This project's variable comes first; the other one is mqadmin's."""
+"""The environment variables for the name server address, in order of precedence.
+
+The second one is the variable that mqadmin reads.
+"""
 
 ANSWER_S: Final = 3.0
-"""How long a saved address may take to answer; it is saved even if it does not."""
+"""How long `dledger use` waits for a response. The address is saved even if none arrives."""
 
 _SECURITY_OPTIONS: Final = {
-    "--tls-ca": "Use TLS, and trust this authority, or `system`.  [env var: DLEDGER_TLS_CA]",
-    "--credentials-file": "Sign requests with its keys.  [env var: DLEDGER_CREDENTIALS_FILE]",
+    "--tls-ca": "Use TLS, and trust the certificate authority in FILE, or the system's "
+    "authorities if FILE is `system`.  [env var: DLEDGER_TLS_CA]",
+    "--credentials-file": "Sign requests with the credentials in FILE.  [env var: "
+    "DLEDGER_CREDENTIALS_FILE]",
 }
 
 
 class SecurityOptions(TypedDict):
-    """Arguments of `connect` and `Admin`; with None they read the environment."""
+    """Keyword arguments for `connect` and `Admin`, which read the environment if one is None."""
 
     credentials_file: str | None
     tls: str | None
 
 
 def name_servers_option(command: Callable[..., None]) -> Callable[..., None]:
-    """The option -n and those of `security_options`, for every command that asks a cluster."""
+    """Add -n and the security options to a command that connects to a cluster."""
     for name, text in _SECURITY_OPTIONS.items():
-        option = click.option(name, metavar="FILE", help=text, expose_value=False, callback=_keep)
+        option = click.option(
+            name, metavar="FILE", help=text, expose_value=False, callback=_remember_option
+        )
         command = option(command)
     return click.option(
         "-n",
@@ -51,22 +58,22 @@ def name_servers_option(command: Callable[..., None]) -> Callable[..., None]:
         default=lambda: saved_address() or NAMESRV,
         show_default=f"the address saved by `dledger use`, or {NAMESRV}",
         show_envvar=True,
-        help="Name servers, host:port;host:port.",
+        help="Name server addresses, as host:port;host:port.",
     )(command)
 
 
-def _keep(context: click.Context, option: click.Parameter, value: str | None) -> None:
+def _remember_option(context: click.Context, option: click.Parameter, value: str | None) -> None:
     context.meta[f"dledger.{option.name}"] = value
 
 
 def security_options() -> SecurityOptions:
-    """What the running command was given."""
+    """Return the security options that were passed to the running command."""
     given = click.get_current_context().meta.get
     return {"credentials_file": given("dledger.credentials_file"), "tls": given("dledger.tls_ca")}
 
 
 def run_client(name_servers: str, use: "Callable[[Client], Awaitable[T]]") -> T:
-    """Connect a client, and return the result of *use*."""
+    """Connect a client, pass it to *use*, and return the result."""
     import trio
 
     from dledger_py.client import connect
@@ -82,14 +89,15 @@ def run_client(name_servers: str, use: "Callable[[Client], Awaitable[T]]") -> T:
 @click.argument("name_servers", metavar="[HOST:PORT[;HOST:PORT]…]", required=False)
 @click.option("--forget", is_flag=True, help="Remove the saved address.")
 def use(name_servers: str | None, forget: bool) -> None:
-    """Save the address of a cluster's name servers for the commands that follow.
+    """Save a name server address for later commands.
 
-    Without an address: show the one in use. -n and the environment come before it.
+    Without an address, the command shows the address in use. The option -n and the environment
+    variables take precedence over the saved address.
     """
     path = _path()
     if forget:
         path.unlink(missing_ok=True)
-        say(f"commands talk to {NAMESRV} unless told otherwise")
+        say(f"commands will connect to {NAMESRV} by default")
         return
     if name_servers is None:
         say(_in_use())
@@ -100,22 +108,22 @@ def use(name_servers: str | None, forget: bool) -> None:
     from dledger_py.client.errors import NOT_ADMITTED, ClientError
 
     try:
-        asked = Admin(name_servers, timeout_s=ANSWER_S)
+        admin = Admin(name_servers, timeout_s=ANSWER_S)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(name_servers + "\n", encoding="utf-8")
-    say(f"commands talk to {name_servers} (saved in {path})")
+    say(f"commands will connect to {name_servers} (saved in {path})")
     try:
-        trio.run(asked.cluster_info)
+        trio.run(admin.cluster_info)
     except NOT_ADMITTED as error:
         click.echo(f"dledger: {error}", err=True)
     except ClientError as error:
-        click.echo(f"dledger: no name server answers there at present: {error}", err=True)
+        click.echo(f"dledger: no name server is responding at that address: {error}", err=True)
 
 
 def saved_address() -> str | None:
-    """The address that `dledger use` saved; None if there is none, or if it cannot be read."""
+    """Return the address saved by `dledger use`, or None if it is missing or unreadable."""
     from dledger_py.runtime.text_files import NotText, read_text
 
     try:
@@ -127,7 +135,7 @@ def saved_address() -> str | None:
 def _in_use() -> str:
     for name in VARIABLES:
         if address := os.environ.get(name):
-            return f"{address} (from the environment, {name})"
+            return f"{address} (from the environment variable {name})"
     if address := saved_address():
         return f"{address} (from {_path()})"
     return f"{NAMESRV} (the default)"

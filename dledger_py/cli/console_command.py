@@ -1,4 +1,4 @@
-"""`dledger console`."""
+"""The `dledger console` command."""
 
 import sys
 from typing import Any
@@ -15,25 +15,26 @@ from dledger_py.cli.connection import name_servers_option, security_options
     default="127.0.0.1:8180",
     show_default=True,
     metavar="[HOST:]PORT",
-    help="Where browsers connect; port 0 takes a free one.",
+    help="Address to listen on for browsers. Port 0 selects a free port.",
 )
 @click.option(
     "--host-name",
     "host_names",
     multiple=True,
     metavar="NAME",
-    help="A name by which browsers reach it, besides localhost and IP addresses.",
+    help="A host name that browsers may use to reach the console, in addition to localhost and "
+    "IP addresses; repeatable.",
 )
 @click.option("--certificate", metavar="FILE", help="Serve HTTPS with this PEM certificate.")
-@click.option("--key", metavar="FILE", help="The key of the certificate.")
+@click.option("--key", metavar="FILE", help="The private key of the certificate.")
 def console(**options: Any) -> None:
-    """Show a cluster in the browser, until Ctrl-C.
+    """Run the web console until Ctrl-C is pressed.
 
-    The console has no credentials. Under access control, people sign in with their own keys.
+    The console has no credentials. If access control is enabled, users sign in with their own keys.
     """
     from dledger_py.console.program import run
 
     sys.exit(run(tls_ca=security_options()["tls"], **options))
 
 
-console.params = [each for each in console.params if each.name != "credentials_file"]
+console.params = [param for param in console.params if param.name != "credentials_file"]

@@ -1,4 +1,4 @@
-"""`dledger consume`: print a topic's messages as they come."""
+"""The `dledger consume` command, which prints a topic's messages as they arrive."""
 
 import json
 import os
@@ -24,21 +24,38 @@ if TYPE_CHECKING:
 @name_servers_option
 @click.argument("topic")
 @click.option(
-    "-g", "--group", help="Consume as a member of this group: what is printed is acknowledged."
+    "-g",
+    "--group",
+    help="Consume as part of this consumer group, and acknowledge each printed message.",
 )
 @click.option(
     "--from",
     "begin",
     metavar="first|TIME",
-    help="Begin with the first message, or with those stored from a time on, not the next one."
-    " A group that has consumed the topic goes on where it stands.",
+    help="Start at the first message or at this store time, instead of at the next new message. "
+    "A consumer group that has already consumed the topic continues from its offsets.",
 )
-@click.option("--tag", help='Only these: "paid || shipped".')
-@click.option("--sql", help="Only these: \"amount > 5 AND region = 'eu'\".")
-@click.option("-c", "--count", type=click.IntRange(1), help="End after so many.")
-@click.option("--stored", is_flag=True, help="End behind what is stored; do not wait for more.")
-@click.option("-v", "--verbose", is_flag=True, help="Say where each one is, its tag and its keys.")
-@click.option("--json", "as_json", is_flag=True, help="A JSON object a line, for programs.")
+@click.option(
+    "--tag", help='Print only messages that match this tag expression, such as "paid || shipped".'
+)
+@click.option(
+    "--sql",
+    help='Print only messages that match this SQL92 expression, such as "amount > 5 AND region '
+    "= 'eu'\".",
+)
+@click.option("-c", "--count", type=click.IntRange(1), help="Exit after this number of messages.")
+@click.option(
+    "--stored",
+    is_flag=True,
+    help="Exit after the last stored message instead of waiting for new ones.",
+)
+@click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="Also print the queue, offset, tag and keys of each message.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def consume(
     name_servers: str,
     topic: str,
@@ -51,15 +68,16 @@ def consume(
     verbose: bool,
     as_json: bool,
 ) -> None:
-    """Print the messages of TOPIC as they come, until Ctrl-C.
+    """Print the messages of TOPIC as they arrive.
 
     \b
-    dledger consume Orders                      what comes from now on
-    dledger consume Orders --from first --stored   all that is there
+    dledger consume Orders                         new messages, until Ctrl-C
+    dledger consume Orders --from first --stored   all stored messages
     dledger consume Orders --from '2026-01-31 13:00' --tag paid --json
-    dledger consume Orders -g billing           as a consumer: the group's offset moves
+    dledger consume Orders -g billing              advances the group's offsets
 
-    Without -g it only looks: no group is made, and no consumer gets a message less.
+    Without -g, the command only reads. It creates no consumer group and does not affect other
+    consumers.
     """
     import trio
 
@@ -67,14 +85,16 @@ def consume(
     from dledger_py.client import Sql, connect
 
     if tag is not None and sql is not None:
-        raise click.UsageError("--tag and --sql: one of them is possible")
+        raise click.UsageError("--tag and --sql cannot be used together")
     if group is not None and stored:
-        raise click.UsageError("--stored looks without a group: leave -g out, or use -c")
+        raise click.UsageError(
+            "--stored cannot be used with a consumer group; omit -g, or use -c instead of --stored"
+        )
     selection: Selection = Sql(sql) if sql is not None else tag or "*"
     start = _start(begin, stored=stored)
 
     async def run() -> None:
-        left = count
+        remaining = count
         async with connect(name_servers, **security_options()) as client:
             if group is None:
                 opened: AbstractAsyncContextManager[AsyncIterable[Message]] = following(
@@ -83,24 +103,24 @@ def consume(
                     start=start,
                     selection=selection,
                     to_the_end=stored,
-                    on_failure=_tell_failure,
+                    on_failure=_report_failure,
                 )
             else:
                 subscription = {topic: selection}
                 opened = client.consumer(group, subscription, from_=start or "last")
             async with opened as messages:
-                async for each in messages:
-                    _print(each, verbose=verbose, as_json=as_json)
+                async for message in messages:
+                    _print(message, verbose=verbose, as_json=as_json)
                     if group is not None:
-                        each.ack()
-                    if left is not None:
-                        left -= 1
-                        if not left:
+                        message.ack()
+                    if remaining is not None:
+                        remaining -= 1
+                        if not remaining:
                             return
 
     try:
         trio.run(run)
-    except BrokenPipeError:  # `… | head`: the reader has enough
+    except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except ValueError as error:
         raise click.UsageError(str(error)) from error
@@ -118,21 +138,24 @@ def _start(begin: str | None, *, stored: bool) -> datetime | None:
     return datetime.fromtimestamp(moment_ms / 1000, UTC)
 
 
-def _tell_failure(error: "ClientError") -> None:
-    click.echo(f"dledger: {error}; trying again", err=True)
+def _report_failure(error: "ClientError") -> None:
+    click.echo(f"dledger: {error}; retrying", err=True)
 
 
-def _print(each: "Message", *, verbose: bool, as_json: bool) -> None:
+def _print(message: "Message", *, verbose: bool, as_json: bool) -> None:
     if as_json:
-        print(json.dumps(message_as_json(each), ensure_ascii=False), flush=True)
+        print(json.dumps(message_as_json(message), ensure_ascii=False), flush=True)
         return
     if verbose:
-        place = f"{each.queue.broker}/{each.queue.queue_id}@{each.queue_offset}"
-        print(printable(f"{place}  {each.tag or '-'}  {' '.join(each.keys) or '-'}"), end="  ")
-    for line in body_bytes(each).removesuffix(b"\n").split(b"\n"):
+        location = f"{message.queue.broker}/{message.queue.queue_id}@{message.queue_offset}"
+        print(
+            printable(f"{location}  {message.tag or '-'}  {' '.join(message.keys) or '-'}"),
+            end="  ",
+        )
+    for line in body_bytes(message).removesuffix(b"\n").split(b"\n"):
         if sys.stdout.isatty():
             print(printable(line.decode("utf-8", "backslashreplace")))
-        else:  # a program gets the bytes
+        else:  # Other programs receive the bytes unchanged.
             sys.stdout.flush()
             sys.stdout.buffer.write(line + b"\n")
     sys.stdout.flush()

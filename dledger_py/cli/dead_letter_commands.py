@@ -1,5 +1,7 @@
-"""`dledger admin deadLetters` and `resendDeadLetters`: messages that consumer groups could not
-handle."""
+"""The `dledger admin deadLetters` and `resendDeadLetters` commands.
+
+Dead letters are messages that a consumer group failed to process.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -19,23 +21,23 @@ if TYPE_CHECKING:
 @admin.command("deadLetters")
 @common
 @GROUP
-@click.option("--body", is_flag=True, help="Print the body of each.")
+@click.option("--body", is_flag=True, help="Print complete message bodies.")
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
-    """List what a group could not consume, the oldest first."""
+    """List a consumer group's dead letters, oldest first."""
     from dledger_py.admin import dead_letters as letters
 
     async def read(client: "Client") -> "list[Message]":
-        return [each async for each in letters.dead_letters(client, group)]
+        return [message async for message in letters.dead_letters(client, group)]
 
     found = run_client(name_servers, read)
     if as_json:
         print_json([_as_json(letter) for letter in found])
     if not found:
-        _tell_unknown(name_servers, group)
+        _warn_if_unknown(name_servers, group)
     if as_json:
         return
     if not found:
-        say(f"group {group} has no dead letters")
+        say(f"consumer group {group} has no dead letters")
         return
     print_table(
         columns("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id", "Body"),
@@ -59,9 +61,19 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
 @admin.command("resendDeadLetters")
 @common
 @GROUP
-@click.option("-o", "--offset", "offsets", type=int, multiple=True, help="Only these; repeatable.")
-@click.option("--all", "every", is_flag=True, help="Every one there is now.")
-@click.option("--to", help="Topic to send to; without it only this group gets them again.")
+@click.option(
+    "-o",
+    "--offset",
+    "offsets",
+    type=int,
+    multiple=True,
+    help="Resend the dead letter at this offset; repeatable.",
+)
+@click.option("--all", "every", is_flag=True, help="Resend all current dead letters.")
+@click.option(
+    "--to",
+    help="Topic to send to. By default, the messages are redelivered only to this consumer group.",
+)
 def resend_dead_letters(
     name_servers: str,
     as_json: bool,
@@ -70,23 +82,27 @@ def resend_dead_letters(
     every: bool,
     to: str | None,
 ) -> None:
-    """Send dead letters once more. They stay where they are, too."""
+    """Resend a consumer group's dead letters.
+
+    The originals remain in the dead-letter topic.
+    """
     from dledger_py.admin import dead_letters as letters
 
     if every == bool(offsets):
-        raise click.UsageError("name letters by --offset, or say --all")
+        raise click.UsageError("specify either --offset or --all")
     sent: list[dict[str, object]] = []
 
     async def send(client: "Client") -> None:
         found = [
-            each
-            async for each in letters.dead_letters(client, group)
-            if every or each.queue_offset in offsets
+            message
+            async for message in letters.dead_letters(client, group)
+            if every or message.queue_offset in offsets
         ]
         missing = set(offsets) - {letter.queue_offset for letter in found}
         if missing:
             raise click.UsageError(
-                f"group {group} has no dead letter at offset {min(missing)}: nothing was sent"
+                f"consumer group {group} has no dead letter at offset {min(missing)}; nothing "
+                "was sent"
             )
         progress.begin("sending", len(found), "messages")
         for letter in found:
@@ -100,21 +116,23 @@ def resend_dead_letters(
                 }
             )
             if not as_json:
-                say(f"{letter.queue_offset} sent to {receipt.topic} as {receipt.message_id}")
+                say(f"offset {letter.queue_offset} sent to {receipt.topic} as {receipt.message_id}")
 
     with shown_progress(as_json=as_json) as progress:
         run_client(name_servers, send)
     if as_json:
         print_json(sent)
     if not sent:
-        _tell_unknown(name_servers, group)
+        _warn_if_unknown(name_servers, group)
     if not as_json:
         say(f"{len(sent)} sent")
 
 
-def _tell_unknown(name_servers: str, group: str) -> None:
-    """Report if no broker knows the group: its name may be misspelt. It is not an error, since a
-    group without consumers has no dead letters."""
+def _warn_if_unknown(name_servers: str, group: str) -> None:
+    """Print a warning if no broker knows the consumer group, because its name may be misspelt.
+
+    This is not an error, because a group without consumers has no dead letters.
+    """
     from dledger_py.admin import groups
 
     if not ask(name_servers, lambda admin: groups.is_known(admin, group)):

@@ -1,4 +1,4 @@
-"""`dledger export` and `dledger import`: topics and consumer groups as a file."""
+"""The `dledger export` and `import` commands for topic and consumer group definitions."""
 
 import json
 import sys
@@ -18,15 +18,17 @@ if TYPE_CHECKING:
     from dledger_py.admin.definitions import Plan
 
 STANDARD: Final = Path("-")
-"""Stands for standard input and output, as in most commands."""
+"""The file name that means standard input or standard output, as in most programs."""
 
 READ_QUEUES: Final = "readQueueNums"
 WRITE_QUEUES: Final = "writeQueueNums"
 
 NAMES_MAX: Final = 5
-"""Names that a note lists, so that it fits on a line or two."""
+"""The maximum number of names in a note, so that the note fits on one or two lines."""
 
-_cluster = click.option("-c", "--clusterName", "cluster", help="Which one, if there are several.")
+_cluster = click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
 
 
 @click.command("export")
@@ -36,10 +38,11 @@ _cluster = click.option("-c", "--clusterName", "cluster", help="Which one, if th
     "file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), required=False
 )
 def export_definitions(name_servers: str, cluster: str | None, file: Path | None) -> None:
-    """Write the topics and consumer groups of a cluster, with their settings, to FILE.
+    """Export topics and consumer groups to FILE.
 
-    Without FILE, or with -: to the standard output. Messages and offsets are not in it.
-    `dledger import` reads it, and what `mqadmin exportMetadata` writes as well.
+    The export contains their settings, but no messages or offsets. If FILE is omitted or is -, it
+    is written to standard output. `dledger import` reads this format and the output of
+    `mqadmin exportMetadata`.
     """
     from dledger_py.admin import definitions
 
@@ -49,21 +52,25 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
         click.echo(found.as_text(), nl=False)
         return
     file.write_text(found.as_text(), encoding="utf-8")
-    say(f"topics: {len(found.topics)}, groups: {len(found.groups)}, in {file}")
+    say(f"exported to {file} (topics: {len(found.topics)}, consumer groups: {len(found.groups)})")
 
 
 @click.command("import")
 @name_servers_option
 @_cluster
-@click.option("--dry-run", is_flag=True, help="Only check FILE, and show old and new values.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Validate FILE and show the old and new values without changing anything.",
+)
 @click.argument(
     "file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
 )
 def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, file: Path) -> None:
-    """Create the topics and consumer groups that FILE has, or give them its settings.
+    """Create or update topics and consumer groups from FILE.
 
-    Topics, groups and settings that FILE does not name stay as they are. If anything in FILE is
-    refused, nothing is changed. With - the standard input is read.
+    Topics, consumer groups and settings that FILE does not mention are unchanged. If any part of
+    FILE is rejected, nothing is changed. If FILE is -, standard input is read.
     """
     from dledger_py.admin import definition_files, definitions
     from dledger_py.client import AccessDenied
@@ -76,7 +83,7 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
         except AccessDenied as error:
             if not dry_run:
                 raise
-            hint(f"this user cannot make these changes: {error}")
+            hint(f"this user is not permitted to make these changes: {error}")
         if not dry_run:
             await definitions.apply(admin, planned, progress)
         return planned
@@ -95,14 +102,18 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
 
 
 def _show(planned: "Plan", heading: str) -> None:
-    """A row for each topic and group, or several if its changes differ between broker groups."""
+    """Print a row for each topic and consumer group.
+
+    If its changes differ between broker groups, print one row for each variant.
+    """
     addresses: dict[tuple[str, str, str, str], list[str]] = {}
     shrunk: dict[str, None] = {}
     unread: dict[str, None] = {}
     for address, changes in planned.changes.items():
         for change in changes:
             values = ", ".join(
-                f"{key} {_shown(old)} -> {_shown(new)}" for key, old, new in change.differences()
+                f"{key} {_format_value(old)} -> {_format_value(new)}"
+                for key, old, new in change.differences()
             )
             row = (change.kind.noun, change.name, "changed" if change.old else "new", values)
             addresses.setdefault(row, []).append(address)
@@ -111,25 +122,33 @@ def _show(planned: "Plan", heading: str) -> None:
             elif change.new.get(READ_QUEUES, 0) < change.new.get(WRITE_QUEUES, 0):
                 unread[change.name] = None
     rows = [
-        (*row, values if len(on) == len(planned.changes) else f"{values} (on {', '.join(on)})")
-        for (*row, values), on in addresses.items()
+        (
+            *row,
+            values
+            if len(brokers) == len(planned.changes)
+            else f"{values} (on {', '.join(brokers)})",
+        )
+        for (*row, values), brokers in addresses.items()
     ]
     if rows:
         print_table(columns("Kind", "Name", heading, "Settings"), rows)
     else:
-        say("everything is there already, with these settings")
+        say("all definitions already exist with these settings")
     if shrunk:
-        hint(f"messages beyond the lower {READ_QUEUES} reach no consumer: {_listed([*shrunk])}")
+        hint(
+            f"{READ_QUEUES} is reduced, so consumers will not receive the messages in the "
+            f"remaining queues of: {_listed([*shrunk])}"
+        )
     if unread:
         hint(
-            f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so some messages reach no consumer:"
-            f" {_listed([*unread])}. Give both the same value; the default is 16"
+            f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
+            f"messages of: {_listed([*unread])}. Set both to the same value; the default is 16"
         )
     if planned.left_out:
-        hint(f"left out, because brokers manage them: {_listed(planned.left_out)}")
+        hint(f"skipped because the brokers manage them: {_listed(planned.left_out)}")
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     if value is None:
         return "(not set)"
     return value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))

@@ -1,4 +1,7 @@
-"""`dledger dev`: its options. Like the servers, `dledger_py.dev` is loaded only to run it."""
+"""The options of `dledger dev`.
+
+Like the servers, `dledger_py.dev` is imported only when the command runs.
+"""
 
 import sys
 from importlib import import_module
@@ -16,38 +19,65 @@ PORT: Final[dict[str, Any]] = {"type": click.IntRange(0, 65_535), "metavar": "PO
 @click.option(
     "--data",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Keep the data here, instead of in memory.",
+    help="Store the data in this directory instead of in memory.",
 )
-@click.option("--nodes", type=click.Choice([1, 3, 5]), default=1, help="Members of the Raft group.")
+@click.option(
+    "--nodes",
+    type=click.Choice([1, 3, 5]),
+    default=1,
+    help="Number of members in the broker group.",
+)
 @click.option(
     "--host",
     default="127.0.0.1",
-    help="Where to listen; 0.0.0.0 for containers and other machines.",
+    help="Address to listen on. Use 0.0.0.0 to accept clients in containers and on other machines.",
 )
 @click.option(
     "--advertise",
     metavar="HOST",
-    help="The brokers' host for clients behind forwarded ports; else the address they reached.",
+    help="Broker host to give to clients that connect through forwarded ports. Defaults to the "
+    "address that the client connected to.",
 )
-@click.option("--port", default=9876, help="The name server's; 0: free ports for all.", **PORT)
-@click.option("--broker-port", help="10911 if it is free; each further member +10.", **PORT)
-@click.option("--grpc-port", help="8081 if it is free.", **PORT)
-@click.option("--console-port", help="8180 if it is free.", **PORT)
-@click.option("--metrics-port", help="5557 if it is free.", **PORT)
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A setting of brokers.")
 @click.option(
-    "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="warning"
+    "--port", default=9876, help="Name server port. If it is 0, all servers use free ports.", **PORT
 )
-@click.option("--json", "as_json", is_flag=True, help="For programs: one line when it is ready.")
+@click.option(
+    "--broker-port",
+    help="Port of the first broker; each further member adds 10. Defaults to 10911 if that port "
+    "is free.",
+    **PORT,
+)
+@click.option("--grpc-port", help="gRPC port. Defaults to 8081 if that port is free.", **PORT)
+@click.option("--console-port", help="Console port. Defaults to 8180 if that port is free.", **PORT)
+@click.option("--metrics-port", help="Metrics port. Defaults to 5557 if that port is free.", **PORT)
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="KEY=VALUE",
+    help="Set a broker setting; repeatable.",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    default="warning",
+    help="Minimum level of log messages.",
+)
+@click.option(
+    "--json", "as_json", is_flag=True, help="Print one line of JSON when the broker is ready."
+)
 def dev(settings: tuple[str, ...], **options: Any) -> None:
-    """A broker for development, in one process, until Ctrl-C.
+    """Run a development broker in a single process.
 
-    With name server, gRPC, metrics and console. It needs no configuration.
+    The process includes a name server, a gRPC endpoint, metrics and the web console. It needs no
+    configuration and runs until Ctrl-C is pressed.
     """
-    for each in settings:
-        if "=" not in each:
-            raise click.BadParameter(f"{each!r}: expected KEY=VALUE", param_hint="--set")
+    for setting in settings:
+        if "=" not in setting:
+            raise click.BadParameter(f"expected KEY=VALUE, got {setting!r}", param_hint="--set")
     if options["advertise"] is not None and options["host"] not in ("0.0.0.0", "::"):
-        raise click.UsageError("--advertise is for clients from outside: add --host 0.0.0.0")
-    values = dict(each.split("=", 1) for each in settings)
+        raise click.UsageError(
+            "--advertise applies only to clients on other hosts; add --host 0.0.0.0"
+        )
+    values = dict(pair.split("=", 1) for pair in settings)
     sys.exit(import_module("dledger_py.dev").main(program=program(), settings=values, **options))

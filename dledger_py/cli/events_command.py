@@ -1,4 +1,4 @@
-"""`dledger events`: elections, lost members, and what else operators act on."""
+"""The `dledger events` command, which lists elections, lost members and similar events."""
 
 import click
 
@@ -21,5 +21,5 @@ EVENT = (
 @click.command()
 @common
 def events(name_servers: str, as_json: bool) -> None:
-    """The recent events of all running members, the oldest first."""
+    """List recent events of all running members, oldest first."""
     print_records(ask(name_servers, lambda admin: admin.events()), EVENT, as_json=as_json)

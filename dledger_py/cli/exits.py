@@ -1,14 +1,15 @@
-"""Exit codes, and which error means which. They are part of the command's interface: scripts rely
-on them.
+"""The exit codes, and the mapping from errors to exit codes.
 
-    0  done
-    1  refused, or failed: nothing of what was asked happened
-    2  wrong usage
-    3  a server cannot be reached, or a cluster does not run
-    4  uncertain: it may have happened (no answer came)
-    130  interrupted
+Scripts rely on these codes, so they are part of the command's interface.
 
-The servers' own codes (70 cannot go on, 78 wrong settings) pass through.
+    0    Success.
+    1    The operation was rejected or failed, and had no effect.
+    2    The command line is invalid.
+    3    A server is unreachable, or the cluster is not running.
+    4    No response arrived, so the operation may or may not have taken effect.
+    130  The command was interrupted.
+
+The exit codes of the servers (70 for a fatal error, 78 for invalid settings) are passed through.
 """
 
 import sys
@@ -23,30 +24,34 @@ INTERRUPTED = 130
 
 
 def describe(error: BaseException) -> tuple[int, str] | None:
-    """Exit code and message of an error that a user can do something about; None for a bug.
+    """Return the exit code and message for an error that the user can act on, or None for a bug.
 
-    Only classes of loaded modules are checked: an error cannot come from a module that is not
-    loaded.
+    Only the error classes of modules that are already imported are checked, because other modules
+    cannot have raised the error.
     """
     client = sys.modules.get("dledger_py.client.errors")
     if client is not None and isinstance(error, client.ClientError):
         if isinstance(error, client.Unreachable):
             return UNREACHABLE, str(error)
         if isinstance(error, client.Indefinite):
-            says_so = isinstance(error, client.SendUncertain | client.CommitUncertain)
-            text = str(error) if says_so else f"{error}; it may have happened all the same"
+            is_explained = isinstance(error, client.SendUncertain | client.CommitUncertain)
+            text = (
+                str(error)
+                if is_explained
+                else (f"{error}; the operation may still have taken effect")
+            )
             return UNCERTAIN, text
         return FAILED, str(error)
     cluster = sys.modules.get("dledger_py.cluster.errors")
     if cluster is not None and isinstance(error, cluster.ClusterError):
-        not_there = isinstance(error, cluster.NotRunning)
-        return (UNREACHABLE if not_there else FAILED), str(error)
+        is_not_running = isinstance(error, cluster.NotRunning)
+        return (UNREACHABLE if is_not_running else FAILED), str(error)
     if isinstance(error, OSError) and error.filename is not None:
         return FAILED, f"{error.filename}: {error.strerror}"
     return None
 
 
 def fail(message: str, code: int = FAILED) -> NoReturn:
-    """Say why on standard error, and end."""
+    """Print the message to standard error and exit with *code*."""
     print(f"dledger: {message}", file=sys.stderr)
     sys.exit(code)

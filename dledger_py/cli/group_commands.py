@@ -1,4 +1,4 @@
-"""`dledger admin`: consumer groups and producers."""
+"""The `dledger admin` commands for consumer groups and producers."""
 
 import json
 from typing import TYPE_CHECKING, Any
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
 
 
-class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3 only
-    """A retry policy in JSON."""
+class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
+    """A retry policy, given as a JSON object."""
 
     name = "json"
 
@@ -46,9 +46,9 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic since c
         try:
             policy = json.loads(value)
         except ValueError as error:
-            self.fail(f"{value!r} is not JSON: {error}", param, ctx)
+            self.fail(f"{value!r} is not valid JSON: {error}", param, ctx)
         if not isinstance(policy, dict):
-            self.fail(f"{value!r}: an object is expected", param, ctx)
+            self.fail(f"expected a JSON object, got {value!r}", param, ctx)
         return policy
 
 
@@ -56,26 +56,73 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic since c
 @common
 @where
 @GROUP
-@click.option("-s", "--consumeEnable", "consume_enable", type=bool, help="It may consume.")
-@click.option("-m", "--consumeFromMinEnable", "consume_from_min_enable", type=bool)
 @click.option(
-    "-d", "--consumeBroadcastEnable", "consume_broadcast_enable", type=bool, help="To each of it."
+    "-s",
+    "--consumeEnable",
+    "consume_enable",
+    type=bool,
+    help="Whether the group may consume messages.",
 )
-@click.option("-o", "--consumeMessageOrderly", "consume_message_orderly", type=bool)
-@click.option("-q", "--retryQueueNums", "retry_queue_nums", type=click.IntRange(0))
 @click.option(
-    "-r", "--retryMaxTimes", "retry_max_times", type=int, help="Retries before a dead letter."
+    "-m",
+    "--consumeFromMinEnable",
+    "consume_from_min_enable",
+    type=bool,
+    help="RocketMQ's group setting of the same name.",
+)
+@click.option(
+    "-d",
+    "--consumeBroadcastEnable",
+    "consume_broadcast_enable",
+    type=bool,
+    help="Whether the group may consume in broadcasting mode.",
+)
+@click.option(
+    "-o",
+    "--consumeMessageOrderly",
+    "consume_message_orderly",
+    type=bool,
+    help="Whether the group consumes messages in order.",
+)
+@click.option(
+    "-q",
+    "--retryQueueNums",
+    "retry_queue_nums",
+    type=click.IntRange(0),
+    help="Number of queues in the retry topic.",
+)
+@click.option(
+    "-r",
+    "--retryMaxTimes",
+    "retry_max_times",
+    type=int,
+    help="Number of retries before a message becomes a dead letter.",
 )
 @click.option(
     "-p",
     "--groupRetryPolicy",
     "group_retry_policy",
     type=RetryPolicy(),
-    help='Such as \'{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000}}\'.',
+    help="Retry policy, such as "
+    '\'{"type":"EXPONENTIAL","exponentialRetryPolicy":{"initial":5000}}\'.',
 )
-@click.option("-i", "--brokerId", "broker_id", type=int)
-@click.option("-w", "--whichBrokerWhenConsumeSlowly", "which_broker_when_consume_slowly", type=int)
-@click.option("-a", "--notifyConsumerIdsChanged", "notify_consumer_ids_changed_enable", type=bool)
+@click.option(
+    "-i", "--brokerId", "broker_id", type=int, help="RocketMQ's group setting of the same name."
+)
+@click.option(
+    "-w",
+    "--whichBrokerWhenConsumeSlowly",
+    "which_broker_when_consume_slowly",
+    type=int,
+    help="RocketMQ's group setting of the same name.",
+)
+@click.option(
+    "-a",
+    "--notifyConsumerIdsChanged",
+    "notify_consumer_ids_changed_enable",
+    type=bool,
+    help="Whether to notify consumers when others join or leave the group.",
+)
 def update_group(
     name_servers: str,
     as_json: bool,
@@ -84,13 +131,16 @@ def update_group(
     group: str,
     **given: Any,
 ) -> None:
-    """Make a consumer group, or change it; what is not named stays as it is."""
+    """Create or update a consumer group.
+
+    Settings that you do not specify keep their current values.
+    """
     one_place(broker, cluster)
     changes = {name: value for name, value in given.items() if value is not None}
 
     from dledger_py.admin import groups
 
-    _tell(
+    _report_change(
         ask(
             name_servers,
             lambda admin: groups.update(
@@ -113,7 +163,7 @@ def update_group(
     "clean",
     type=bool,
     default=False,
-    help="Also its offsets, retries and dead letters: true or false.",
+    help="Whether to also delete the group's offsets, retries and dead letters (true or false).",
 )
 def delete_group(
     name_servers: str,
@@ -123,7 +173,10 @@ def delete_group(
     group: str,
     clean: bool,
 ) -> None:
-    """Remove a consumer group. One that consumes comes back with its next heartbeat."""
+    """Delete a consumer group.
+
+    If the group has running consumers, their next heartbeat creates it again.
+    """
     from dledger_py.admin import groups
 
     one_place(broker, cluster)
@@ -133,31 +186,37 @@ def delete_group(
             admin, group, clean=clean, cluster=cluster, broker_address=broker
         ),
     )
-    _tell(addresses, as_json, {"group": group}, "delete subscription group from {}")
+    _report_change(addresses, as_json, {"group": group}, "delete subscription group from {}")
     if not addresses:
-        fail(f"there is no consumer group {group!r} at {cluster or broker}: nothing was deleted")
+        fail(
+            f"consumer group {group!r} does not exist in {cluster or broker or 'the cluster'}; "
+            "nothing was deleted"
+        )
 
 
 @admin.command("getConsumerConfig")
 @common
 @GROUP
-@click.option("-c", "--clusterName", "cluster", help="Only brokers of this cluster.")
+@click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
 def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
-    """The settings of a consumer group, on each broker group that knows it."""
+    """Show the settings of a consumer group.
+
+    The settings are listed for each broker group that knows the consumer group.
+    """
     from dledger_py.admin import groups
     from dledger_py.remoting.commands.json_bodies import plain
 
     found = ask(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
     if as_json:
-        print_json([{"brokerName": each.broker_name} | plain(each.config) for each in found])
+        print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in found])
         return
-    for each in found:
-        say(each.broker_name, style="bold")
+    for group_config in found:
+        say(group_config.broker_name, style="bold")
         print_table(
             columns("Key", "Value"),
             [
                 (key, value if isinstance(value, str) else json.dumps(value))
-                for key, value in plain(each.config).items()
+                for key, value in plain(group_config.config).items()
             ],
         )
 
@@ -176,13 +235,15 @@ QUEUE_LAG = (
 
 @admin.command("consumerProgress")
 @common
-@click.option("-g", "--groupName", "group", help="Consumer group; all groups without it.")
-@click.option("-t", "--topicName", "topic", help="Only this topic.")
-@click.option("-c", "--cluster", "cluster", help="Only brokers of this cluster.")
+@click.option(
+    "-g", "--groupName", "group", help="Consumer group name. Defaults to all consumer groups."
+)
+@click.option("-t", "--topicName", "topic", help="Show only this topic.")
+@click.option("-c", "--cluster", "cluster", help="Query only the brokers of this cluster.")
 def consumer_progress(
     name_servers: str, as_json: bool, group: str | None, topic: str | None, cluster: str | None
 ) -> None:
-    """How far consumer groups are, and what is left to do."""
+    """Show the offsets and lag of consumer groups."""
 
     async def progress_of(admin: "Admin") -> "tuple[GroupProgress, ...]":
         from dledger_py.admin import UnknownName, groups
@@ -190,26 +251,26 @@ def consumer_progress(
         if group is not None:
             return (await admin.consumer_progress(group, topic=topic, cluster=cluster),)
         found = []
-        for each in await groups.names(admin):
+        for name in await groups.names(admin):
             try:
-                found.append(await admin.consumer_progress(each, topic=topic, cluster=cluster))
-            except UnknownName:  # it has consumed nothing, or its retry topic is left over
+                found.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
+            except UnknownName:  # The group has consumed nothing, or only its retry topic remains.
                 continue
         return tuple(found)
 
-    async def question(
+    async def request(
         admin: "Admin",
     ) -> "tuple[tuple[GroupProgress, ...], tuple[UnreadQueues, ...]]":
         from dledger_py.admin.topics import unread_by
 
         groups = await progress_of(admin)
-        queues = [queue for each in groups for queue in each.queues]
+        queues = [queue for progress in groups for queue in progress.queues]
         return groups, await unread_by(admin, queues)
 
-    groups, unread = ask(name_servers, question)
+    groups, unread = ask(name_servers, request)
     tell_unread(unread)
     if as_json:
-        print_json([_progress(each) for each in groups])
+        print_json([_progress(entry) for entry in groups])
     elif group is None:
         print_table(
             columns("Group", ">Count", "Model", ">TPS", ">Diff Total"),
@@ -226,13 +287,16 @@ def consumer_progress(
 @admin.command("consumerConnection")
 @common
 @GROUP
-@click.option("-c", "--clusterName", "cluster", help="Only brokers of this cluster.")
+@click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
 def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
-    """A group's connected consumers, and what they subscribe to. 1 if there are none."""
+    """List a group's consumers and their subscriptions.
+
+    The exit code is 1 if no consumer is connected.
+    """
     from dledger_py.admin import groups
 
     found = ask(name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster))
-    _tell_differences(group, found)
+    _warn_about_differences(group, found)
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
@@ -243,8 +307,8 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
     print_table(
         columns("Topic", "Type", "Expression"),
         [
-            (topic, each.expression_type, each.sub_string)
-            for topic, each in sorted(found.subscription_table.items())
+            (topic, subscription.expression_type, subscription.sub_string)
+            for topic, subscription in sorted(found.subscription_table.items())
         ],
     )
     say(f"\nConsumeType: {found.consume_type.name}")
@@ -255,14 +319,28 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
 @admin.command("consumerStatus")
 @common
 @GROUP
-@click.option("-i", "--clientId", "client_id", help="One of its consumers; all without it.")
-@click.option("-s", "--jstack", "stacks", is_flag=True, help="With their threads, where they say.")
+@click.option(
+    "-i",
+    "--clientId",
+    "client_id",
+    help="Show only this consumer. Defaults to all consumers of the group.",
+)
+@click.option(
+    "-s",
+    "--jstack",
+    "stacks",
+    is_flag=True,
+    help="Include thread stacks, if the consumers report them.",
+)
 def consumer_status(
     name_servers: str, as_json: bool, group: str, client_id: str | None, stacks: bool
 ) -> None:
-    """What a group's consumers are doing, by their own account. 1 if none is online."""
+    """Show the state that a group's consumers report.
 
-    async def question(admin: "Admin") -> "tuple[ConsumerConnections, dict[str, Any]]":
+    The exit code is 1 if no consumer is online.
+    """
+
+    async def request(admin: "Admin") -> "tuple[ConsumerConnections, dict[str, Any]]":
         from dledger_py.admin import groups
 
         online = await groups.consumers(admin, group)
@@ -270,33 +348,36 @@ def consumer_status(
         if client_id is None:
             ids = [client.client_id for client in online.connection_set]
         states = {
-            each: await groups.running(admin, group, each, stacks=stacks)
-            for each in ids
-            if each is not None
+            consumer_id: await groups.running(admin, group, consumer_id, stacks=stacks)
+            for consumer_id in ids
+            if consumer_id is not None
         }
         return online, states
 
-    online, found = ask(name_servers, question)
-    _tell_differences(group, online)
+    online, found = ask(name_servers, request)
+    _warn_about_differences(group, online)
     if as_json:
         print_json(found)
         return
-    for each, state in found.items():
-        say(each, style="bold")
+    for reporter_id, state in found.items():
+        say(reporter_id, style="bold")
         print(state if isinstance(state, str) else json.dumps(state, indent=2))
 
 
 @admin.command("producerConnection")
 @common
-@click.option("-g", "--producerGroup", "group", required=True, help="Producer group.")
-@click.option("-t", "--topic", required=True, help="A topic it sends to.")
+@click.option("-g", "--producerGroup", "group", required=True, help="Producer group name.")
+@click.option("-t", "--topic", required=True, help="A topic that the producer group sends to.")
 def producer_connection(name_servers: str, as_json: bool, group: str, topic: str) -> None:
-    """The producers of a group that are online. 1 if there are none."""
+    """List the online producers of a producer group.
+
+    The exit code is 1 if there are none.
+    """
     from dledger_py.admin import groups
 
     found = ask(name_servers, lambda admin: groups.producers_of(admin, group, topic))
     if not found:
-        fail(f"no producer of group {group} is online at topic {topic}")
+        fail(f"no producer of group {group} is connected to a broker of topic {topic}")
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
@@ -308,10 +389,10 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 @admin.command("producer")
 @common
 @click.option(
-    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, required=True, help="Of this broker."
+    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, required=True, help="Broker address."
 )
 def every_producer(name_servers: str, as_json: bool, broker: str) -> None:
-    """Every producer that is connected to a broker."""
+    """List all producers that are connected to a broker."""
     from dledger_py.admin import groups
 
     found = ask(name_servers, lambda admin: groups.producers(admin, broker))
@@ -323,9 +404,9 @@ def every_producer(name_servers: str, as_json: bool, broker: str) -> None:
     print_table(
         columns("Group", "ClientId", "Addr", "Language", ">Version"),
         [
-            (group, each.client_id, each.remote_address, each.language, each.version)
+            (group, client.client_id, client.remote_address, client.language, client.version)
             for group, clients in sorted(found.items())
-            for each in clients
+            for client in clients
         ],
     )
 
@@ -339,18 +420,21 @@ RESET_TO = (
 
 @admin.command("resetOffsetByTime")
 @common
-@click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group.")
+@click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group name.")
 @TOPIC
 @click.option(
     "-s",
     "--timestamp",
     "at_ms",
     type=MOMENT,
-    help="To what was stored then: 'now', ms since 1970, '2026-01-31 13:45:00'; -1: to the end.",
+    help="Reset to this store time: 'now', milliseconds since 1970, or a time such as "
+    "'2026-01-31 13:45:00'. Use -1 for the end of each queue.",
 )
-@click.option("-q", "--queue", "queue_id", type=click.IntRange(0), help="Only this queue.")
-@click.option("-o", "--offset", type=click.IntRange(0), help="To this offset of the queue.")
-@click.option("-b", "--brokerName", "broker", help="Only this broker group.")
+@click.option("-q", "--queue", "queue_id", type=click.IntRange(0), help="Reset only this queue.")
+@click.option(
+    "-o", "--offset", type=click.IntRange(0), help="Reset to this queue offset. Requires -q."
+)
+@click.option("-b", "--brokerName", "broker", help="Reset only the queues of this broker group.")
 def reset_offset(
     name_servers: str,
     as_json: bool,
@@ -361,20 +445,23 @@ def reset_offset(
     offset: int | None,
     broker: str | None,
 ) -> None:
-    """Let a consumer group go on from a point in time, or from an offset of one queue."""
+    """Reset the offsets of a consumer group.
+
+    The group continues from a point in time, or from a given offset in one queue.
+    """
     if (at_ms is None) == (offset is None):
-        raise click.UsageError("either -s or -o says where to")
+        raise click.UsageError("specify either a time with -s or an offset with -o")
     if offset is not None and queue_id is None:
-        raise click.UsageError("an offset is one queue's: -q says which")
+        raise click.UsageError("-o requires a queue; specify it with -q")
     _reset(name_servers, as_json, group, topic, at_ms, queue_id, offset, broker)
 
 
 @admin.command("skipAccumulatedMessage")
 @common
-@click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group.")
+@click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group name.")
 @TOPIC
 def skip(name_servers: str, as_json: bool, group: str, topic: str) -> None:
-    """Let a consumer group pass over everything that it has not consumed yet."""
+    """Skip a consumer group's backlog in a topic."""
     _reset(name_servers, as_json, group, topic, -1, None, None, None)
 
 
@@ -407,37 +494,41 @@ def _reset(
 
 @admin.command("cloneGroupOffset")
 @common
-@click.option("-s", "--srcGroup", "source", required=True, help="The group to copy from.")
 @click.option(
-    "-d", "--destGroup", "destination", required=True, help="The group that gets the offsets."
+    "-s", "--srcGroup", "source", required=True, help="The consumer group to copy offsets from."
 )
-@click.option("-t", "--topic", required=True, help="In this topic.")
+@click.option(
+    "-d", "--destGroup", "destination", required=True, help="The consumer group to copy offsets to."
+)
+@click.option("-t", "--topic", required=True, help="The topic whose offsets are copied.")
 @click.option(
     "-o",
     "--offline",
     type=bool,
     default=True,
     show_default=True,
-    help="Also if no consumer is online.",
+    help="Whether to copy the offsets even if no consumer is online.",
 )
 def clone_offsets(
     name_servers: str, as_json: bool, source: str, destination: str, topic: str, offline: bool
 ) -> None:
-    """Copy the offsets of one consumer group in a topic to another group."""
+    """Copy a topic's offsets to another consumer group."""
 
-    async def question(admin: "Admin") -> None:
+    async def request(admin: "Admin") -> None:
         from dledger_py.admin import UnknownName, groups
 
         progress = await admin.consumer_progress(source, topic=topic)
         if not any(queue.consumer_offset for queue in progress.queues):
-            raise UnknownName(f"group {source!r} has consumed nothing of topic {topic!r}")
+            raise UnknownName(
+                f"consumer group {source!r} has not consumed any messages from topic {topic!r}"
+            )
         await groups.clone(admin, source, destination, topic, offline=offline)
 
-    ask(name_servers, question)
+    ask(name_servers, request)
     if as_json:
         print_json({"srcGroup": source, "destGroup": destination, "topic": topic})
     else:
-        say(f"{destination} stands in {topic} where {source} does")
+        say(f"copied the offsets of {source} in topic {topic} to {destination}")
 
 
 def _progress(progress: "GroupProgress") -> dict[str, Any]:
@@ -452,29 +543,35 @@ def _progress(progress: "GroupProgress") -> dict[str, Any]:
     }
 
 
-def _tell_differences(group: str, found: "ConsumerConnections") -> None:
-    """Report members of a group whose subscriptions differ: that loses messages."""
+def _warn_about_differences(group: str, found: "ConsumerConnections") -> None:
+    """Warn if consumers in a group have different subscriptions, because that loses messages."""
     for topic, expressions in sorted((found.subscription_differences or {}).items()):
         sides = "; ".join(
-            f"{', '.join(ids)}: {repr(expression) if expression else 'not at all'}"
+            f"{', '.join(ids)}: {repr(expression) if expression else 'not subscribed'}"
             for expression, ids in sorted(expressions.items())
         )
         hint(
-            f"members of {group} subscribe to {topic} differently, and the group loses messages of"
-            f" it until all subscribe alike. {sides}"
+            f"consumers in group {group} have different subscriptions to {topic}, so the group "
+            "will lose messages from that topic until they all use the same subscription. "
+            f"{sides}"
         )
 
 
 def _print_clients(clients: "tuple[ClientConnection, ...]") -> None:
     print_table(
         columns("ClientId", "ClientAddr", "Language", ">Version"),
-        [(each.client_id, each.client_addr, each.language, each.version) for each in clients],
+        [
+            (client.client_id, client.client_addr, client.language, client.version)
+            for client in clients
+        ],
     )
 
 
-def _tell(addresses: tuple[str, ...], as_json: bool, what: dict[str, str], text: str) -> None:
+def _report_change(
+    addresses: tuple[str, ...], as_json: bool, document: dict[str, str], text: str
+) -> None:
     if as_json:
-        print_json(what | {"brokers": list(addresses)})
+        print_json(document | {"brokers": list(addresses)})
         return
     for address in addresses:
         say(f"{text.format(address)} success.")

@@ -1,4 +1,4 @@
-"""`dledger health`: whether a cluster is whole, for people, scripts and container health checks."""
+"""The `dledger health` command, for operators, scripts and container health checks."""
 
 import sys
 from pathlib import Path
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dledger_py.runtime.client_tls import TlsSettings
 
 POLL_S = 0.5
-"""Between two questions while `--wait` runs."""
+"""The interval between checks while `--wait` is in effect."""
 
 
 @click.command()
@@ -30,34 +30,35 @@ POLL_S = 0.5
     type=click.FloatRange(min=0),
     default=0.0,
     metavar="SECONDS",
-    help="Ask again until all is well, for so long at most.",
+    help="Repeat the check until it succeeds or this much time has passed.",
 )
 @click.option(
     "-b",
     "--brokerName",
     "groups",
     multiple=True,
-    help="A broker group that has to be there; repeatable. A name server that was restarted does"
-    " not know a group of which no member runs.",
+    help="A broker group that must exist; repeatable. After a restart, a name server does not "
+    "know about groups that have no running member.",
 )
 @click.option(
     "--serving",
     is_flag=True,
-    help="0 also while something is missing, as long as every group serves.",
+    help="Exit with code 0 even if the cluster is degraded, provided that every broker group is "
+    "serving requests.",
 )
 @click.option(
     "--stable-address/--no-stable-address",
     "try_stable_addresses",
     default=True,
-    help="Whether to connect to the stable address of each group. Switch it off on a machine that"
-    " cannot reach that address.",
+    help="Whether to connect to the stable address of each broker group. Disable this on a "
+    "machine that cannot reach those addresses.",
 )
 @click.option(
     "--broker-config",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Connect as the broker with these settings does: to its name servers, with its cluster"
-    " key and its certificates.",
+    help="Connect with the name servers, cluster key and certificates from this broker "
+    "configuration file.",
 )
 def health(
     name_servers: str,
@@ -68,10 +69,11 @@ def health(
     broker_config: Path | None,
     try_stable_addresses: bool = True,
 ) -> None:
-    """Whether every broker group has a leader, all its voters and a route.
+    """Check the health of a cluster.
 
-    A stable address must lead to a member of its group. The exit code is 0 if nothing is missing,
-    and 1 otherwise.
+    The cluster is healthy if every broker group has a leader, all its voters and a route, and every
+    stable address reaches a member of its group. The exit code is 0 if the cluster is healthy, and
+    1 otherwise.
     """
     import trio
 
@@ -106,7 +108,11 @@ def health(
 
 
 def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
-    """Options on the command line take precedence over the file. **Raises** ValueError."""
+    """Return an `Admin` that connects with the settings in a broker's configuration file.
+
+    Command-line options take precedence over the file. **Raises** ValueError if the settings are
+    invalid.
+    """
     from dledger_py.admin import Admin
     from dledger_py.runtime.client_tls import TlsSettings
 
@@ -121,19 +127,25 @@ def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
 
 
 def _broker_settings(file: Path) -> dict[str, Any]:
-    """The settings as the broker itself reads them, with its defaults. **Raises** ValueError."""
+    """Return the settings as the broker reads them, including defaults.
+
+    **Raises** ValueError if the broker rejects the file.
+    """
     import subprocess
     import tomllib
 
     command = [sys.executable, "-m", "dledger_py.broker", f"--config={file}", "--print-config"]
-    shown = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
-    if shown.returncode:
-        raise ValueError(shown.stderr.strip())
-    return tomllib.loads(shown.stdout)
+    result = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    if result.returncode:
+        raise ValueError(result.stderr.strip())
+    return tomllib.loads(result.stdout)
 
 
 def _tls_context(settings: "TlsSettings") -> "ssl.SSLContext | None":
-    """None if the broker with these settings needs no TLS. **Raises** ValueError."""
+    """Return a TLS context for these settings, or None if they do not require TLS.
+
+    **Raises** ValueError if the TLS files are invalid.
+    """
     import ssl
 
     from dledger_py.runtime.client_tls import make_context
@@ -153,7 +165,7 @@ def _show(found: "Health") -> None:
     say(
         {
             "healthy": "healthy",
-            "degraded": "degraded: every group serves, but",
+            "degraded": "degraded: every broker group is serving requests, but",
             "unavailable": "unavailable:",
         }[state],
         style={"healthy": "bold green", "degraded": "yellow"}.get(state, "bold red"),
@@ -178,42 +190,42 @@ def _state(found: "Health") -> str:
 
 
 def _as_json(found: "Health") -> dict[str, Any]:
-    """Scripts rely on these keys."""
+    """Return the health report as a JSON document. Scripts rely on its keys."""
     return {
         "status": _state(found),
         "healthy": found.healthy,
         "serves": found.serves,
         "findings": [
             {
-                "severity": each.severity.value,
-                "about": each.about,
-                "text": each.text,
-                "brokerName": each.broker_name or None,
-                "node": each.node or None,
-                "address": each.address or None,
+                "severity": finding.severity.value,
+                "about": finding.about,
+                "text": finding.text,
+                "brokerName": finding.broker_name or None,
+                "node": finding.node or None,
+                "address": finding.address or None,
             }
-            for each in found.findings
+            for finding in found.findings
         ],
         "groups": [
             {
-                "cluster": each.cluster,
-                "brokerName": each.broker_name,
-                "leader": each.leader or None,
-                "term": each.term,
-                "voters": each.voters,
-                "votersReady": each.voters_ready,
-                "stableAddress": each.stable_address or None,
-                "reachedNode": each.reached_node or None,
+                "cluster": group.cluster,
+                "brokerName": group.broker_name,
+                "leader": group.leader or None,
+                "term": group.term,
+                "voters": group.voters,
+                "votersReady": group.voters_ready,
+                "stableAddress": group.stable_address or None,
+                "reachedNode": group.reached_node or None,
             }
-            for each in found.groups
+            for group in found.groups
         ],
         "nameServers": [
             {
-                "address": each.address,
-                "answers": each.info is not None,
-                "dledgerVersion": each.version or None,
-                "failure": None if each.error is None else str(each.error),
+                "address": server.address,
+                "answers": server.info is not None,
+                "dledgerVersion": server.version or None,
+                "failure": None if server.error is None else str(server.error),
             }
-            for each in found.name_servers
+            for server in found.name_servers
         ],
     }

@@ -1,7 +1,6 @@
-"""`dledger log …`: what is in the data directory of a stopped member. Read-only.
+"""The read-only `dledger log` commands, which inspect the data directory of a stopped member.
 
-See also: `dledger_py.storage.inspection`, which reads the directory; `backup_commands`, which
-copies it.
+See also: `dledger_py.storage.inspection` reads the directory, and `backup_commands` copies it.
 """
 
 import json
@@ -22,10 +21,13 @@ if TYPE_CHECKING:
     from dledger_py.storage.inspection import DumpedEntry, Finding, Inspection, SegmentSummary
 
 LIMIT = 1000
-"""The default limit of entries in a dump."""
+"""The default maximum number of entries in a dump."""
 
 PREVIEW_BYTES = 24
-"""Bytes of each payload in a table; enough for a command's tag and the first names in it."""
+"""The number of payload bytes that a dump shows by default.
+
+This is enough for a command's tag and the first names that follow it.
+"""
 
 PREVIEW_MAX_BYTES = 64 * 1024
 
@@ -36,17 +38,20 @@ _directory = click.argument("directory", metavar="DIR", type=click.Path())
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def log() -> None:
-    """Look into members' data directories, copy them, and begin groups anew with them."""
+    """Inspect, back up and restore the logs of members."""
 
 
 @log.command()
 @_directory
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def verify(directory: str, as_json: bool) -> None:
-    """Check every byte that has a checksum. Exit code 0: sound; 1: damaged; 3: no log there.
+    """Verify all checksums of a stopped member or a backup.
 
-    Of a stopped member; changes nothing. Sound means that the member will start; a torn tail,
-    which a crash leaves, is sound. Or of a backup: sound means that it is all there, and as it was.
+    The command changes nothing. A data directory is reported as sound if the member can start from
+    it; a torn tail left by a crash does not count as damage. A backup is sound if it is complete
+    and unmodified.
+
+    The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import is_backup
@@ -65,10 +70,16 @@ def verify(directory: str, as_json: bool) -> None:
 
 @log.command()
 @_directory
-@click.option("--from", "first", type=click.IntRange(1), default=1, help="First index.")
-@click.option("--to", "last", type=click.IntRange(1), help="Last index.")
 @click.option(
-    "--limit", type=click.IntRange(1), default=LIMIT, show_default=True, help="Entries at most."
+    "--from", "first", type=click.IntRange(1), default=1, help="Index of the first entry to show."
+)
+@click.option("--to", "last", type=click.IntRange(1), help="Index of the last entry to show.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    default=LIMIT,
+    show_default=True,
+    help="Maximum number of entries to show.",
 )
 @click.option(
     "--preview",
@@ -76,43 +87,43 @@ def verify(directory: str, as_json: bool) -> None:
     type=click.IntRange(0, PREVIEW_MAX_BYTES),
     default=PREVIEW_BYTES,
     show_default=True,
-    help="Bytes of each payload to show.",
+    help="Number of payload bytes to show for each entry.",
 )
-@click.option("--json", "as_json", is_flag=True, help="One JSON object per line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def dump(
     directory: str, first: int, last: int | None, limit: int, preview_bytes: int, as_json: bool
 ) -> None:
-    """Show entries of a stopped member or a backup.
+    """Show the log entries of a stopped member or a backup.
 
-    Exit code 1: an entry cannot be read; those before it are shown.
+    If an entry cannot be read, the command shows the entries before it and exits with code 1.
     """
     from dledger_py.storage import Corrupt, RealFiles
     from dledger_py.storage.inspection import dump as entries_of
 
-    show = _DumpLines(as_json=as_json, preview_bytes=preview_bytes)
+    printer = _DumpPrinter(as_json=as_json, preview_bytes=preview_bytes)
     with _reported_errors(directory):
         entries = entries_of(
             RealFiles(), directory.rstrip("/") or "/", first, preview_bytes=preview_bytes
         )
         try:
-            more = show.all(_up_to(entries, last), limit)
+            next_index = printer.print_all(_up_to(entries, last), limit)
             sys.stdout.flush()
-        except BrokenPipeError:  # `| head` has seen enough
+        except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             return
         except Corrupt as error:
             fail(
-                f"{error.file}, byte {error.offset}: {error.reason}; what that means: "
-                f"dledger log verify {directory}",
+                f"{error.file}, byte {error.offset}: {error.reason}; for details, run: dledger "
+                f"log verify {directory}",
                 FAILED,
             )
-    if more is not None:
-        print(f"dledger: more from --from {more}", file=sys.stderr)
+    if next_index is not None:
+        print(f"dledger: more entries follow; continue with --from {next_index}", file=sys.stderr)
 
 
 @contextmanager
 def _reported_errors(directory: str) -> Iterator[None]:
-    """Report errors as a line on standard error and an exit code."""
+    """Convert errors into a message on standard error and an exit code."""
     from dledger_py.storage import DirectoryInUse
     from dledger_py.storage.inspection import NoLog
 
@@ -121,7 +132,10 @@ def _reported_errors(directory: str) -> Iterator[None]:
     except NoLog as error:
         fail(str(error), UNREACHABLE)
     except DirectoryInUse:
-        fail(f"{directory}: a running member has it open; stop it first (nothing was read)", FAILED)
+        fail(
+            f"{directory} is in use by a running member; stop the member first (nothing was read)",
+            FAILED,
+        )
 
 
 # -- verify
@@ -129,20 +143,27 @@ def _reported_errors(directory: str) -> Iterator[None]:
 
 def _print_inspection(found: "Inspection") -> None:
     state = found.hard_state
-    say(str(found.identity) if found.identity else "owner unknown: no identity can be read")
+    say(
+        str(found.identity)
+        if found.identity
+        else "unknown owner: the identity of the directory cannot be read"
+    )
     if state is not None:
-        say(f"term {state.term}, vote {state.vote or 'none'}, committed at least {state.commit}")
+        say(
+            f"term {state.term}, vote {state.vote or 'none'}, committed at least up to "
+            f"{state.commit}"
+        )
     shape = columns(
         "Segment", ">Size", ">First", ">Last", ">Terms", ">Entries", ">Watermark", "State"
     )
     print_table(shape, [_row(segment) for segment in found.segments])
     for finding in found.findings:
         if finding is not found.first_damage:
-            say(f"{finding.severity.value}: {_place(finding)}: {finding.reason}")
+            say(f"{finding.severity.value}: {_location(finding)}: {finding.reason}")
             say(f"  {finding.meaning}; {finding.advice}")
     damage = found.first_damage
     if damage is not None:
-        say(f"DAMAGED: {_place(damage)}: {damage.reason}", style="bold red")
+        say(f"DAMAGED: {_location(damage)}: {damage.reason}", style="bold red")
         say(f"  it is {damage.meaning}.")
         say(f"  {damage.advice}.")
         return
@@ -153,8 +174,11 @@ def _print_inspection(found: "Inspection") -> None:
 
 def _row(segment: "SegmentSummary") -> tuple[object, ...]:
     name = segment.file.rpartition("/")[2]
-    worst = [finding.severity.value for finding in segment.findings]
-    state = next((each for each in ("damage", "torn tail", "note") if each in worst), "sound")
+    severities = [finding.severity.value for finding in segment.findings]
+    state = next(
+        (severity for severity in ("damage", "torn tail", "note") if severity in severities),
+        "sound",
+    )
     if not segment.entries:
         return name, segment.size_bytes, "", "", "", 0, segment.watermark_position, state
     terms = f"{segment.first_term}-{segment.last_term}"
@@ -165,7 +189,7 @@ def _row(segment: "SegmentSummary") -> tuple[object, ...]:
     return name, segment.size_bytes, first, last, terms, segment.entries, watermark, state
 
 
-def _place(finding: "Finding") -> str:
+def _location(finding: "Finding") -> str:
     entry = "" if finding.index is None else f", entry {finding.index}"
     return f"{finding.file}, byte {finding.offset}{entry}"
 
@@ -217,15 +241,15 @@ def _segment_document(segment: "SegmentSummary") -> dict[str, Any]:
 # -- dump
 
 
-class _DumpLines:
-    """Prints entries one by one, so that the dump of a whole log does not fill the memory."""
+class _DumpPrinter:
+    """Prints entries one at a time, so that dumping a complete log needs little memory."""
 
     def __init__(self, *, as_json: bool, preview_bytes: int) -> None:
         self._as_json = as_json
         self._preview_bytes = preview_bytes
 
-    def all(self, entries: "Iterator[DumpedEntry]", limit: int) -> int | None:
-        """Print at most `limit` entries; returns the index of the next one, if there is one."""
+    def print_all(self, entries: "Iterator[DumpedEntry]", limit: int) -> int | None:
+        """Print at most `limit` entries, and return the index of the next entry if there is one."""
         if not self._as_json:
             print(
                 _TABLE.format("#Index", "#Term", "#Kind", "#Position", "#Size", "#Crc", "#Payload")
@@ -239,8 +263,8 @@ class _DumpLines:
     def _line(self, entry: "DumpedEntry") -> str:
         kind = _KINDS.get(entry.kind, str(entry.kind))
         crc = f"{entry.crc:08x}"
-        place = (entry.index, entry.term, kind, entry.position, entry.size_bytes, crc)
-        return _TABLE.format(*place, _preview(entry)).rstrip()
+        cells = (entry.index, entry.term, kind, entry.position, entry.size_bytes, crc)
+        return _TABLE.format(*cells, _preview(entry)).rstrip()
 
     def _json(self, entry: "DumpedEntry") -> str:
         return json.dumps(
@@ -258,7 +282,7 @@ class _DumpLines:
 
 
 def _up_to(entries: "Iterator[DumpedEntry]", last: int | None) -> "Iterator[DumpedEntry]":
-    """The entries up to `last`. Later ones are not read: they may be damaged."""
+    """Yield the entries up to `last`. Later entries are not read, because they may be damaged."""
     for entry in entries:
         if last is not None and entry.index > last:
             return
@@ -276,5 +300,5 @@ def _preview(entry: "DumpedEntry") -> str:
 
 
 def _text(content: bytes) -> str:
-    """The bytes as ASCII, with a dot for each that a terminal might interpret."""
+    """Return the bytes as ASCII text, with a dot in place of each unprintable byte."""
     return "".join(chr(byte) if 0x20 <= byte < 0x7F else "." for byte in content)

@@ -1,4 +1,4 @@
-"""`dledger`: the entry point, and what its commands share."""
+"""The entry point of the `dledger` command."""
 
 import sys
 from collections import UserDict
@@ -15,10 +15,13 @@ from dledger_py.runtime.text_files import write_utf8
 
 
 class _LazyCommands(UserDict[str, click.Command]):
-    """Imports the other commands only if `dev` is not the one, whose start users wait for."""
+    """A command table that imports the other commands only if the command is not `dev`.
+
+    This shortens the startup of `dledger dev`, which users wait for.
+    """
 
     def __init__(self) -> None:
-        """Leaves `data` to its first use."""
+        """Skip the base class's initialiser, so that `data` is computed on first use."""
 
     @cached_property
     def data(self) -> dict[str, click.Command]:  # type: ignore[override]
@@ -40,14 +43,15 @@ class _LazyCommands(UserDict[str, click.Command]):
 )
 @click.version_option(__version__, prog_name="dledger")
 def cli() -> None:
-    """A message broker that speaks RocketMQ's protocol and replicates its log by Raft.
+    """A message broker that speaks RocketMQ's protocols and replicates its log with Raft.
 
-    A broker to develop with: dledger dev. Three, each in its process: dledger cluster up
+    Run `dledger dev` to start a development broker, or `dledger cluster up` to start three brokers
+    in separate processes.
     """
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run a command, and exit with the code that `exits` describes."""
+    """Run a command and exit with one of the codes in the `exits` module."""
     write_utf8()
     try:
         code = cli.main(arguments, prog_name="dledger", standalone_mode=False)
@@ -56,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         sys.exit(error.exit_code)
     except (click.Abort, KeyboardInterrupt):
         sys.exit(INTERRUPTED)
-    except BaseExceptionGroup as errors:  # Ctrl-C as it comes out of a nursery
+    except BaseExceptionGroup as errors:  # A nursery wraps KeyboardInterrupt in an exception group.
         if errors.subgroup(KeyboardInterrupt) is None:
             raise
         sys.exit(INTERRUPTED)

@@ -1,4 +1,4 @@
-"""`dledger admin`: the members of broker groups, their state, and changes of membership."""
+"""The `dledger admin` commands that show and change the members of broker groups."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def _broker_id(member: "MemberState") -> int | None:
-    """The id at the name servers; None if none of them knows the member."""
+    """Return the member's broker id, or None if it is not registered with any name server."""
     return member.broker_id if member.broker_id >= 0 else None
 
 
@@ -56,18 +56,26 @@ _wait = click.option(
     "wait_s",
     type=click.IntRange(1, 7 * 24 * 3600),
     metavar="SECONDS",
-    help="Show the course of catching up, and wait at most so long for its end; 4 if it goes on.",
+    help="Show progress and wait up to this long for catching up to finish. The exit code is 4 "
+    "if it does not finish in time.",
 )
 
 
 @admin.command("clusterList")
 @common
-@click.option("-c", "--clusterName", "cluster", help="Only this cluster.")
-@click.option("-m", "--moreStats", "more", is_flag=True, help="Messages in and out instead.")
+@click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
+@click.option(
+    "-m",
+    "--moreStats",
+    "more",
+    is_flag=True,
+    help="Show the total numbers of messages stored and delivered instead.",
+)
 def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bool) -> None:
-    """Every member of every broker group, and how it does.
+    """List the members of all broker groups.
 
-    1 if a group has no leader or no majority, or a registered member does not answer.
+    The exit code is 1 if a group has no leader or no majority, or if a registered member does not
+    respond.
     """
     members = ask(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
     if as_json or not more:
@@ -82,47 +90,73 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bo
                 for m in members
             ],
         )
-    _end_by_quorum(members, name_servers)
+    _exit_if_unavailable(members, name_servers)
 
 
 @admin.command("raftStatus")
 @common
-@click.option("-c", "--clusterName", "cluster", help="Only this cluster.")
+@click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
 @_wait
 def raft_status(name_servers: str, as_json: bool, cluster: str | None, wait_s: int | None) -> None:
-    """Where every member stands in its group's log (not in mqadmin).
+    """Show each member's Raft state (not in mqadmin).
 
-    1 if a group has no leader or no majority, or a registered member does not answer.
+    The exit code is 1 if a group has no leader or no majority, or if a registered member does not
+    respond.
     """
     from dledger_py.admin.records import raft_states
 
-    _follow(name_servers, as_json, wait_s, cluster=cluster)
+    _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
     found = ask(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
     print_records(raft_states(found), RAFT_MEMBER, as_json=as_json)
-    _end_by_quorum(found, name_servers)
+    _exit_if_unavailable(found, name_servers)
 
 
 @admin.command("transferLeader")
 @common
-@click.option("-t", "--to", "node", required=True, help="The member that shall lead, such as n1.")
-@click.option("-b", "--brokerName", "broker_name", help="Its group, where there are several.")
+@click.option(
+    "-t",
+    "--to",
+    "node",
+    required=True,
+    help="The member that should become the leader, such as n1.",
+)
+@click.option(
+    "-b",
+    "--brokerName",
+    "broker_name",
+    help="Broker group name. Required if there are several groups.",
+)
 def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
-    """Hand leadership of a broker group to another member (not in mqadmin)."""
+    """Transfer leadership to a member (not in mqadmin)."""
     group = ask(name_servers, lambda admin: admin.transfer_leader(node, broker_name=broker_name))
     if as_json:
         print_json({"brokerName": group, "leader": node})
     else:
-        print(f"{node} leads {group}")
+        print(f"{node} is the leader of {group}")
 
 
-_group_option = click.option("-b", "--brokerName", "broker_name", help="Its group, if several.")
+_group_option = click.option(
+    "-b",
+    "--brokerName",
+    "broker_name",
+    help="Broker group name. Required if there are several groups.",
+)
 
 
 @admin.command("addMember")
 @common
 @click.option("-m", "--member", "node", required=True, help="The new member, such as n3.")
-@click.option("-a", "--address", required=True, help="Where it listens for its peers, host:port.")
-@click.option("--learner", is_flag=True, help="It is to get the log, and never a vote.")
+@click.option(
+    "-a",
+    "--address",
+    required=True,
+    help="The address at which the member listens for its peers, as host:port.",
+)
+@click.option(
+    "--learner",
+    is_flag=True,
+    help="Keep the member as a learner, which receives the log but never votes.",
+)
 @_group_option
 @_wait
 def add_member(
@@ -134,10 +168,11 @@ def add_member(
     broker_name: str | None,
     wait_s: int | None,
 ) -> None:
-    """Let a new member into a broker group (not in mqadmin).
+    """Add a member to a broker group (not in mqadmin).
 
-    Start it first, with an empty folder and ledger.join = true. It gets the log as a learner, and a
-    vote by itself once it has caught up; raftStatus shows both.
+    Start the member first, with an empty data directory and ledger.join = true. It receives the log
+    as a learner and becomes a voter automatically once it has caught up. Use raftStatus to follow
+    its progress.
     """
     group = ask(
         name_servers,
@@ -145,25 +180,33 @@ def add_member(
             node, address, broker_name=broker_name, stays_learner=learner
         ),
     )
-    _tell_change(as_json, group, node, "added", f"{node} gets the log of {group} as a learner")
-    _follow(name_servers, as_json, wait_s, member=(group, node), voting=not learner)
+    _report_change(as_json, group, node, "added", f"{node} was added to {group} as a learner")
+    _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=not learner)
 
 
 @admin.command("removeMember")
 @common
-@click.option("-m", "--member", "node", required=True, help="The member, such as n3.")
+@click.option("-m", "--member", "node", required=True, help="The member to remove, such as n3.")
 @_group_option
 def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
-    """Take a member out of its broker group for good (not in mqadmin)."""
+    """Remove a member permanently (not in mqadmin)."""
     group = ask(name_servers, lambda admin: admin.remove_member(node, broker_name=broker_name))
-    _tell_change(as_json, group, node, "removed", f"{node} is no member of {group} any more")
+    _report_change(as_json, group, node, "removed", f"{node} was removed from {group}")
 
 
 @admin.command("replaceMember")
 @common
-@click.option("-m", "--member", "node", required=True, help="The member, such as n3.")
-@click.option("-a", "--address", help="Where it listens for its peers now, if it moved.")
-@click.option("--force", is_flag=True, help="Even if it follows its leader, or leads.")
+@click.option("-m", "--member", "node", required=True, help="The member to replace, such as n3.")
+@click.option(
+    "-a",
+    "--address",
+    help="The address at which the member listens for its peers, if it has changed.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Replace the member even if it is the leader or is following the leader.",
+)
 @_group_option
 @_wait
 def replace_member(
@@ -175,11 +218,14 @@ def replace_member(
     broker_name: str | None,
     wait_s: int | None,
 ) -> None:
-    """Have a member begin anew whose data folder was lost (not in mqadmin).
+    """Replace a member that lost its data (not in mqadmin).
 
-    It is removed and added again; its process may be running already. An emptied folder is not
-    heard before that, since it has forgotten what it voted for. One that has its folder is left
-    alone: it would lose its vote for as long as it takes to send it the log.
+    The member is removed from its broker group and added again. Its process may already be running.
+    Until it is replaced, the group ignores a member whose data directory was emptied, because that
+    member has forgotten its votes.
+
+    Without --force, a member that still has its data is not replaced, because it could not vote
+    until it had received the log again.
     """
     group = ask(
         name_servers,
@@ -187,21 +233,29 @@ def replace_member(
             node, address=address, broker_name=broker_name, force=force
         ),
     )
-    _tell_change(as_json, group, node, "replaced", f"{node} begins anew as a learner of {group}")
-    _follow(name_servers, as_json, wait_s, member=(group, node), voting=True)
+    _report_change(as_json, group, node, "replaced", f"{node} rejoined {group} as a learner")
+    _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=True)
 
 
-def _follow(name_servers: str, as_json: bool, wait_s: int | None, **which: Any) -> None:
+def _wait_for_catch_up(
+    name_servers: str, as_json: bool, wait_s: int | None, **selection: Any
+) -> None:
     if wait_s is None:
         return
     from dledger_py.cli.catch_up import wait_caught_up
 
     with shown_progress(as_json=as_json) as progress:
-        if not ask(name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **which)):
-            fail(f"not caught up after {wait_s} s; raftStatus shows each member", UNCERTAIN)
+        if not ask(
+            name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **selection)
+        ):
+            fail(
+                f"catching up did not finish within {wait_s} s; run raftStatus to see each "
+                "member's progress",
+                UNCERTAIN,
+            )
 
 
-def _tell_change(as_json: bool, group: str, node: str, change: str, text: str) -> None:
+def _report_change(as_json: bool, group: str, node: str, change: str, text: str) -> None:
     if as_json:
         print_json({"brokerName": group, "node": node, "change": change})
     else:
@@ -210,12 +264,14 @@ def _tell_change(as_json: bool, group: str, node: str, change: str, text: str) -
 
 @admin.command("brokerStatus")
 @common
-@click.option("-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="This broker.")
-@click.option("-c", "--clusterName", "cluster", help="The leaders of this cluster.")
+@click.option(
+    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="Show the broker at this address."
+)
+@click.option("-c", "--clusterName", "cluster", help="Show the leaders of this cluster.")
 def broker_status(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None
 ) -> None:
-    """Everything a broker tells about itself."""
+    """Show the runtime statistics of brokers."""
     one_place(broker, cluster)
     states = ask(
         name_servers,
@@ -229,20 +285,20 @@ def broker_status(
         print_table(columns("Key", "Value"), sorted(state.table.items()))
 
 
-def _end_by_quorum(members: "Sequence[MemberState]", name_servers: str) -> None:
-    """Report which members are down and what that means.
+def _exit_if_unavailable(members: "Sequence[MemberState]", name_servers: str) -> None:
+    """Report which members are down and how that affects their groups.
 
-    **Raises** Exit if something is not served, or if clients are sent to a member that does not
-    answer.
+    **Raises** Exit if a broker group is unavailable, or if clients are routed to a member that does
+    not respond.
     """
     from dledger_py.admin.health import Severity, judge
 
     if not members:
         fail(f"no broker is registered with {name_servers}")
-    found = [each for each in judge((), members).findings if each.about != "disk"]
+    found = [item for item in judge((), members).findings if item.about != "disk"]
     for finding in found:
         click.echo(f"dledger: {finding.text}", err=True)
-    if any(each.severity is Severity.UNAVAILABLE for each in found) or any(
-        each.failure is not None and each.broker_id >= 0 for each in members
+    if any(problem.severity is Severity.UNAVAILABLE for problem in found) or any(
+        member.failure is not None and member.broker_id >= 0 for member in members
     ):
         raise click.exceptions.Exit(FAILED)

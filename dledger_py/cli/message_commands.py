@@ -1,4 +1,4 @@
-"""`dledger admin`: sending and finding messages, who has consumed them, and their traces."""
+"""The `dledger admin` commands that send, find and trace messages."""
 
 import sys
 from collections.abc import Callable
@@ -33,13 +33,18 @@ if TYPE_CHECKING:
 BODY_SHOWN_CHARACTERS = 40
 PRINTED_MAX = 1000
 PRINTED_MESSAGES_MAX = 1000
-"""The default limit of messages to print."""
+"""The default maximum number of messages to print."""
 
 
 def between(command: Callable[..., None]) -> Callable[..., None]:
-    """The options -b and -e: a range of store times."""
+    """Add the options -b and -e, which select a range of store times."""
     command = click.option(
-        "-e", "--endTimestamp", "end_ms", type=MOMENT, default=MOMENT_MS_MAX, help="Until then."
+        "-e",
+        "--endTimestamp",
+        "end_ms",
+        type=MOMENT,
+        default=MOMENT_MS_MAX,
+        help="Latest store time, in the same formats as -b.",
     )(command)
     return click.option(
         "-b",
@@ -47,7 +52,8 @@ def between(command: Callable[..., None]) -> Callable[..., None]:
         "begin_ms",
         type=MOMENT,
         default=0,
-        help="Stored from then on: ms since 1970, 'now', or '2026-01-31 13:45:00'.",
+        help="Earliest store time: milliseconds since 1970, 'now', or a time such as "
+        "'2026-01-31 13:45:00'.",
     )(command)
 
 
@@ -59,36 +65,47 @@ def between(command: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "-c",
     "--maxNum",
-    "most",
+    "limit",
     type=click.IntRange(1),
     default=PRINTED_MESSAGES_MAX,
     show_default=True,
-    help="Most; the newest come first.",
+    help="Maximum number of messages to show, newest first.",
 )
 def query_by_key(
-    name_servers: str, as_json: bool, topic: str, key: str, begin_ms: int, end_ms: int, most: int
+    name_servers: str, as_json: bool, topic: str, key: str, begin_ms: int, end_ms: int, limit: int
 ) -> None:
-    """The messages with a key, the newest first. 1 if there is none."""
+    """Find messages by key, newest first.
+
+    The exit code is 1 if no message is found.
+    """
     from dledger_py.admin import messages
 
     found = ask(
         name_servers,
         lambda admin: messages.search(
-            admin, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=most
+            admin, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
         ),
     )
-    _print(found.messages, as_json, f"no message of topic {topic} has key {key}")
+    _print(found.messages, as_json, f"no message in topic {topic} has key {key}")
     if found.more:
         oldest = when(_ms(found.messages[-1].stored_at))
-        hint(f"there are more than these {most}: -c {10 * most}, or -e '{oldest}' for older ones")
+        hint(
+            f"more than {limit} messages match; use -c {10 * limit} to show more, or -e '{oldest}' "
+            "to show older ones"
+        )
     if found.given_up:
-        hint("older messages were not searched: name a shorter time with -b and -e, or ask later")
+        hint(
+            "older messages were not searched; narrow the time range with -b and -e, or try "
+            "again later"
+        )
 
 
-def _by_id(name_servers: str, as_json: bool, topic: str, message_id: str, unique: bool) -> None:
-    """Print a message found by its id, and its state for each consumer group."""
+def _query_by_id(
+    name_servers: str, as_json: bool, topic: str, message_id: str, unique: bool
+) -> None:
+    """Print the message with this id, and its status in each consumer group."""
 
-    async def question(
+    async def request(
         admin: "Admin",
     ) -> "tuple[tuple[Message, ...], tuple[Track, ...]]":
         from dledger_py.admin import messages
@@ -99,68 +116,80 @@ def _by_id(name_servers: str, as_json: bool, topic: str, message_id: str, unique
             found = await messages.by_id(admin, topic, message_id)
         return found, await messages.tracks(admin, found[0]) if found else ()
 
-    found, tracks = ask(name_servers, question)
+    found, tracks = ask(name_servers, request)
     if as_json:
-        listed = [_track_as_json(each) for each in tracks]
-        print_json([message_as_json(each) | {"tracks": listed} for each in found])
+        listed = [_track_as_json(track) for track in tracks]
+        print_json([message_as_json(match) | {"tracks": listed} for match in found])
     else:
-        for each in found:
-            _print_whole(each)
+        for message in found:
+            _print_details(message)
         if found and not tracks:
-            say(f"\nno consumer group has anything to do with topic {topic}")
+            say(f"\nno consumer group uses topic {topic}")
         elif found:
             say("\nConsumer groups", style="bold")
             print_table(
                 columns("Group", "Status", "Detail"),
-                [(each.group, each.standing.name, each.detail) for each in tracks],
+                [(track.group, track.standing.name, track.detail) for track in tracks],
             )
     if not found:
-        _none(f"no message of topic {topic} has id {message_id}")
+        _exit_not_found(f"no message in topic {topic} has id {message_id}")
 
 
 @admin.command("queryMsgById")
 @common
 @TOPIC
-@click.option("-i", "--msgId", "message_id", required=True, help="The id, of either kind.")
+@click.option(
+    "-i", "--msgId", "message_id", required=True, help="The offset message id or the unique id."
+)
 def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
-    """One message, and which consumer groups have consumed it. 1 if there is none.
+    """Show a message and which groups consumed it.
 
-    The id is the broker's (offset message id) or its sender's (unique id).
+    The id is either the offset message id, which the broker assigns, or the unique id, which the
+    producer assigns. The exit code is 1 if the message is not found.
     """
-    _by_id(name_servers, as_json, topic, message_id, unique=False)
+    _query_by_id(name_servers, as_json, topic, message_id, unique=False)
 
 
 @admin.command("queryMsgByUniqueKey")
 @common
 @TOPIC
-@click.option("-i", "--msgId", "message_id", required=True, help="The sender's id.")
+@click.option(
+    "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
+)
 def query_by_unique_key(name_servers: str, as_json: bool, topic: str, message_id: str) -> None:
-    """As queryMsgById, by the sender's id only."""
-    _by_id(name_servers, as_json, topic, message_id, unique=True)
+    """Like queryMsgById, but accept only the unique id."""
+    _query_by_id(name_servers, as_json, topic, message_id, unique=True)
 
 
 @admin.command("queryMsgByOffset")
 @common
 @TOPIC
-@click.option("-b", "--brokerName", "broker", help="The broker group, where there are several.")
-@click.option("-i", "--queueId", "queue_id", type=click.IntRange(0), required=True, help="Queue.")
-@click.option("-o", "--offset", type=click.IntRange(0), required=True, help="Place in the queue.")
+@click.option(
+    "-b", "--brokerName", "broker", help="Broker group name. Required if there are several groups."
+)
+@click.option(
+    "-i", "--queueId", "queue_id", type=click.IntRange(0), required=True, help="Queue id."
+)
+@click.option("-o", "--offset", type=click.IntRange(0), required=True, help="Queue offset.")
 def query_by_offset(
     name_servers: str, as_json: bool, topic: str, broker: str | None, queue_id: int, offset: int
 ) -> None:
-    """The message at an offset of a queue. 1 if there is none."""
+    """Show the message at a queue offset.
+
+    The exit code is 1 if there is no message at that offset.
+    """
     result = run_client(
         name_servers,
         lambda client: client.pull(topic, queue_id, offset, broker=broker, max_messages=1),
     )
-    found = [each for each in result.messages if each.queue_offset == offset]
+    found = [pulled for pulled in result.messages if pulled.queue_offset == offset]
     if as_json:
-        print_json([message_as_json(each) for each in found])
+        print_json([message_as_json(match) for match in found])
     else:
-        for each in found:
-            _print_whole(each)
+        for message in found:
+            _print_details(message)
     if not found:
-        _none(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
+        _exit_not_found(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
 
 
 RECEIPT = (
@@ -175,10 +204,18 @@ RECEIPT = (
 @admin.command("sendMessage")
 @common
 @TOPIC
-@click.option("-p", "--body", help="What it says; without it, the standard input.")
-@click.option("-k", "--keys", default="", help="Words by which it is found.")
-@click.option("-c", "--tags", "tag", help="Its tag.")
-@click.option("-i", "--qid", "queue_id", type=click.IntRange(0), help="The queue; any without it.")
+@click.option("-p", "--body", help="Message body. Defaults to standard input.")
+@click.option(
+    "-k", "--keys", default="", help="Space-separated keys by which the message can be found."
+)
+@click.option("-c", "--tags", "tag", help="Message tag.")
+@click.option(
+    "-i",
+    "--qid",
+    "queue_id",
+    type=click.IntRange(0),
+    help="Queue id. By default, any queue is used.",
+)
 def send_message(
     name_servers: str,
     as_json: bool,
@@ -188,7 +225,10 @@ def send_message(
     tag: str | None,
     queue_id: int | None,
 ) -> None:
-    """Send one message. 4: it may have been stored, or not."""
+    """Send one message.
+
+    Exit code 4 means that the message may or may not have been stored.
+    """
     from dledger_py.client.messages import checked_text
 
     piped = sys.stdin.buffer.read() if body is None else b""
@@ -207,52 +247,72 @@ def send_message(
 @admin.command("printMsg")
 @common
 @TOPIC
-@click.option("-s", "--subExpression", "tags", default="*", show_default=True, help="Tags.")
+@click.option(
+    "-s", "--subExpression", "tags", default="*", show_default=True, help="Tag expression."
+)
 @between
-@click.option("-c", "--maxNum", "most", type=click.IntRange(1), default=100, show_default=True)
+@click.option(
+    "-c",
+    "--maxNum",
+    "limit",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Maximum number of messages to show.",
+)
 def print_messages(
-    name_servers: str, as_json: bool, topic: str, tags: str, begin_ms: int, end_ms: int, most: int
+    name_servers: str, as_json: bool, topic: str, tags: str, begin_ms: int, end_ms: int, limit: int
 ) -> None:
-    """The messages of a topic that were stored in a span of time, queue by queue."""
+    """List the messages stored in a time range.
+
+    The messages of the topic are listed queue by queue.
+    """
     from dledger_py.admin.topic_reader import stored_between
 
     found: list[Message] = []
 
     async def read(client: "Client") -> None:
-        async for each in stored_between(client, topic, begin_ms, end_ms, tags=tags):
-            found.append(each)
-            if len(found) > most:
+        async for message in stored_between(client, topic, begin_ms, end_ms, tags=tags):
+            found.append(message)
+            if len(found) > limit:
                 return
 
     run_client(name_servers, read)
-    shown = found[:most]
+    shown = found[:limit]
     if as_json:
-        print_json([message_as_json(each) for each in shown])
+        print_json([message_as_json(match) for match in shown])
     else:
         _print_table(shown)
-    if len(found) > most:
-        hint(f"there are more than these {most}: -c {10 * most}, or name a time with -b and -e")
+    if len(found) > limit:
+        hint(
+            f"more than {limit} messages match; use -c {10 * limit} to show more, or narrow the "
+            "time range with -b and -e"
+        )
 
 
 @click.command("queryTrace")
 @common
-@click.option("-i", "--msgId", "message_id", required=True, help="The sender's id (unique id).")
+@click.option(
+    "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
+)
 @click.option(
     "-t",
     "--traceTopic",
     "topic",
     default="RMQ_SYS_TRACE_TOPIC",
     show_default=True,
-    help="Where clients send their traces.",
+    help="The topic to which clients send their traces.",
 )
 @between
 def query_trace(
     name_servers: str, as_json: bool, message_id: str, topic: str, begin_ms: int, end_ms: int
 ) -> None:
-    """What clients traced of a message: who sent it, who consumed it, how that ended.
+    """Show the trace of a message.
 
-    Also called queryMsgTraceById, as in mqadmin. Only clients with message trace switched on tell
-    anything. 1 if nothing is known.
+    The trace shows which clients sent and consumed the message, and with what result. Only clients
+    that have message tracing enabled report traces. The exit code is 1 if no trace is found.
+
+    This command is also available as queryMsgTraceById, as in mqadmin.
     """
     from dledger_py.admin import messages
 
@@ -269,11 +329,11 @@ def query_trace(
     if found.unreadable and not as_json:
         say(f"\n{found.unreadable} trace records could not be read")
     if found.more:
-        hint("older traces of it were not read: name a time with -b and -e")
+        hint("older traces of this message were not read; narrow the time range with -b and -e")
     if not found.known:
-        _none(
-            f"no client has traced a message {message_id}: was it sent with message trace on? (the"
-            " id is the sender's; traces come some seconds late)"
+        _exit_not_found(
+            f"no trace of message {message_id} was found; check that the producer has message "
+            "tracing enabled and that this is the unique id (traces arrive after a few seconds)"
         )
 
 
@@ -284,18 +344,18 @@ admin.add_command(query_trace, "queryMsgTraceById")
 # --- printing ------------------------------------------------------------------------------------
 
 
-def _none(why: str) -> None:
-    click.echo(f"dledger: {why}", err=True)
+def _exit_not_found(reason: str) -> None:
+    click.echo(f"dledger: {reason}", err=True)
     raise click.exceptions.Exit(FAILED)
 
 
-def _print(found: "tuple[Message, ...]", as_json: bool, why_none: str) -> None:
+def _print(found: "tuple[Message, ...]", as_json: bool, not_found_text: str) -> None:
     if as_json:
-        print_json([message_as_json(each) for each in found])
+        print_json([message_as_json(message) for message in found])
     elif found:
         _print_table(found)
     if not found:
-        _none(why_none)
+        _exit_not_found(not_found_text)
 
 
 def _print_table(found: "list[Message] | tuple[Message, ...]") -> None:
@@ -303,76 +363,79 @@ def _print_table(found: "list[Message] | tuple[Message, ...]") -> None:
         columns("Broker Name", ">QID", ">Offset", "Stored", "Tag", "Keys", "Id", "Body"),
         [
             (
-                *(each.queue.broker, each.queue.queue_id, each.queue_offset),
-                when(_ms(each.stored_at)),
-                *(each.tag, " ".join(each.keys), each.message_id),
-                body_text(each, BODY_SHOWN_CHARACTERS),
+                *(message.queue.broker, message.queue.queue_id, message.queue_offset),
+                when(_ms(message.stored_at)),
+                *(message.tag, " ".join(message.keys), message.message_id),
+                body_text(message, BODY_SHOWN_CHARACTERS),
             )
-            for each in found
+            for message in found
         ],
     )
 
 
-def _print_whole(each: "Message") -> None:
+def _print_details(message: "Message") -> None:
     rows = [
-        ("Message Id", each.message_id),
-        ("Offset Message Id", each.offset_message_id),
-        ("Topic", each.queue.topic),
-        ("Broker Name", each.queue.broker),
-        ("Queue Id", each.queue.queue_id),
-        ("Queue Offset", each.queue_offset),
-        ("Born", f"{when(_ms(each.born_at))} at {each.born_host}"),
-        ("Stored", when(_ms(each.stored_at))),
-        ("Reconsume Times", each.reconsume_times),
-        *((f"Property {name}", value) for name, value in sorted(each.properties.items())),
-        ("Body", body_text(each, PRINTED_MAX)),
+        ("Message Id", message.message_id),
+        ("Offset Message Id", message.offset_message_id),
+        ("Topic", message.queue.topic),
+        ("Broker Name", message.queue.broker),
+        ("Queue Id", message.queue.queue_id),
+        ("Queue Offset", message.queue_offset),
+        ("Born", f"{when(_ms(message.born_at))} at {message.born_host}"),
+        ("Stored", when(_ms(message.stored_at))),
+        ("Reconsume Times", message.reconsume_times),
+        *((f"Property {name}", value) for name, value in sorted(message.properties.items())),
+        ("Body", body_text(message, PRINTED_MAX)),
     ]
     print_table(columns("Field", "Value"), rows)
-    length = len(body_text(each, None))
+    length = len(body_text(message, None))
     if length > PRINTED_MAX:
-        hint(f"the body has {length} characters, of which {PRINTED_MAX} are shown: --json has all")
+        hint(
+            f"only {PRINTED_MAX} of the body's {length} characters are shown; use --json to see "
+            "the complete body"
+        )
 
 
-def message_as_json(each: "Message") -> dict[str, Any]:
-    """A message for programs; bytes of the body that are not text are escaped."""
+def message_as_json(message: "Message") -> dict[str, Any]:
+    """Return a message as a JSON document, escaping body bytes that are not text."""
     return {
-        "brokerName": each.queue.broker,
-        "topic": each.queue.topic,
-        "queueId": each.queue.queue_id,
-        "offset": each.queue_offset,
-        "messageId": each.message_id,
-        "offsetMessageId": each.offset_message_id,
-        "bornTimestamp": _ms(each.born_at),
-        "bornHost": each.born_host,
-        "storedTimestamp": _ms(each.stored_at),
-        "reconsumeTimes": each.reconsume_times,
-        "tag": each.tag,
-        "keys": list(each.keys),
-        "properties": dict(each.properties),
-        "body": body_text(each, None),
+        "brokerName": message.queue.broker,
+        "topic": message.queue.topic,
+        "queueId": message.queue.queue_id,
+        "offset": message.queue_offset,
+        "messageId": message.message_id,
+        "offsetMessageId": message.offset_message_id,
+        "bornTimestamp": _ms(message.born_at),
+        "bornHost": message.born_host,
+        "storedTimestamp": _ms(message.stored_at),
+        "reconsumeTimes": message.reconsume_times,
+        "tag": message.tag,
+        "keys": list(message.keys),
+        "properties": dict(message.properties),
+        "body": body_text(message, None),
     }
 
 
-def body_text(each: "Message", characters: int | None) -> str:
-    """The body as text that a terminal can show, shortened to *characters*."""
-    text = printable(body_bytes(each).decode("utf-8", "backslashreplace"))
+def body_text(message: "Message", characters: int | None) -> str:
+    """Return the body as printable text, shortened to *characters*."""
+    text = printable(body_bytes(message).decode("utf-8", "backslashreplace"))
     if characters is not None and len(text) > characters:
         return text[:characters] + "…"
     return text
 
 
-def body_bytes(each: "Message") -> bytes:
-    """The body; as it is stored, if its compression is not supported."""
+def body_bytes(message: "Message") -> bytes:
+    """Return the body, or the stored bytes if their compression is not supported."""
     from dledger_py.client import UnsupportedCompression
 
     try:
-        return each.body
+        return message.body
     except UnsupportedCompression:
-        return each.stored_body
+        return message.stored_body
 
 
-def _track_as_json(each: "Track") -> dict[str, str]:
-    return {"group": each.group, "status": each.standing.name, "detail": each.detail}
+def _track_as_json(track: "Track") -> dict[str, str]:
+    return {"group": track.group, "status": track.standing.name, "detail": track.detail}
 
 
 SENT = (
@@ -422,8 +485,8 @@ def _print_trace(found: "Trace") -> None:
         say("Sent", style="bold")
         print_records(found.sent, SENT, as_json=False)
     for ended in found.transactions:
-        asked = " after it was asked" if ended.after_check else ""
-        text = printable(f"transaction ended{asked} by {ended.group}: {ended.state}")
+        cause = " after a check-back" if ended.after_check else ""
+        text = printable(f"transaction ended by {ended.group}{cause}: {ended.state}")
         say(f"{when(ended.at_ms)}  {text}")
     for recalled in found.recalled:
         text = printable(f"recalled by {recalled.group}: {_status(recalled.success)}")
@@ -434,14 +497,22 @@ def _print_trace(found: "Trace") -> None:
             columns("Group", "Time", "Client", ">Try", ">Cost", "Status"),
             [
                 (
-                    *(each.group, when(each.begun_ms), each.client_host, each.retry_times + 1),
                     *(
-                        (f"{each.cost_ms} ms", _how(each.success, each.outcome))
-                        if each.ended
-                        else ("", "no end known")
+                        delivery.group,
+                        when(delivery.begun_ms),
+                        delivery.client_host,
+                        delivery.retry_times + 1,
+                    ),
+                    *(
+                        (
+                            f"{delivery.cost_ms} ms",
+                            _delivery_status(delivery.success, delivery.outcome),
+                        )
+                        if delivery.ended
+                        else ("", "result unknown")
                     ),
                 )
-                for each in found.consumed
+                for delivery in found.consumed
             ],
         )
 
@@ -450,7 +521,7 @@ def _status(success: bool) -> str:
     return "success" if success else "failed"
 
 
-def _how(success: bool, outcome: str) -> str:
+def _delivery_status(success: bool, outcome: str) -> str:
     status = _status(success)
     return status if outcome in ("", status) else f"{status} ({outcome})"
 
@@ -458,10 +529,10 @@ def _how(success: bool, outcome: str) -> str:
 def _trace_as_json(found: "Trace") -> dict[str, Any]:
     return {
         "messageId": found.message_id,
-        "sent": [as_document(each, SENT) for each in found.sent],
-        "consumed": [as_document(each, CONSUMED) for each in found.consumed],
-        "transactions": [as_document(each, TRANSACTION) for each in found.transactions],
-        "recalled": [as_document(each, RECALLED) for each in found.recalled],
+        "sent": [as_document(record, SENT) for record in found.sent],
+        "consumed": [as_document(record, CONSUMED) for record in found.consumed],
+        "transactions": [as_document(record, TRANSACTION) for record in found.transactions],
+        "recalled": [as_document(record, RECALLED) for record in found.recalled],
         "unreadable": found.unreadable,
     }
 

@@ -1,6 +1,6 @@
-"""Output of commands: JSON for programs, aligned columns for pipes, colour for terminals.
+"""Command output as JSON for programs, aligned columns for pipes, or colour for terminals.
 
-Cells of a table are text, right-aligned in columns of numbers. They are not truncated.
+Table cells are text and are never truncated. Numeric columns are right-aligned.
 """
 
 import json
@@ -14,10 +14,10 @@ from typing import Any
 from attrs import frozen
 
 GAP = "  "
-"""Between two columns."""
+"""The separator between two columns."""
 
 INDENT = 4
-"""Of the second line of a row."""
+"""The indentation of a row's continuation lines."""
 
 STYLES = {"leader": "bold green", "running": "green", "down": "bold red", "paused": "yellow"}
 
@@ -29,8 +29,10 @@ class Column:
 
 
 def program() -> str:
-    """The command by which this program was called, for users to copy: their environment may not be
-    activated."""
+    """Return the command that started this program, for use in commands that users may copy.
+
+    This may be a path, because the user's virtual environment may not be activated.
+    """
     called = Path(sys.argv[0])
     if called.name != "dledger":
         return "dledger"
@@ -41,43 +43,43 @@ def program() -> str:
 
 
 def short_path(path: Path) -> str:
-    """A path for users to copy: relative, or absolute if that is shorter."""
+    """Return the relative or the absolute form of a path, whichever is shorter."""
     return min(os.path.relpath(path), str(path.absolute()), key=len)
 
 
 def columns(*names: str) -> tuple[Column, ...]:
-    """Columns by name; `>name` is right-aligned."""
+    """Return columns with these names. A name that starts with `>` is right-aligned."""
     return tuple(Column(name=name.removeprefix(">"), right=name.startswith(">")) for name in names)
 
 
 @frozen
 class Field:
-    """One value of a record: its name in JSON, and its column in a table."""
+    """One value of a record, with its key in JSON and its column in a table."""
 
     name: str
     column: str
-    """Its heading, as `columns` takes it; empty for a value that only JSON has."""
+    """The column heading in the format of `columns`, or empty if the value appears only in JSON."""
     of: str | Callable[[Any], object]
-    """An attribute of the record, or what computes the value from it."""
+    """The name of the record's attribute, or a function that computes the value from the record."""
     text: Callable[[Any], object] | None = None
-    """Computes the cell of a table from the record, where that is not the value."""
+    """A function that computes the table cell from the record, if it differs from the value."""
 
     def value(self, record: object) -> object:
-        """The value as JSON has it."""
+        """Return the value for JSON output."""
         return getattr(record, self.of) if isinstance(self.of, str) else self.of(record)
 
     def cell(self, record: object) -> object:
-        """The value as a table has it."""
+        """Return the value for a table cell."""
         return self.value(record) if self.text is None else self.text(record)
 
 
 def as_document(record: object, fields: Sequence[Field]) -> dict[str, object]:
-    """A record for programs."""
+    """Return a record as a JSON document."""
     return {field.name: field.value(record) for field in fields}
 
 
 def print_records(records: Iterable[object], fields: Sequence[Field], *, as_json: bool) -> None:
-    """Records as JSON for programs, or as a table for people."""
+    """Print records as JSON or as a table."""
     if as_json:
         print_json([as_document(record, fields) for record in records])
         return
@@ -91,12 +93,12 @@ def print_json(document: Any) -> None:
 
 
 def printable(text: str) -> str:
-    """Text of unknown origin, without control characters that a terminal would interpret."""
-    return "".join(letter if letter.isprintable() else "\ufffd" for letter in text)
+    """Replace the control characters in untrusted text, so that a terminal does not act on them."""
+    return "".join(character if character.isprintable() else "\ufffd" for character in text)
 
 
 def print_table(shape: Sequence[Column], rows: Sequence[Sequence[object]]) -> None:
-    """A table; rich on a terminal, plain columns with a `#` header elsewhere, as mqadmin's."""
+    """Print a table, in colour on a terminal and otherwise in mqadmin's plain format."""
     cells = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     if sys.stdout.isatty():
         _print_rich(shape, cells)
@@ -105,13 +107,15 @@ def print_table(shape: Sequence[Column], rows: Sequence[Sequence[object]]) -> No
 
 
 def hint(text: str) -> None:
-    """A note about the output, such as that there is more. It goes to standard error, so that
-    programs can read the output."""
+    """Print a note about the output, for example that it is incomplete.
+
+    The note goes to standard error, so that programs can still parse standard output.
+    """
     print(f"dledger: {printable(text)}", file=sys.stderr, flush=True)
 
 
 def say(text: str = "", *, style: str | None = None) -> None:
-    """A line for people."""
+    """Print a line of text, using *style* if standard output is a terminal."""
     if style is not None and sys.stdout.isatty():
         from rich.console import Console
 
@@ -122,7 +126,7 @@ def say(text: str = "", *, style: str | None = None) -> None:
 
 def _print_plain(shape: Sequence[Column], cells: list[list[str]]) -> None:
     header = [f"#{column.name}" for column in shape]
-    widths = [max(map(len, each)) for each in zip(header, *cells, strict=True)]
+    widths = [max(map(len, column_cells)) for column_cells in zip(header, *cells, strict=True)]
     for row in (header, *cells):
         padded = [
             cell.rjust(width) if column.right else cell.ljust(width)
@@ -132,8 +136,10 @@ def _print_plain(shape: Sequence[Column], cells: list[list[str]]) -> None:
 
 
 def _print_rich(shape: Sequence[Column], cells: list[list[str]]) -> None:
-    """Aligned columns in colour. A row that is wider than the terminal goes on in a second line, as
-    the header does."""
+    """Print aligned columns in colour.
+
+    If the table is wider than the terminal, the header and each row continue on another line.
+    """
     from rich.cells import cell_len
     from rich.console import Console
     from rich.text import Text
@@ -153,12 +159,13 @@ def _print_rich(shape: Sequence[Column], cells: list[list[str]]) -> None:
                 line.append(padding if right else "").append(text, style=style)
                 line.append("" if right else padding).append(GAP)
             line.rstrip()
-            # An address that is wider than the terminal is broken there, rather than cut to pieces.
+            # Let the terminal wrap a very long address, so that no line breaks are inserted into
+            # it.
             console.print(line, soft_wrap=True)
 
 
 def _lines_of(widths: Sequence[int], width_max: int) -> list[tuple[int, int]]:
-    """Which columns share a line of the terminal: the first, and the one behind the last."""
+    """Return the range of columns on each terminal line, as (start, exclusive end) pairs."""
     lines = []
     first = used = 0
     for column, width in enumerate(widths):

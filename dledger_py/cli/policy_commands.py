@@ -1,4 +1,4 @@
-"""`dledger access`: policies, and the import of `plain_acl.yml`."""
+"""The `dledger access` commands that manage policies and import `plain_acl.yml`."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -32,17 +32,22 @@ ENTRY_FIELDS: Final = (
 
 _resources = click.argument("resources", metavar="RESOURCE...", nargs=-1, required=True)
 _default = click.option(
-    "--default", is_flag=True, help="In the Default policy, which counts where no other entry does."
+    "--default",
+    is_flag=True,
+    help="Use the Default policy, which applies when no other entry matches.",
 )
 _actions = click.option(
     "--actions",
     multiple=True,
     required=True,
     metavar="A,B",
-    help="Pub, Sub, Create, Update, Delete, Get, List or All.",
+    help="Comma-separated actions: Pub, Sub, Create, Update, Delete, Get, List or All.",
 )
 _sources = click.option(
-    "--source-ips", multiple=True, metavar="A,B", help="Only from these, such as 10.0.0.0/24."
+    "--source-ips",
+    multiple=True,
+    metavar="A,B",
+    help="Apply only to requests from these addresses, such as 10.0.0.0/24.",
 )
 
 
@@ -54,7 +59,9 @@ _sources = click.option(
 @_sources
 @_default
 def allow(target: AccessTarget, **options: Any) -> None:
-    """Allow actions on resources, in place of USER's entries for them.
+    """Allow USER to perform actions on resources.
+
+    This replaces the user's existing entries for these resources.
 
     \b
     dledger access allow shop 'Topic:orders*' --actions Pub
@@ -71,9 +78,10 @@ def allow(target: AccessTarget, **options: Any) -> None:
 @_sources
 @_default
 def deny(target: AccessTarget, **options: Any) -> None:
-    """Deny actions on resources, in place of USER's entries for them.
+    """Deny USER actions on resources.
 
-    The most specific entry decides, so this makes an exception from a wider one.
+    This replaces the user's existing entries for these resources. The most specific entry takes
+    precedence, so you can use this command to make an exception to a broader entry.
     """
     _set_entries(target, allows=False, **options)
 
@@ -84,18 +92,18 @@ def deny(target: AccessTarget, **options: Any) -> None:
 @_resources
 @_default
 def revoke(target: AccessTarget, user: str, resources: Sequence[str], default: bool) -> None:
-    """Remove USER's entries for resources, whether they allow or deny."""
+    """Remove USER's allow and deny entries for resources."""
     from dledger_py.access.policies import parse_resource
 
-    resources = [parse_resource(each) for each in resources]
-    found = _entries_now(target, user, resources, default=default)
+    resources = [parse_resource(text) for text in resources]
+    found = _current_entries(target, user, resources, default=default)
     for resource in sorted(set(resources) - {entry.resource for entry in found}):
         hint(f"{user} has no {'Default' if default else 'Custom'} entry for {resource}")
     if not found:
-        fail("nothing is revoked; `dledger access policies` lists the entries")
+        fail("nothing was revoked; run `dledger access policies` to list the entries")
     groups = target.run(target.admin.revoke, user, resources, default=default)
     for entry in found:
-        say_done(f"removed: {_worded(entry)}", groups)
+        say_done(f"removed: {_describe_entry(entry)}", groups)
 
 
 @access.command()
@@ -103,21 +111,27 @@ def revoke(target: AccessTarget, user: str, resources: Sequence[str], default: b
 @click.argument("user", required=False)
 @json_option
 def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
-    """List the entries of USER, or of all users."""
-    if user is not None and all(each.name != user for each in target.run(target.admin.users)):
-        fail(f"there is no user {user!r}")
+    """List the policy entries of USER, or of all users."""
+    if user is not None and all(known.name != user for known in target.run(target.admin.users)):
+        fail(f"user {user!r} does not exist")
     print_compared(target.run(target.admin.policies, user), ENTRY_FIELDS, as_json=as_json)
 
 
 @access.command("import")
 @with_target
 @click.argument("file", type=FILE)
-@click.option("--dry-run", is_flag=True, help="Only list what is read; it needs no cluster.")
 @click.option(
-    "--replace", is_flag=True, help="Users that exist get the file's secret, type and entries."
+    "--dry-run",
+    is_flag=True,
+    help="List the users and entries in the file without connecting to a cluster.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Overwrite the secret, type and entries of existing users with those in the file.",
 )
 def import_accounts(target: AccessTarget, file: Path, dry_run: bool, replace: bool) -> None:
-    """Create the users and policies of RocketMQ's plain_acl.yml."""
+    """Import users and policies from RocketMQ's plain_acl.yml."""
     from dledger_py.admin import plain_acl
     from dledger_py.client.errors import ClientError
 
@@ -125,8 +139,10 @@ def import_accounts(target: AccessTarget, file: Path, dry_run: bool, replace: bo
         found = plain_acl.read(file)
     except plain_acl.InvalidAclFile as error:
         raise click.UsageError(f"{file}: {error}") from None
-    rows = [(each.name, "Super" if each.super_user else "Normal") for each in found.accounts]
-    entries = sorted(entry for each in found.accounts for entry in each.entries)
+    rows = [
+        (account.name, "Super" if account.super_user else "Normal") for account in found.accounts
+    ]
+    entries = sorted(entry for account in found.accounts for entry in account.entries)
     print_table(columns("User", "Type"), rows)
     say()
     print_records(entries, ENTRY_FIELDS, as_json=False)
@@ -134,12 +150,14 @@ def import_accounts(target: AccessTarget, file: Path, dry_run: bool, replace: bo
     for note in found.notes:
         hint(note)
     if not dry_run:
-        _check_replaceable(target, {each.name for each in found.accounts}, replace=replace)
+        _check_replaceable(target, {account.name for account in found.accounts}, replace=replace)
         try:
             target.run(plain_acl.apply, target.admin, found.accounts)
         except ClientError as error:
-            fail(f"{error}; a part may be imported, and --replace completes it", UNCERTAIN)
-    outcome = "nothing is changed" if dry_run else "imported"
+            fail(
+                f"{error}; the import may be incomplete, so run it again with --replace", UNCERTAIN
+            )
+    outcome = "nothing was changed" if dry_run else "imported"
     say(f"users: {len(rows)}, entries: {len(entries)}; {outcome}")
 
 
@@ -147,9 +165,15 @@ def _check_replaceable(target: AccessTarget, names: set[str], *, replace: bool) 
     existing = names & {user.name for user in target.run(target.admin.users)}
     if existing and not replace:
         listed = ", ".join(sorted(existing))
-        fail(f"nothing is changed: these users exist: {listed}; --replace overwrites them")
+        fail(
+            f"nothing was changed because these users already exist: {listed}; use --replace to "
+            "overwrite them"
+        )
     if target.admin.user in existing:
-        fail(f"nothing is changed: {target.admin.user} would replace itself; use --key-file")
+        fail(
+            f"nothing was changed because user {target.admin.user} would overwrite itself; use "
+            "--key-file"
+        )
 
 
 def _set_entries(
@@ -165,34 +189,41 @@ def _set_entries(
     from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
     from dledger_py.admin.access import as_acls, entries_for
 
-    resources = [parse_resource(each) for each in resources]
-    actions = [parse_word("action", each, ACTIONS) for each in _words(actions)]
+    resources = [parse_resource(text) for text in resources]
+    actions = [parse_word("action", word, ACTIONS) for word in _words(actions)]
     entries = entries_for(
         user, resources, actions, _words(source_ips), allows=allows, default=default
     )
     parse_acl(*as_acls(entries))
-    before = _entries_now(target, user, resources, default=default)
+    before = _current_entries(target, user, resources, default=default)
     groups = target.run(target.admin.set_entries, entries)
     for entry in entries:
-        say_done(_worded(entry), groups)
+        say_done(_describe_entry(entry), groups)
     for entry in before:
         if entry not in entries:
-            hint(f"a resource has one entry, so this one is replaced: {_worded(entry)}")
+            hint(
+                "a resource can have only one entry, so this entry was replaced: "
+                f"{_describe_entry(entry)}"
+            )
 
 
-def _entries_now(
+def _current_entries(
     target: AccessTarget, user: str, resources: Sequence[str], *, default: bool
 ) -> "list[PolicyEntry]":
     found = target.run(target.admin.policies, user)
-    return [each for each in found if each.default == default and each.resource in resources]
+    return [entry for entry in found if entry.default == default and entry.resource in resources]
 
 
 def _words(options: Sequence[str]) -> list[str]:
-    """Empty words stay, and are refused: without sources an entry would apply everywhere."""
+    """Split comma-separated option values into words.
+
+    Empty words are kept so that they are rejected later. Otherwise an empty source list would make
+    an entry apply to every address.
+    """
     return [word.strip() for option in options for word in option.split(",")]
 
 
-def _worded(entry: "PolicyEntry") -> str:
+def _describe_entry(entry: "PolicyEntry") -> str:
     may = "may" if entry.allows else "may not"
     sources = f" from {','.join(entry.source_ips)}" if entry.source_ips else ""
     return f"{entry.user} {may} {','.join(entry.actions)} on {entry.resource}{sources}"

@@ -1,4 +1,7 @@
-"""Shows the course of long commands on standard error: a bar on a terminal, lines elsewhere."""
+"""Shows the progress of long commands on standard error.
+
+A terminal gets a progress bar, and other outputs get a line at regular intervals.
+"""
 
 import os
 import sys
@@ -22,7 +25,7 @@ LINE_EVERY_S: Final = 10.0
 
 @contextmanager
 def shown_progress(*, as_json: bool = False) -> Iterator[ProgressReporter]:
-    """For the work in the block. Programs that ask for JSON get none."""
+    """Provide a progress reporter for the `with` block. It is silent if *as_json* is true."""
     if as_json:
         yield SILENT
     elif sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown"):
@@ -36,7 +39,7 @@ def shown_progress(*, as_json: bool = False) -> Iterator[ProgressReporter]:
 
 class _Lines(TimedProgress):
     def show(self, step: StepState) -> None:
-        hint(f"{step.what}: {_figures(step)}")
+        hint(f"{step.what}: {_format_progress(step)}")
 
 
 class _Bar(TimedProgress):
@@ -54,12 +57,12 @@ class _Bar(TimedProgress):
                 console=Console(stderr=True, soft_wrap=True),
                 auto_refresh=False,
                 transient=True,
-                redirect_stdout=sys.stdout.isatty(),  # lines for the terminal go above the bar
+                redirect_stdout=sys.stdout.isatty(),  # Terminal output appears above the bar.
             )
             self._live.start()
         row = Table.grid(padding=(0, 1))
         bar = ProgressBar(completed=step.percent, width=BAR_COLUMNS)
-        row.add_row(Text(printable(step.what)), bar, Text(_figures(step)))
+        row.add_row(Text(printable(step.what)), bar, Text(_format_progress(step)))
         self._live.update(row, refresh=True)
 
     def close(self) -> None:
@@ -67,10 +70,10 @@ class _Bar(TimedProgress):
             self._live.stop()
 
 
-def _figures(step: StepState) -> str:
+def _format_progress(step: StepState) -> str:
     if step.unit == BYTES:
         amount = f"{step.done / (1 << 20):,.1f} of {step.total / (1 << 20):,.1f} MiB"
     else:
         amount = f"{step.done:,} of {step.total:,} {step.unit}"
-    left = f", {timedelta(seconds=step.left_s)} left" if step.left_s else ""
-    return f"{step.percent} %, {amount}{left}"
+    remaining = f", {timedelta(seconds=step.left_s)} left" if step.left_s else ""
+    return f"{step.percent} %, {amount}{remaining}"

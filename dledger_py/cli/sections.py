@@ -1,4 +1,4 @@
-"""Groups of commands whose `--help` has headings, in place of forty names in alphabetical order."""
+"""Command groups whose `--help` lists the commands under headings, not alphabetically."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -27,7 +27,7 @@ MESSAGES: Final = (
 
 ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Cluster": CLUSTER,
-    "Members of a group": MEMBERS,
+    "Broker group members": MEMBERS,
     "Topics": TOPICS,
     "Consumer groups": GROUPS,
     "Producers": PRODUCERS,
@@ -35,8 +35,8 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
 }
 
 TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
-    "Try it": ("dev", "cluster", "send", "consume"),
-    "Look after a cluster": (
+    "Try it": ("dev", "Getting started", "send", "consume"),
+    "Cluster administration": (
         *("use", "health", "events", "console"),
         *("admin", "access", "export", "import", "log"),
     ),
@@ -45,12 +45,12 @@ TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
 
 
 class SectionedGroup(click.Group):
-    """A group of commands whose help has a heading for each section."""
+    """A command group whose help has a heading for each section."""
 
     sections: Mapping[str, Sequence[str]] = {}
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the sections first; commands without one come last, under `Others`."""
+        """List the commands by section, followed by any remaining commands under `Others`."""
         listed = {name for names in self.sections.values() for name in names}
         others = tuple(name for name in sorted(self.commands) if name not in listed)
         width = formatter.width - 6 - max(map(len, self.commands), default=0)

@@ -1,4 +1,4 @@
-"""`dledger send`: one message, or one for each line of the standard input."""
+"""The `dledger send` command, which sends one message, or one per line of standard input."""
 
 import os
 import sys
@@ -18,25 +18,42 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 IN_FLIGHT_MAX: Final = 64
-"""Lines that may wait for their acknowledgement; more do not make it faster."""
+"""The maximum number of unacknowledged lines. A higher limit does not increase throughput."""
 
 READ_BYTES: Final = 64 << 10
-"""The size of a pipe's buffer."""
+"""The number of bytes per read, which matches the size of a pipe buffer."""
 
 
 @click.command()
 @name_servers_option
 @click.argument("topic")
 @click.argument("body", required=False)
-@click.option("--tag", help="Consumers can choose by it.")
-@click.option("--key", "keys", multiple=True, help="A word to find it by; repeatable.")
-@click.option("--group", help="Messages of one group are consumed in the order of sending.")
-@click.option("--delay", type=click.FloatRange(0), metavar="SECONDS", help="Deliver it later.")
+@click.option("--tag", help="Message tag, which consumers can filter on.")
 @click.option(
-    "--property", "properties", multiple=True, metavar="NAME=VALUE", help="For filters; repeatable."
+    "--key", "keys", multiple=True, help="A key by which the message can be found; repeatable."
 )
-@click.option("--lines", is_flag=True, help="Each line of the standard input is a message.")
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
+@click.option(
+    "--group",
+    help="Message group. Messages in the same group are consumed in the order in which they "
+    "were sent.",
+)
+@click.option(
+    "--delay",
+    type=click.FloatRange(0),
+    metavar="SECONDS",
+    help="Delay delivery by this duration, such as 30s, 5m or 1h30m.",
+)
+@click.option(
+    "--property",
+    "properties",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="A message property, which SQL92 filters can test; repeatable.",
+)
+@click.option(
+    "--lines", is_flag=True, help="Send each line of standard input as a separate message."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def send(
     name_servers: str,
     topic: str,
@@ -49,22 +66,24 @@ def send(
     lines: bool,
     as_json: bool,
 ) -> None:
-    """Send BODY to TOPIC. Without BODY, or with -: what the standard input has.
+    """Send a message to TOPIC.
+
+    If BODY is omitted or is -, the body is read from standard input.
 
     \b
     dledger send Orders hello
     dledger send Orders --tag paid < order.json
     tail -f app.log | dledger send Logs --lines
 
-    With --lines, UTF-16 is converted to UTF-8, and byte-order marks and line ends are removed.
-    Without it, the bytes are sent as they are.
+    With --lines, UTF-16 is converted to UTF-8, and byte-order marks and line endings are removed.
+    Otherwise, the bytes are sent unchanged.
 
-    It ends when the message is acknowledged. Exit codes: 1 not stored, 3 no server reached, 4 it
-    may have been stored.
+    The command exits when the message is acknowledged. The exit code is 1 if the message was not
+    stored, 3 if no server could be reached, and 4 if it may or may not have been stored.
     """
     if lines and body is not None:
-        raise click.UsageError("--lines reads the standard input: leave BODY out")
-    named = dict(_named(each) for each in properties)
+        raise click.UsageError("BODY cannot be used with --lines, which reads standard input")
+    property_values = dict(_parse_property(text) for text in properties)
     deferred = None if delay is None else timedelta(seconds=delay)
 
     async def run(client: "Client") -> "Receipt | int":
@@ -74,14 +93,15 @@ def send(
             tag=tag,
             keys=keys,
             group=group,
-            properties=named,
+            properties=property_values,
             delay=deferred,
         )
         if lines:
             return await _send_lines(store, 1 if group else IN_FLIGHT_MAX)
         if body is None or body == "-":
             return await store(sys.stdin.buffer.read())
-        return await store(body.encode(errors="surrogateescape"))  # the bytes that were typed
+        # Send exactly the bytes of the argument.
+        return await store(body.encode(errors="surrogateescape"))
 
     stored = run_sender(name_servers, run)
     if isinstance(stored, int):
@@ -97,12 +117,12 @@ def send(
             }
         )
     else:
-        place = f"queue {stored.queue_id} of {stored.broker}, offset {stored.queue_offset}"
-        say(f"stored in {place}; id {stored.message_id}")
+        location = f"queue {stored.queue_id} of {stored.broker}, offset {stored.queue_offset}"
+        say(f"stored in {location}; id {stored.message_id}")
 
 
 def run_sender(name_servers: str, send: "Callable[[Client], Awaitable[T]]") -> T:
-    """As `run_client`, but a message that cannot be sent at all is reported as wrong usage."""
+    """Call `run_client`, and report an invalid message as a usage error."""
     try:
         return run_client(name_servers, send)
     except ValueError as error:
@@ -110,8 +130,11 @@ def run_sender(name_servers: str, send: "Callable[[Client], Awaitable[T]]") -> T
 
 
 async def input_lines() -> AsyncIterator[bytes]:
-    """The lines of the standard input, as they come. Reads past Python's buffer: a thread that
-    still waits in it after Ctrl-C makes the interpreter abort. **Raises** NotText."""
+    """Yield the lines of standard input as they arrive.
+
+    This bypasses Python's input buffer, because the interpreter aborts if a thread is still blocked
+    on that buffer after Ctrl-C. **Raises** NotText if the input cannot be decoded.
+    """
     import trio
 
     from dledger_py.runtime.text_lines import LineSplitter
@@ -124,7 +147,9 @@ async def input_lines() -> AsyncIterator[bytes]:
         )
         for line in splitter.feed(data):
             if not warned and b"\0" in line:
-                hint("a line has NUL bytes and is sent as it is; for binary data, omit --lines")
+                hint(
+                    "a line contains NUL bytes and is sent unchanged; for binary data, omit --lines"
+                )
                 warned = True
             yield line
         splitter.check()
@@ -133,8 +158,10 @@ async def input_lines() -> AsyncIterator[bytes]:
 
 
 async def _send_lines(store: "Callable[[bytes], Awaitable[Receipt]]", in_flight: int) -> int:
-    """Send each line that is not empty; returns how many were acknowledged. **Raises** the first
-    failure, once no other line is under way."""
+    """Send each non-empty line, and return the number of acknowledged messages.
+
+    **Raises** the first failure, after all sends in flight have finished.
+    """
     import trio
 
     from dledger_py.client import ClientError
@@ -142,36 +169,36 @@ async def _send_lines(store: "Callable[[bytes], Awaitable[Receipt]]", in_flight:
 
     sent = 0
     failures: list[ClientError | ValueError] = []
-    free = trio.Semaphore(in_flight)
+    slots = trio.Semaphore(in_flight)
 
-    async def one(content: bytes) -> None:
+    async def send_line(content: bytes) -> None:
         nonlocal sent
         try:
             await store(content)
             sent += 1
         except (ClientError, ValueError) as error:
             failures.append(error)
-            raise_later.cancel()
+            reading.cancel()
         finally:
-            free.release()
+            slots.release()
 
     async with trio.open_nursery() as nursery:
-        with trio.CancelScope() as raise_later:  # a failure ends the wait for the next line
+        with trio.CancelScope() as reading:  # A failure cancels the wait for the next line.
             try:
                 async for line in input_lines():
                     if content := line.rstrip(b"\r\n"):
-                        await free.acquire()
-                        nursery.start_soon(one, content)
+                        await slots.acquire()
+                        nursery.start_soon(send_line, content)
             except NotText as error:
                 failures.append(error)
     if failures:
-        click.echo(f"dledger: {sent} lines were sent before this:", err=True)
+        click.echo(f"dledger: {sent} lines were sent before this error:", err=True)
         raise failures[0]
     return sent
 
 
-def _named(text: str) -> tuple[str, str]:
+def _parse_property(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not (name and equals):
-        raise click.BadParameter(f"{text!r}: expected NAME=VALUE", param_hint="--property")
+        raise click.BadParameter(f"expected NAME=VALUE, got {text!r}", param_hint="--property")
     return name, value

@@ -1,6 +1,6 @@
-"""`dledger namesrv`, `dledger broker` and `dledger proxy`: start a server in this process.
+"""The `dledger namesrv`, `broker` and `proxy` commands, which run a server in this process.
 
-The command line does not import the servers; it runs them as `python -m` does.
+The command-line package does not import the servers. It runs them in the same way as `python -m`.
 """
 
 import runpy
@@ -11,7 +11,9 @@ from typing import Any, Final
 
 import click
 
-FILE_HELP: Final = "Settings: a TOML file, or the .conf file of a RocketMQ broker or name server."
+FILE_HELP: Final = (
+    "Configuration file: a TOML file, or the .conf file of a RocketMQ broker or name server."
+)
 
 
 def _settings_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -19,9 +21,17 @@ def _settings_options(command: Callable[..., None]) -> Callable[..., None]:
         (
             click.option("-c", "--config", metavar="FILE", help=FILE_HELP),
             click.option(
-                "--set", "settings", multiple=True, metavar="KEY=VALUE", help="One setting."
+                "--set",
+                "settings",
+                multiple=True,
+                metavar="KEY=VALUE",
+                help="Override a setting; repeatable.",
             ),
-            click.option("--print-config", is_flag=True, help="Show every setting and its origin."),
+            click.option(
+                "--print-config",
+                is_flag=True,
+                help="Show every setting and where its value comes from.",
+            ),
         )
     ):
         command = option(command)
@@ -31,9 +41,10 @@ def _settings_options(command: Callable[..., None]) -> Callable[..., None]:
 @click.command()
 @_settings_options
 def namesrv(**options: Any) -> None:
-    """Run a name server until Ctrl-C.
+    """Run a name server until Ctrl-C is pressed.
 
-    Settings: defaults < --config file < environment (DLEDGER_LISTEN=…) < --set.
+    Settings come from the defaults, the --config file, environment variables such as
+    DLEDGER_LISTEN, and --set. Later sources override earlier ones.
     """
     _run("dledger_py.namesrv", **options)
 
@@ -41,9 +52,10 @@ def namesrv(**options: Any) -> None:
 @click.command()
 @_settings_options
 def broker(**options: Any) -> None:
-    """Run one member of a broker group until Ctrl-C.
+    """Run one member of a broker group until Ctrl-C is pressed.
 
-    Settings: defaults < --config file < environment (DLEDGER_LISTEN=…) < --set.
+    Settings come from the defaults, the --config file, environment variables such as
+    DLEDGER_LISTEN, and --set. Later sources override earlier ones.
     """
     _run("dledger_py.broker", **options)
 
@@ -51,23 +63,25 @@ def broker(**options: Any) -> None:
 @click.command()
 @_settings_options
 def proxy(**options: Any) -> None:
-    """Run a proxy for gRPC clients until Ctrl-C.
+    """Run a proxy for gRPC clients until Ctrl-C is pressed.
 
-    Every broker has one built in; this one runs in a process of its own.
+    Every broker has a built-in proxy. This command runs one as a separate process.
 
-    Settings: defaults < --config file < environment (DLEDGER_LISTEN=…) < --set.
+    Settings come from the defaults, the --config file, environment variables such as
+    DLEDGER_LISTEN, and --set. Later sources override earlier ones.
     """
     _run("dledger_py.proxy", **options)
 
 
 def _run(server: str, config: str | None, settings: tuple[str, ...], print_config: bool) -> None:
-    """Run a *server* package with these options; it ends the process."""
+    """Run the *server* package with these options. The server exits the process when it stops."""
     arguments = [] if config is None else ["--config", config]
-    for each in settings:
-        arguments += ["--set", each]
+    for setting in settings:
+        arguments += ["--set", setting]
     if print_config:
         arguments.append("--print-config")
-    # The server handles SIGHUP once it runs. It must not die of one while its modules are loaded.
+    # The server handles SIGHUP once it is running. Until then, the signal must not terminate the
+    # process.
     if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
         signal.signal(signal.SIGHUP, lambda _number, _frame: None)
     sys.argv = [server, *arguments]

@@ -1,4 +1,4 @@
-"""Points in time, as users write and read them."""
+"""Parses and formats timestamps on the command line."""
 
 import time
 from datetime import UTC, datetime
@@ -7,10 +7,10 @@ from typing import Any
 import click
 
 FORMATS = (
-    "%Y-%m-%d#%H:%M:%S:%f",  # mqadmin's
+    "%Y-%m-%d#%H:%M:%S:%f",  # mqadmin's format
     "%Y-%m-%d#%H:%M:%S",
     "%Y-%m-%d %H:%M:%S",
-    "%Y-%m-%d %H:%M:%S,%f",  # as the tables here have it
+    "%Y-%m-%d %H:%M:%S,%f",  # the format of this program's tables
     "%Y-%m-%dT%H:%M:%S",
     "%Y-%m-%d %H:%M",
     "%Y-%m-%d",
@@ -19,10 +19,10 @@ FORMATS = (
 MOMENT_MS_MAX = 2**63 - 1
 
 
-class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic since click 8.3 only
-    """Milliseconds since 1970, `now`, or a date and a time of this machine's zone."""
+class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
+    """A timestamp given as milliseconds since 1970, `now`, or a local date and time."""
 
-    name = "moment"
+    name = "time"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
@@ -33,13 +33,14 @@ class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic since cli
         number = text.removeprefix("-")
         if number.isdecimal() and int(number) <= MOMENT_MS_MAX:
             return int(text)
-        for each in FORMATS:
+        for pattern in FORMATS:
             try:
-                return round(datetime.strptime(text, each).astimezone().timestamp() * 1000)
+                return round(datetime.strptime(text, pattern).astimezone().timestamp() * 1000)
             except ValueError:
                 continue
         self.fail(
-            f"{text!r}: milliseconds since 1970, 'now', or such as '2026-01-31 13:45:00'",
+            f"{text!r} is not a valid time; use milliseconds since 1970, 'now', or a time such "
+            "as '2026-01-31 13:45:00'",
             param,
             ctx,
         )
@@ -49,7 +50,7 @@ MOMENT = Timestamp()
 
 
 def when(timestamp_ms: int) -> str:
-    """A timestamp as people read it, in this machine's time zone; empty for none."""
+    """Format a timestamp in the local time zone, or return an empty string if it is not set."""
     if timestamp_ms <= 0:
         return ""
     moment = datetime.fromtimestamp(timestamp_ms / 1000, tz=UTC).astimezone()

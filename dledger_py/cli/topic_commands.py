@@ -1,4 +1,4 @@
-"""`dledger admin`: topics. Names and options are mqadmin's."""
+"""The `dledger admin` commands for topics, with the same names and options as in mqadmin."""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
@@ -22,14 +22,23 @@ if TYPE_CHECKING:
     from dledger_py.admin.topics import UnreadQueues
 
 QUEUES: Final = click.IntRange(0, 65_536)
-"""The numbers of queues that a broker accepts; RocketMQ's have no upper limit."""
+"""The range of queue counts that a broker accepts. RocketMQ's brokers have no upper limit."""
 
 
 @admin.command("topicList")
 @common
-@click.option("-c", "--clusterModel", "by_cluster", is_flag=True, help="Show clusters and groups.")
+@click.option(
+    "-c",
+    "--clusterModel",
+    "by_cluster",
+    is_flag=True,
+    help="Also show the cluster and consumer groups of each topic.",
+)
 def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
-    """All topics, those of groups and of the system included."""
+    """List all topics.
+
+    The list includes system topics and the retry and dead-letter topics of consumer groups.
+    """
     if by_cluster:
         found = ask(name_servers, lambda admin: admin.topic_groups())
         if as_json:
@@ -52,7 +61,7 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 @common
 @TOPIC
 def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
-    """Which brokers hold a topic, and with how many queues."""
+    """Show the brokers and queue counts of a topic."""
     route = ask(name_servers, lambda admin: admin.topic_route(topic))
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
@@ -89,33 +98,53 @@ QUEUE: Final = (
 @common
 @TOPIC
 def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
-    """The offsets of every queue of a topic."""
+    """Show the offsets of each queue of a topic."""
 
-    async def question(admin: "Admin") -> "tuple[tuple[QueueState, ...], tuple[UnreadQueues, ...]]":
+    async def request(admin: "Admin") -> "tuple[tuple[QueueState, ...], tuple[UnreadQueues, ...]]":
         from dledger_py.admin.topics import unread_queues
 
         return await admin.topic_status(topic), await unread_queues(admin, topic)
 
-    queues, unread = ask(name_servers, question)
+    queues, unread = ask(name_servers, request)
     tell_unread(unread)
     print_records(queues, QUEUE, as_json=as_json)
 
 
 @admin.command("updateTopic")
 @common
-@click.option("-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="On this broker only.")
-@click.option("-c", "--clusterName", "cluster", help="On every broker group of this cluster.")
+@click.option(
+    "-b",
+    "--brokerAddr",
+    "broker",
+    type=BROKER_ADDRESS,
+    help="Apply only to the broker at this address.",
+)
+@click.option("-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster.")
 @TOPIC
-@click.option("-r", "--readQueueNums", "read", type=QUEUES, help="Of a new topic: 8.")
-@click.option("-w", "--writeQueueNums", "write", type=QUEUES, help="Of a new topic: 8.")
+@click.option(
+    "-r",
+    "--readQueueNums",
+    "read",
+    type=QUEUES,
+    help="Number of read queues. A new topic has 8 by default.",
+)
+@click.option(
+    "-w",
+    "--writeQueueNums",
+    "write",
+    type=QUEUES,
+    help="Number of write queues. A new topic has 8 by default.",
+)
 @click.option(
     "-p",
     "--perm",
     type=click.Choice(["2", "4", "6"]),
-    help="2 write, 4 read, 6 both, which a new topic has.",
+    help="Permission: 2 for write, 4 for read, 6 for read and write. A new topic has 6 by default.",
 )
-@click.option("-o", "--order", type=bool, help="Set for ordered topics.")
-@click.option("-a", "--attributes", default="", help="+key=value,-key")
+@click.option("-o", "--order", type=bool, help="Whether the topic is ordered.")
+@click.option(
+    "-a", "--attributes", default="", help="Attributes to set or remove, as +key=value,-key."
+)
 def update_topic(
     name_servers: str,
     as_json: bool,
@@ -124,10 +153,13 @@ def update_topic(
     topic: str,
     **settings: Any,
 ) -> None:
-    """Make a topic, or change it. What is not given stays as it is, unlike with mqadmin."""
+    """Create or update a topic.
+
+    Unlike in mqadmin, settings that you do not specify keep their current values.
+    """
     one_place(broker, cluster)
 
-    async def question(admin: "Admin") -> "tuple[tuple[str, ...], tuple[UnreadQueues, ...]]":
+    async def request(admin: "Admin") -> "tuple[tuple[str, ...], tuple[UnreadQueues, ...]]":
         addresses = await admin.update_topic(
             topic,
             cluster=cluster,
@@ -138,9 +170,9 @@ def update_topic(
             order=settings["order"],
             attributes=settings["attributes"],
         )
-        return addresses, await _unread_now(admin, topic, settings)
+        return addresses, await _unread_after_update(admin, topic, settings)
 
-    addresses, unread = ask(name_servers, question)
+    addresses, unread = ask(name_servers, request)
     tell_unread(unread)
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
@@ -151,16 +183,18 @@ def update_topic(
 
 @admin.command("deleteTopic")
 @common
-@click.option("-c", "--clusterName", "cluster", help="From which cluster, if there are several.")
+@click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
 @TOPIC
 def delete_topic(name_servers: str, as_json: bool, cluster: str | None, topic: str) -> None:
-    """Remove a topic from brokers and name servers."""
+    """Delete a topic from the brokers and name servers."""
     addresses = ask(name_servers, lambda admin: admin.delete_topic(topic, cluster=cluster))
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
-        where = "the cluster" if cluster is None else f"cluster {cluster!r}"
-        fail(f"{where} has no topic {topic!r}: nothing was deleted")
+        scope = "the cluster" if cluster is None else f"cluster {cluster!r}"
+        fail(f"{scope} has no topic {topic!r}; nothing was deleted")
     if as_json:
         return
     origin = "" if cluster is None else f" from cluster [{cluster}]"
@@ -171,11 +205,10 @@ def _addresses(addresses: Any) -> str:
     return " ".join(f"{id_}={address}" for id_, address in sorted(addresses.items()))
 
 
-async def _unread_now(
+async def _unread_after_update(
     admin: "Admin", topic: str, settings: dict[str, Any]
 ) -> "tuple[UnreadQueues, ...]":
-    """The queues that consumers do not read, after a change of the numbers of queues; empty
-    otherwise."""
+    """Return the queues that consumers do not read, or nothing if no queue count was changed."""
     from dledger_py.admin.topics import unread_queues
     from dledger_py.client.errors import ClientError
 
@@ -183,31 +216,32 @@ async def _unread_now(
         return ()
     try:
         return await unread_queues(admin, topic)
-    except ClientError:  # the topic is changed; a new one may not have a route yet
+    except ClientError:  # The update succeeded, but a new topic may not have a route yet.
         return ()
 
 
 def tell_unread(unread: "tuple[UnreadQueues, ...]") -> None:
-    """Report messages that no consumer gets, and what to do about it."""
-    for each in unread:
-        of = f"of {each.topic} on {each.broker_name}"
-        if each.messages:
-            needed = max(each.messages) + 1
+    """Warn about messages that no consumer will receive, and explain how to fix that."""
+    for queues in unread:
+        location = f"of {queues.topic} on {queues.broker_name}"
+        if queues.messages:
+            needed = max(queues.messages) + 1
             hint(
-                f"{each.waiting} messages wait in {_numbers(each.messages)} {of}, which no consumer"
-                f" reads: readQueueNums is {each.read_queues}. Consumers get them after updateTopic"
-                f" -r {needed}"
+                f"{queues.waiting} messages are waiting in {_format_queues(queues.messages)} "
+                f"{location}, which no consumer reads because readQueueNums is "
+                f"{queues.read_queues}. To deliver them, run updateTopic -r {needed}"
             )
-        if each.are_written:
-            last = each.write_queues - 1
+        if queues.are_written:
+            last = queues.write_queues - 1
             hint(
-                f"producers send to {_numbers(range(each.read_queues, last + 1))} {of}, which no"
-                f" consumer reads: updateTopic -w {each.read_queues} ends that"
+                f"producers are sending to {_format_queues(range(queues.read_queues, last + 1))} "
+                f"{location}, which no consumer reads. To stop this, run updateTopic -w "
+                f"{queues.read_queues}"
             )
 
 
-def _numbers(queues: Iterable[int]) -> str:
-    """`queue 4`, `queues 4, 6` or `queues 4-7`."""
+def _format_queues(queues: Iterable[int]) -> str:
+    """Format queue ids as `queue 4`, `queues 4, 6` or `queues 4-7`."""
     numbers = sorted(queues)
     if len(numbers) == 1:
         return f"queue {numbers[0]}"

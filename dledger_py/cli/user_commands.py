@@ -1,7 +1,8 @@
-"""`dledger access`: the cluster key, and users.
+"""The `dledger access` commands that manage the cluster key and users.
 
-No option takes a secret, since process lists show them. A generated secret is printed once, also if
-the outcome is uncertain: some broker group may have it by then.
+No option accepts a secret, because command lines are visible in process lists. A generated secret
+is printed once. It is printed even if the outcome is uncertain, because some broker groups may
+already have stored it.
 """
 
 import secrets
@@ -30,15 +31,15 @@ if TYPE_CHECKING:
     from dledger_py.admin import User
 
 SECRET_BYTES: Final = 20
-"""Of a generated secret: as many as SHA-1 has."""
+"""The size of a generated secret, which equals the size of a SHA-1 digest."""
 
 STDIN_BYTES_MAX: Final = 4096
-"""More than the longest secret takes in any encoding."""
+"""The maximum input size, which exceeds the size of the longest secret in any encoding."""
 
-_save = click.option("--save", type=FILE, help="Also write a new credentials file, with mode 600.")
-_stdin = click.option(
-    "--secret-stdin", is_flag=True, help="Read the secret from the standard input."
+_save = click.option(
+    "--save", type=FILE, help="Also write the credentials to this new file, with mode 600."
 )
+_stdin = click.option("--secret-stdin", is_flag=True, help="Read the secret from standard input.")
 
 USER_FIELDS: Final = (
     Field("name", "User", "name"),
@@ -54,8 +55,11 @@ def keygen(file: Path) -> None:
     from dledger_py.access.cluster_keys import ClusterKeys
 
     ClusterKeys.create(file)
-    say(f"wrote {file}: copy it to every broker and name server, and name it in access.key_file")
-    say("keep a copy apart from your backups: the secrets of users cannot be read without it")
+    say(
+        f"wrote {file}; copy it to every broker and name server, and set access.key_file to its "
+        "path"
+    )
+    say("keep a copy separate from your backups, because user secrets cannot be read without it")
 
 
 @access.command()
@@ -64,17 +68,20 @@ def keygen(file: Path) -> None:
 @_save
 @_stdin
 @click.option(
-    "--replace", is_flag=True, help="If NAME exists: give it a new secret, and enable it."
+    "--replace", is_flag=True, help="If NAME already exists, give it a new secret and enable it."
 )
 def init(
     target: AccessTarget, name: str, save: Path | None, secret_stdin: bool, replace: bool
 ) -> None:
-    """Create the first Super user, and print its secret once.
+    """Create the first Super user and print its secret once.
 
-    It needs --key-file. NAME is admin by default. If its secret is lost, add --replace.
+    This command requires --key-file. NAME defaults to admin. If the user's secret is lost, run the
+    command again with --replace.
     """
     if not target.has_cluster_key:
-        raise click.UsageError("--key-file is needed: the file in the servers' access.key_file")
+        raise click.UsageError(
+            "--key-file is required; pass the file that access.key_file names on the servers"
+        )
     _existing(target, name, replace=replace)
     with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
         groups = target.run(target.admin.create_user, name, secret, super_user=True)
@@ -84,13 +91,16 @@ def init(
 @access.command("add-user")
 @with_target
 @click.argument("name")
-@click.option("--super", "super_user", is_flag=True, help="It may do everything.")
+@click.option(
+    "--super", "super_user", is_flag=True, help="Create a Super user, which has all permissions."
+)
 @_save
 @_stdin
 @click.option(
     "--replace",
     is_flag=True,
-    help="If NAME exists: set its secret, and add it to groups that lack it.",
+    help="If NAME already exists, set its secret and add it to any broker groups that do not "
+    "have it.",
 )
 def add_user(
     target: AccessTarget,
@@ -100,7 +110,7 @@ def add_user(
     secret_stdin: bool,
     replace: bool,
 ) -> None:
-    """Create a user, and print its generated secret once."""
+    """Create a user and print its generated secret once."""
     before = _existing(target, name, replace=replace)
     super_user |= {user.super_user for user in before} == {True}
     enabled = all(user.enabled for user in before)
@@ -114,9 +124,15 @@ def add_user(
 @access.command("update-user")
 @with_target
 @click.argument("name")
-@click.option("--super/--normal", "super_user", default=None, help="Change its type.")
-@click.option("--enable/--disable", "enabled", default=None, help="Serve or refuse its requests.")
-@click.option("--new-secret", is_flag=True, help="Generate a secret; the old one ends at once.")
+@click.option("--super/--normal", "super_user", default=None, help="Change the user's type.")
+@click.option(
+    "--enable/--disable", "enabled", default=None, help="Accept or reject the user's requests."
+)
+@click.option(
+    "--new-secret",
+    is_flag=True,
+    help="Generate a new secret. The old secret stops working immediately.",
+)
 @_stdin
 @_save
 def update_user(
@@ -129,28 +145,28 @@ def update_user(
 ) -> None:
     """Change a user's secret, type or status."""
     if new_secret and secret_stdin:
-        raise click.UsageError("--new-secret and --secret-stdin: one of them is possible")
+        raise click.UsageError("--new-secret and --secret-stdin cannot be used together")
     if new_secret or secret_stdin:
         with _new_secret(name, _read_secret() if secret_stdin else None, save) as secret:
             groups = target.run(target.admin.update_user, name, secret_key=secret, **changes)
     elif save is not None:
-        raise click.UsageError("--save needs --new-secret or --secret-stdin")
+        raise click.UsageError("--save requires --new-secret or --secret-stdin")
     elif all(value is None for value in changes.values()):
-        raise click.UsageError("nothing to change: name a new secret, type or status")
+        raise click.UsageError("nothing to change; specify a new secret, type or status")
     else:
         groups = target.run(target.admin.update_user, name, **changes)
-    hint(f"{name} is changed (in {', '.join(groups)})")
+    hint(f"{name} was updated (in {', '.join(groups)})")
 
 
 @access.command("delete-user")
 @with_target
 @click.argument("name")
 def delete_user(target: AccessTarget, name: str) -> None:
-    """Delete a user with its policies."""
+    """Delete a user and its policies."""
     groups = target.run(target.admin.delete_user, name)
     if not groups:
-        fail(f"there is no user {name!r}")
-    say_done(f"{name} is deleted", groups)
+        fail(f"user {name!r} does not exist")
+    say_done(f"{name} was deleted", groups)
 
 
 @access.command()
@@ -162,40 +178,43 @@ def users(target: AccessTarget, as_json: bool) -> None:
 
 
 def _existing(target: AccessTarget, name: str, *, replace: bool) -> "list[User]":
-    """The user as the groups have it. Without *replace*, there must be none."""
+    """Return the existing records of the user. Fail if there are any, unless *replace* is true."""
     from dledger_py.access.users import check_name
 
     check_name(name)
     found = [user for user in target.run(target.admin.users) if user.name == name]
     if found and not replace:
-        fail(f"user {name} exists; --replace sets its secret in all groups, and ends the old one")
+        fail(f"user {name} already exists; --replace sets a new secret in all broker groups")
     return found
 
 
 @contextmanager
 def _new_secret(name: str, given: str | None, save: Path | None) -> Iterator[str]:
-    """The secret for the block to set. It is saved first, so a wrong path changes nothing."""
+    """Provide the secret that the `with` block sets.
+
+    The credentials file is written first, so that an invalid path does not change the cluster.
+    """
     from dledger_py.client.credentials import Credentials
     from dledger_py.client.errors import Refused
 
     credentials = Credentials(name, given or secrets.token_hex(SECRET_BYTES))
     if save is not None:
         credentials.save(save)
-    shown = given is None
+    should_print = given is None
     try:
         yield credentials.secret_key
     except Refused:
-        shown = False
+        should_print = False
         if save is not None:
             save.unlink()
         raise
     finally:
-        if shown:
+        if should_print:
             click.echo(credentials.as_file(), nl=False)
-            hint("keep the secret: it is not shown again")
+            hint("store the secret safely, because it will not be shown again")
     if save is not None:
         path = shlex.quote(str(save.absolute()))
-        hint(f"to sign as {name}: export DLEDGER_CREDENTIALS_FILE={path}")
+        hint(f"to sign requests as {name}, run: export DLEDGER_CREDENTIALS_FILE={path}")
 
 
 def _read_secret() -> str:
@@ -207,7 +226,7 @@ def _read_secret() -> str:
     else:
         try:
             secret = decode_text(sys.stdin.buffer.read(STDIN_BYTES_MAX)).rstrip("\n")
-        except NotText:  # its message may quote the secret
-            raise click.UsageError("the standard input is not UTF-8") from None
+        except NotText:  # The error's message may quote the secret.
+            raise click.UsageError("standard input is not valid UTF-8") from None
     check_secret(secret)
     return secret
