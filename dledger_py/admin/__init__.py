@@ -1,6 +1,6 @@
-"""Operator requests as typed methods: `from dledger_py.admin import Admin`.
+"""The administration API: `from dledger_py.admin import Admin`.
 
-See also: "Add an admin command" in docs/development/architecture.md.
+See also: docs/development/admin-commands.md explains how to add an admin command.
 """
 
 from dledger_py.admin.access import PolicyEntry, User

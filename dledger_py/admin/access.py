@@ -1,8 +1,9 @@
-"""The methods of `Admin` for users and their policies.
+"""The methods of `Admin` that manage users and their policies.
 
-Each broker group keeps its own copy, so every change goes to all groups of the cluster. Every
-change may be repeated: after `PartlyChanged`, or for a group that was added. A new group knows no
-user yet, so `Admin.with_cluster_key` is needed there.
+Each broker group stores a separate copy of this data, so every change is sent to all broker groups
+of the cluster. Changes are idempotent and can be repeated after `PartlyChanged`, or after a broker
+group has been added. A new broker group has no users, so only an `Admin` from
+`Admin.with_cluster_key` can change it.
 """
 
 from collections import defaultdict
@@ -35,40 +36,57 @@ RecordT = TypeVar("RecordT", "User", "PolicyEntry")
 
 @frozen(kw_only=True, order=True)
 class User:
-    """A user; no broker tells its secret."""
+    """A user of the cluster. Brokers never return a user's secret key."""
 
     name: str
+    """The user name, which is also the access key."""
     super_user: bool = False
+    """Whether the user has all permissions, regardless of its policies."""
     enabled: bool = True
+    """Whether servers accept the user's requests."""
 
 
 @frozen(kw_only=True, order=True)
 class PolicyEntry:
-    """What a user may, or may not, do with a resource."""
+    """A rule that allows or denies a user certain actions on a resource."""
 
     user: str
+    """The name of the user to whom the entry applies."""
     default: bool = False
-    """Whether it is of the Default policy, which counts where no Custom entry applies."""
+    """Whether the entry belongs to the Default policy, which applies if no Custom entry does."""
     resource: str
+    r"""The resource or resource pattern, such as `Topic:orders*`."""
     actions: tuple[str, ...]
+    """The actions, such as `Pub` and `Sub`."""
     allows: bool = True
+    """True if the entry allows the actions, and False if it denies them."""
     source_ips: tuple[str, ...] = ()
+    """The client addresses or networks to which the entry applies, or empty for all clients."""
 
 
 @frozen
 class AccessAdmin(Requester):
-    """Changes return the names of the broker groups; *cluster* is needed if there are several."""
+    """Manages users and policies.
+
+    Methods that make a change return the names of the broker groups that applied it. The *cluster*
+    argument is required if there are several clusters.
+    """
 
     async def users(self, *, cluster: str | None = None) -> dict[User, tuple[str, ...]]:
-        """Every user, with the broker groups that lack it or have it otherwise."""
-        return await _compared(await all_groups(self, cluster), _users_of)
+        """Return all users, each with the broker groups in which it is missing or differs."""
+        return await _compare_groups(await all_groups(self, cluster), _users_of)
 
     async def policies(
         self, user: str | None = None, *, cluster: str | None = None
     ) -> dict[PolicyEntry, tuple[str, ...]]:
-        """The entries of one user or of all, with the broker groups that lack them."""
-        found = await _compared(await all_groups(self, cluster), _entries_of)
-        return {entry: lacking for entry, lacking in found.items() if user in (None, entry.user)}
+        """Return the policy entries of one user, or of all users.
+
+        Each entry maps to the names of the broker groups that do not have it.
+        """
+        found = await _compare_groups(await all_groups(self, cluster), _entries_of)
+        return {
+            entry: missing_in for entry, missing_in in found.items() if user in (None, entry.user)
+        }
 
     async def create_user(
         self,
@@ -79,8 +97,13 @@ class AccessAdmin(Requester):
         enabled: bool = True,
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Create a user. One that exists gets this secret, type and status, and keeps its
-        policies."""
+        """Create a user, and return the names of the broker groups that applied the change.
+
+        If the user already exists, its secret key, type and status are replaced, and its policies
+        are kept.
+
+        **Raises** PartlyChanged if only some broker groups confirmed the change.
+        """
         body = _user_body(name, secret_key, super_user, enabled)
 
         async def change(group: GroupEndpoint) -> None:
@@ -100,21 +123,30 @@ class AccessAdmin(Requester):
         enabled: bool | None = None,
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Change what is given. **Raises** ResponseError with code 3001 without such a user."""
+        """Change the given attributes of a user, and return the names of the broker groups.
+
+        Attributes that are None keep their values.
+
+        **Raises** ResponseError with code USER_NOT_EXIST (3001) if the user does not exist.
+        """
         request, body = UpdateUser(username=name), _user_body(name, secret_key, super_user, enabled)
         groups = await all_groups(self, cluster)
         return tuple(await change_all(groups, lambda group: group.ask(request, body)))
 
     async def delete_user(self, name: str, *, cluster: str | None = None) -> tuple[str, ...]:
-        """Delete a user with its policies; returns the groups that had it, which may be none."""
+        """Delete a user and its policies, and return the broker groups that had the user.
+
+        The result is empty if the user did not exist.
+        """
 
         async def change(group: GroupEndpoint) -> bool:
-            before = await _users_of(group)  # brokers also confirm the deletion of a missing user
+            # Brokers also report success if the user does not exist.
+            before = await _users_of(group)
             await group.ask_unless(ResponseCode.USER_NOT_EXIST, DeleteUser(username=name))
             return any(user.name == name for user in before)
 
-        had = await change_all(await all_groups(self, cluster), change)
-        return tuple(group for group in had if had[group])
+        existed = await change_all(await all_groups(self, cluster), change)
+        return tuple(group for group in existed if existed[group])
 
     async def allow(
         self,
@@ -125,7 +157,12 @@ class AccessAdmin(Requester):
         source_ips: Sequence[str] = (),
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Allow *actions* on *resources*, such as `Topic:orders*`, in place of their entries."""
+        """Allow a user to perform *actions* on *resources*, such as `Topic:orders*`.
+
+        This replaces the user's existing entries for these resources. If *source_ips* is not empty,
+        the entries apply only to clients at those addresses. Return the names of the broker groups
+        that applied the change.
+        """
         entries = entries_for(user, resources, actions, source_ips, allows=True)
         return await self.set_entries(entries, cluster=cluster)
 
@@ -138,14 +175,20 @@ class AccessAdmin(Requester):
         source_ips: Sequence[str] = (),
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Deny *actions* on *resources*, in place of their entries."""
+        """Deny a user *actions* on *resources*.
+
+        The arguments and the result are the same as for `allow`.
+        """
         entries = entries_for(user, resources, actions, source_ips, allows=False)
         return await self.set_entries(entries, cluster=cluster)
 
     async def set_entries(
         self, entries: Iterable[PolicyEntry], *, cluster: str | None = None
     ) -> tuple[str, ...]:
-        """Add *entries*; each replaces the one with the same user, policy and resource."""
+        """Store policy entries, and return the names of the broker groups that stored them.
+
+        Each entry replaces any existing entry with the same user, policy and resource.
+        """
         acls = as_acls(entries)
 
         async def change(group: GroupEndpoint) -> None:
@@ -162,12 +205,19 @@ class AccessAdmin(Requester):
         default: bool = False,
         cluster: str | None = None,
     ) -> tuple[str, ...]:
-        """Remove the entries for *resources*, where there are some."""
-        if not all(map(str.strip, _several(resources))):  # to a broker, none means all
-            raise ValueError("an empty resource: one such as Topic:orders is expected")
+        """Remove a user's entries for *resources*, and return the names of the broker groups.
+
+        Resources without an entry are ignored. If *default* is true, the entries are removed from
+        the Default policy instead of the Custom policy.
+
+        **Raises** ValueError if a resource is empty.
+        """
+        # A broker treats an empty resource as all resources.
+        if not all(map(str.strip, _as_tuple(resources))):
+            raise ValueError("a resource must not be empty; expected a value such as Topic:orders")
 
         async def change(group: GroupEndpoint) -> None:
-            for resource in _several(resources):
+            for resource in _as_tuple(resources):
                 request = DeleteAcl(
                     subject=f"User:{user}", policy_type=policy_type(default), resource=resource
                 )
@@ -185,31 +235,31 @@ def entries_for(
     allows: bool,
     default: bool = False,
 ) -> list[PolicyEntry]:
-    """The same entry for each of *resources*."""
+    """Return one policy entry for each of *resources*."""
     return [
         PolicyEntry(
             user=user,
             default=default,
             resource=resource,
-            actions=_several(actions),
+            actions=_as_tuple(actions),
             allows=allows,
-            source_ips=_several(source_ips),
+            source_ips=_as_tuple(source_ips),
         )
-        for resource in _several(resources)
+        for resource in _as_tuple(resources)
     ]
 
 
 def as_acls(entries: Iterable[PolicyEntry]) -> list[AclInfo]:
-    """*entries* as the protocol has them: one record for each user."""
+    """Convert *entries* to the protocol's format, which has one record per user."""
     users: defaultdict[str, dict[bool, list[PolicyEntryInfo]]] = defaultdict(dict)
-    for each in entries:
+    for entry in entries:
         info = PolicyEntryInfo(
-            resource=each.resource,
-            actions=each.actions,
-            source_ips=each.source_ips,
-            decision="Allow" if each.allows else "Deny",
+            resource=entry.resource,
+            actions=entry.actions,
+            source_ips=entry.source_ips,
+            decision="Allow" if entry.allows else "Deny",
         )
-        users[each.user].setdefault(each.default, []).append(info)
+        users[entry.user].setdefault(entry.default, []).append(info)
     return [
         AclInfo(
             subject=f"User:{user}",
@@ -223,12 +273,15 @@ def as_acls(entries: Iterable[PolicyEntry]) -> list[AclInfo]:
 
 
 def policy_type(default: bool) -> str:
-    """The name of a policy in the protocol."""
+    """Return the protocol's name for the Default or the Custom policy."""
     return "Default" if default else "Custom"
 
 
-def _several(words: Sequence[str]) -> tuple[str, ...]:
-    """A single text is one word: among its letters might be the resource `*`."""
+def _as_tuple(words: Sequence[str]) -> tuple[str, ...]:
+    """Return the words as a tuple, treating a single string as one word.
+
+    Splitting a string into characters could produce the resource `*`.
+    """
     return (words,) if isinstance(words, str) else tuple(words)
 
 
@@ -244,15 +297,17 @@ def _user_body(
     )
 
 
-async def _compared(
+async def _compare_groups(
     groups: Sequence[GroupEndpoint], read: Callable[[GroupEndpoint], Awaitable[set[RecordT]]]
 ) -> dict[RecordT, tuple[str, ...]]:
     found = await side_by_side(groups, read)
     return {
         record: tuple(
-            group.name for group, has in zip(groups, found, strict=True) if record not in has
+            group.name
+            for group, records in zip(groups, found, strict=True)
+            if record not in records
         )
-        for record in sorted({record for has in found for record in has})
+        for record in sorted({record for group_records in found for record in group_records})
     }
 
 
@@ -260,11 +315,11 @@ async def _users_of(group: GroupEndpoint) -> set[User]:
     body = await group.ask(ListUsers()) or b"[]"
     return {
         User(
-            name=each.username or "",
-            super_user=each.user_type == "Super",
-            enabled=each.user_status != "disable",
+            name=user.username or "",
+            super_user=user.user_type == "Super",
+            enabled=user.user_status != "disable",
         )
-        for each in decoded(tuple[UserInfo, ...], body, group.name)
+        for user in decoded(tuple[UserInfo, ...], body, group.name)
     }
 
 
@@ -274,12 +329,12 @@ async def _entries_of(group: GroupEndpoint) -> set[PolicyEntry]:
         PolicyEntry(
             user=acl.subject.removeprefix("User:"),
             default=policy.policy_type == "Default",
-            resource=each.resource,
-            actions=each.actions,
-            allows=each.decision == "Allow",
-            source_ips=each.source_ips,
+            resource=entry.resource,
+            actions=entry.actions,
+            allows=entry.decision == "Allow",
+            source_ips=entry.source_ips,
         )
         for acl in decoded(tuple[AclInfo, ...], body, group.name)
         for policy in acl.policies
-        for each in policy.entries
+        for entry in policy.entries
     }

@@ -1,4 +1,4 @@
-"""Resolves the names of servers, where a request depends on the machine behind a name."""
+"""Resolves server host names, for requests that must reach a specific machine."""
 
 import socket
 from collections.abc import Sequence
@@ -9,13 +9,16 @@ import anyio
 from dledger_py.client.transport.connection import parse_address
 
 RESOLVE_S = 2.0
-"""After this time the name is used as it is, and the attempt to connect reports the problem."""
+"""The timeout for resolving a name.
+
+After a timeout, the name is used unchanged, and the connection attempt reports the problem.
+"""
 
 
 async def expand_names(addresses: Sequence[str]) -> tuple[str, ...]:
-    """The addresses, with one `name/ip:port` for each server of a name that stands for several.
+    """Replace each name that resolves to several servers with one `name/ip:port` per server.
 
-    A name with addresses of both families counts as the servers of the family that has more.
+    If a name has both IPv4 and IPv6 addresses, only the family with more addresses is used.
     """
     expanded: list[str] = []
     for address in addresses:
@@ -28,13 +31,13 @@ async def expand_names(addresses: Sequence[str]) -> tuple[str, ...]:
 
 
 async def is_at(address: str, ip: str, port: int) -> bool:
-    """Whether `host:port`, in any spelling and also with a name, stands for this IP and port."""
-    host, its_port = parse_address(address)
-    return its_port == port and ip_address(ip) in map(ip_address, await _resolve(host))
+    """Check whether *address* is, or resolves to, the given IP address and port."""
+    host, address_port = parse_address(address)
+    return address_port == port and ip_address(ip) in map(ip_address, await _resolve(host))
 
 
 async def _resolve(host: str) -> Sequence[str]:
-    """The IP addresses of a host; none if it cannot be resolved."""
+    """Return the IP addresses of a host, or an empty sequence if it cannot be resolved."""
     with anyio.move_on_after(RESOLVE_S):
         try:
             found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)

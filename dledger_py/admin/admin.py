@@ -1,22 +1,25 @@
-"""Admin: operator requests as typed methods.
+"""The `Admin` class, which provides administrative requests as typed methods.
 
     admin = Admin("127.0.0.1:9876")
     for member in await admin.cluster_list():
         print(member.broker_name, member.broker_id, member.role)
 
 Invariants:
-- Name servers are asked in turn until one answers. Changes go to all of them, because name servers
-  do not talk to each other.
-- Brokers are asked in parallel, each over a connection of its own that ends with the answer:
-  operators ask seldom, and a broker that hangs must not delay the others.
-- A request goes to a group's stable address if it has one. Otherwise it goes to the leader, or to
-  any member if there is no leader at the moment. Only the calls in `members` need the members.
-- Errors are the client's: `Unreachable` and `ResponseError` are definite, `Indefinite` is not.
+- Queries try the name servers in order until one responds. Changes are sent to all name servers,
+  because name servers do not communicate with each other.
+- Brokers are queried in parallel, and each request uses a separate connection that is closed after
+  the response. Administrative requests are rare, and a broker that hangs must not delay the others.
+- A request goes to the broker group's stable address if it has one. Otherwise it goes to the
+  leader, or to any member if there is currently no leader. Only the methods in the `members` module
+  need to reach individual members.
+- Errors are the client's error classes. `Unreachable` and `ResponseError` have a definite outcome,
+  and `Indefinite` does not.
 
-Runs under trio and asyncio. The request codes are those that RocketMQ's mqadmin uses.
+The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
-See also: functions that take an `Admin`, for single messages (`messages`), the settings and offsets
-of consumer groups (`groups`), settings of brokers (`settings`), and unread queues (`topics`).
+See also: several modules contain functions that take an `Admin`. They handle individual messages
+(`messages`), consumer group settings and offsets (`groups`), broker settings (`settings`), and
+queues that no consumer reads (`topics`).
 """
 
 from typing import TypeVar
@@ -73,24 +76,38 @@ ValueT = TypeVar("ValueT")
 
 @frozen
 class Admin(MemberAdmin):
-    """Asks and changes a cluster. It keeps no connection, so there is nothing to close."""
+    """Inspects and changes a cluster.
+
+    *name_servers* contains the name server addresses, either as a sequence or as a string such as
+    `"host:port;host:port"`. *timeout_s* is the timeout for each request, in seconds. The arguments
+    *access_key*, *secret_key*, *credentials_file* and *tls* have the same meaning as in
+    `dledger_py.client.connect`, and default to the same environment variables.
+
+    An `Admin` works under Trio and asyncio. It keeps no connections open, so it does not need to be
+    closed. Its methods raise the errors in `dledger_py.client.errors`.
+    """
 
     # -- routes ------------------------------------------------------------------------------------
 
     async def wipe_write_perm(self, broker_name: str) -> int:
-        """Stop routing sends to a broker group; returns how many topics that concerns."""
+        """Stop routing sends to a broker group, and return the number of affected topics."""
         replies = await self.ask_every_name_server(WipeWritePerm(broker_name=broker_name))
         return max(reply.header.wipe_topic_count for reply in replies)
 
     async def add_write_perm(self, broker_name: str) -> int:
-        """Route sends to a broker group again; returns how many topics that concerns."""
+        """Resume routing sends to a broker group, and return the number of affected topics."""
         replies = await self.ask_every_name_server(AddWritePerm(broker_name=broker_name))
         return max(reply.header.add_topic_count for reply in replies)
 
     # -- topics ------------------------------------------------------------------------------------
 
     async def topic_list(self, *, cluster: str | None = None) -> tuple[str, ...]:
-        """All topics, including those of consumer groups and of the system."""
+        """Return the names of all topics, or of the topics in *cluster*.
+
+        The result includes system topics and the retry and dead-letter topics of consumer groups.
+
+        **Raises** UnknownName if *cluster* is not registered.
+        """
         request: Request[None] = GetAllTopicNames()
         if cluster is not None:
             groups_of(await self.cluster_routes(), cluster)
@@ -99,17 +116,19 @@ class Admin(MemberAdmin):
         return decoded(TopicList, reply.body, self.name_servers[0]).topic_list
 
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
-        """(cluster, topic, consumer groups) of every topic of every cluster."""
+        """Return a (cluster, topic, consumer groups) tuple for every topic in every cluster."""
         found = []
         for cluster in sorted((await self.cluster_routes()).cluster_addr_table):
             topics = sorted(await self.topic_list(cluster=cluster))
             groups = await side_by_side(topics, self._groups_of_topic)
-            found += [(cluster, *each) for each in zip(topics, groups, strict=True)]
+            found += [(cluster, *pair) for pair in zip(topics, groups, strict=True)]
         return tuple(found)
 
     async def topic_route(self, topic: str) -> TopicRoute:
-        """The brokers and queues of a topic, as clients get them. **Raises** NoRoute if there are
-        none."""
+        """Return the route of a topic, which lists its brokers and queues as clients see them.
+
+        **Raises** NoRoute if the topic does not exist.
+        """
         try:
             reply = await self.ask_name_server(
                 GetRoute(topic=topic, accept_standard_json_only=True)
@@ -121,12 +140,15 @@ class Admin(MemberAdmin):
         return decoded(TopicRoute, reply.body, self.name_servers[0])
 
     async def topic_status(self, topic: str) -> tuple[QueueState, ...]:
-        """The offsets of every queue of a topic, ordered by broker and queue number."""
+        """Return the offsets of every queue of a topic, ordered by broker group and queue id.
+
+        **Raises** NoRoute if the topic does not exist.
+        """
         queues, _stored_per_s = await self.topic_status_and_rate(topic)
         return queues
 
     async def topic_status_and_rate(self, topic: str) -> tuple[tuple[QueueState, ...], float]:
-        """As `topic_status`, and the messages that the topic stores in a second."""
+        """Return the result of `topic_status` and the number of messages stored per second."""
         route = await self.topic_route(topic)
         addresses = [speaker_of(group) for group in route.broker_datas]
 
@@ -160,11 +182,14 @@ class Admin(MemberAdmin):
         order: bool | None = None,
         attributes: str = "",
     ) -> tuple[str, ...]:
-        """Create or change a topic on one broker, or on a cluster's leaders; returns their
-        addresses.
+        """Create or update a topic, and return the addresses of the brokers that were contacted.
 
-        Arguments that are left out do not change, unlike with mqadmin. A new topic gets 8 queues
-        for reading and writing, permission 6, and no order.
+        The change is sent to the broker at *broker_address*, or else to every broker group of
+        *cluster*. *cluster* is required if there are several clusters.
+
+        Unlike in mqadmin, arguments that are omitted keep their current values. By default, a new
+        topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and write).
+        *attributes* has the form `+key=value,-key`.
         """
         addresses = await self.masters(cluster, broker_address)
 
@@ -174,12 +199,12 @@ class Admin(MemberAdmin):
             request = CreateTopic(
                 topic=topic,
                 default_topic="TBW102",
-                read_queue_nums=_or_known(read_queues, config.read_queue_nums),
-                write_queue_nums=_or_known(write_queues, config.write_queue_nums),
-                perm=_or_known(perm, config.perm),
+                read_queue_nums=_or_current(read_queues, config.read_queue_nums),
+                write_queue_nums=_or_current(write_queues, config.write_queue_nums),
+                perm=_or_current(perm, config.perm),
                 topic_filter_type=config.topic_filter_type,
                 topic_sys_flag=config.topic_sys_flag,
-                order=_or_known(order, config.order),
+                order=_or_current(order, config.order),
                 attributes=attributes,
             )
             await self.ask(address, request)
@@ -195,9 +220,12 @@ class Admin(MemberAdmin):
         cluster: str | None = None,
         broker_address: str | None = None,
     ) -> tuple[str, ...]:
-        """Change only the permission of a topic; returns the addresses of the brokers.
+        """Change only the permission of a topic, and return the addresses of the brokers.
 
-        **Raises** ResponseError, with code 17 if there is no such topic.
+        *perm* is 0 for no access, 2 for write, 4 for read, or 6 for read and write. *cluster* and
+        *broker_address* have the same meaning as in `update_topic`.
+
+        **Raises** ResponseError with code TOPIC_NOT_EXIST (17) if the topic does not exist.
         """
         addresses = await self.masters(cluster, broker_address)
 
@@ -219,57 +247,61 @@ class Admin(MemberAdmin):
         return addresses
 
     async def delete_topic(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
-        """Remove a topic from the brokers of a cluster, then from every name server.
+        """Delete a topic from the brokers of a cluster, and then from every name server.
 
-        Returns the brokers that had it; none is not an error.
+        Return the addresses of the brokers that had the topic. If the topic did not exist, the
+        result is empty and no error is raised.
         """
         cluster = cluster or await self.only_cluster()
         addresses = await self.masters(cluster, None)
         known = await side_by_side(addresses, lambda address: self.topic_config(address, topic))
         await self.tell_masters(DeleteTopic(topic=topic), cluster, None)
         await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
-        return tuple(each for each, config in zip(addresses, known, strict=True) if config)
+        return tuple(broker for broker, config in zip(addresses, known, strict=True) if config)
 
     # -- groups ------------------------------------------------------------------------------------
 
     async def consumer_groups(self) -> tuple[str, ...]:
-        """The groups that have a retry topic; a group gets one with its first consumer.
+        """Return the names of the consumer groups that have a retry topic.
 
-        `%RETRY%a_b` is the retry topic of group `a_b`, or of what group `a` popped of topic `b`. If
-        both are possible, the brokers are asked for their groups.
+        A group's retry topic is created when its first consumer connects. The name `%RETRY%a_b` is
+        ambiguous, because it can be the retry topic of group `a_b` or the pop retry topic of group
+        `a` for topic `b`. If both are possible, the brokers are queried for their consumer groups.
         """
         topics = set(await self.topic_list())
         found: set[str] = set()
-        unclear: dict[str, list[str]] = {}
+        ambiguous: dict[str, list[str]] = {}
         for topic in topics:
             if not topic.startswith(RETRY_PREFIX):
                 continue
-            name, is_of_pops, _popped = topic.removeprefix(RETRY_PREFIX).partition("+")
+            name, is_pop_retry, _popped = topic.removeprefix(RETRY_PREFIX).partition("+")
             owners = [
-                name[:at]
-                for at, letter in enumerate(name)
-                if letter == "_" and at and name[at + 1 :] in topics
+                name[:index]
+                for index, letter in enumerate(name)
+                if letter == "_" and index and name[index + 1 :] in topics
             ]
-            if owners and not is_of_pops:
-                unclear[name] = owners
+            if owners and not is_pop_retry:
+                ambiguous[name] = owners
             else:
                 found.add(name)
-        if unclear:
+        if ambiguous:
             known = await self._groups_of_brokers()
-            for name, owners in unclear.items():
+            for name, owners in ambiguous.items():
                 found.update(known.intersection([name] if name in known else owners))
         return tuple(sorted(found))
 
     async def consumer_progress(
         self, group: str, *, topic: str | None = None, cluster: str | None = None
     ) -> GroupProgress:
-        """The progress of a group in all its topics, or in one.
+        """Return the progress of a consumer group in all its topics, or only in *topic*.
 
-        Every broker group is asked, not only those in the route of the retry topic, so that a group
-        is found whose consumers were never online.
+        This queries every broker group, not only those in the route of the retry topic, so it also
+        finds a group whose consumers have never been online.
+
+        **Raises** UnknownName if the group has neither offsets nor connected consumers.
         """
         groups = groups_of(await self.cluster_routes(), cluster)
-        addresses = [speaker_of(each) for each in groups]
+        addresses = [speaker_of(brokers) for brokers in groups]
 
         async def ask(address: str) -> ConsumeStats:
             request = GetConsumeStats(consumer_group=group, topic=topic)
@@ -278,10 +310,10 @@ class Admin(MemberAdmin):
         found = await side_by_side(addresses, ask)
         connections = await side_by_side(addresses, lambda a: self._consumers(a, group))
         queues = [item for stats in found for item in stats.offset_table.items()]
-        online = {client.client_id for each in connections for client in each.connection_set}
+        online = {client.client_id for result in connections for client in result.connection_set}
         if not queues and not online:
-            of = "" if topic is None else f" in topic {topic!r}"
-            raise UnknownName(f"no broker knows consumer group {group!r}{of}")
+            suffix = "" if topic is None else f" in topic {topic!r}"
+            raise UnknownName(f"no broker knows consumer group {group!r}{suffix}")
         return GroupProgress(
             group=group,
             queues=tuple(
@@ -301,18 +333,18 @@ class Admin(MemberAdmin):
             model=connections[0].message_model.name if online else "",
         )
 
-    # -- asking ------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------
 
     async def _groups_of_brokers(self) -> set[str]:
         async def ask(address: str) -> GroupTable:
             return decoded(GroupTable, (await self.ask(address, GetAllGroups())).body, address)
 
         groups = groups_of(await self.cluster_routes(), None)
-        found = await side_by_side([speaker_of(each) for each in groups], ask)
+        found = await side_by_side([speaker_of(group) for group in groups], ask)
         return {name for table in found for name in table.subscription_group_table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
-        """The settings of a topic on one broker; None if it does not know the topic."""
+        """Return a topic's settings on the broker at *address*, or None if it does not exist."""
         try:
             reply = await self.ask(address, GetTopic(topic=topic))
         except ResponseError as error:
@@ -324,7 +356,7 @@ class Admin(MemberAdmin):
     async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
         try:
             route = await self.topic_route(topic)
-        except NoRoute:  # deleted since it was listed
+        except NoRoute:  # The topic was deleted after it was listed.
             return ()
         names: set[str] = set()
         for group in route.broker_datas:
@@ -342,5 +374,5 @@ class Admin(MemberAdmin):
         return decoded(ConsumerConnections, reply.body, address)
 
 
-def _or_known(given: ValueT | None, known: ValueT) -> ValueT:
-    return known if given is None else given
+def _or_current(given: ValueT | None, current: ValueT) -> ValueT:
+    return current if given is None else given

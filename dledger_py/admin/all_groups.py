@@ -1,9 +1,12 @@
-"""Asks every broker group of a cluster, for state of which each group has a copy.
+"""Sends requests to every broker group of a cluster, for state that each group stores separately.
 
 Invariants:
-- A group that fails does not keep a change from the others, and the error names both kinds.
-- A group that a name server has lost counts as well: a change never passes it over silently.
-- Requests may be repeated safely. One that meets an election is repeated, at the next member.
+- If one broker group fails, the others still apply the change. The error lists the groups that
+  succeeded and those that failed.
+- A broker group whose registration a name server has lost is included, so a change never skips it
+  silently.
+- Requests are safe to repeat. A request that fails because of an election is retried on the next
+  member.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -26,25 +29,34 @@ from dledger_py.remoting.wire.schema import Request
 ResultT = TypeVar("ResultT")
 
 PATIENCE_TIMEOUTS: Final = 3
-"""For how many timeouts of one request a group is tried: it may have to elect a leader."""
+"""How long to keep retrying a broker group, as a multiple of the request timeout.
+
+This gives the group time to elect a leader.
+"""
 
 
 class PartlyChanged(Indefinite):
-    """Some broker groups have made a change and others have not confirmed it; repeat the call."""
+    """Indefinite: some broker groups applied a change, and others did not confirm it.
+
+    Repeat the call to complete the change.
+    """
 
 
 @frozen
 class GroupEndpoint:
-    """One broker group; any of its members takes a request."""
+    """A broker group as the target of requests that any of its members can handle."""
 
     requester: Requester
     name: str
     addresses: tuple[str, ...]
-    """The stable address, or else the members, beginning with the leader."""
+    """The stable address if there is one, or else the member addresses with the leader first."""
 
     async def ask(self, request: Request[None], body: bytes = b"") -> bytes:
-        """The body of the answer. **Raises** ClientError."""
-        due = anyio.current_time() + PATIENCE_TIMEOUTS * self.requester.timeout_s
+        """Send a request, retrying temporary failures, and return the response body.
+
+        **Raises** ClientError if the request fails.
+        """
+        deadline = anyio.current_time() + PATIENCE_TIMEOUTS * self.requester.timeout_s
         uncertain: Indefinite | None = None
         failures = 0
         while True:
@@ -52,7 +64,7 @@ class GroupEndpoint:
             try:
                 return (await self.requester.ask(address, request, body)).body
             except ClientError as error:
-                if not _may_pass(error) or anyio.current_time() >= due:
+                if not _is_temporary(error) or anyio.current_time() >= deadline:
                     if uncertain is not None:
                         raise uncertain from error
                     raise
@@ -62,7 +74,7 @@ class GroupEndpoint:
             await anyio.sleep(retry.LONGEST_PAUSE_S)
 
     async def ask_unless(self, code: int, request: Request[None], body: bytes = b"") -> bool:
-        """As `ask`; False if the answer has the result *code*."""
+        """Send a request like `ask`, but return False if it fails with the response code *code*."""
         try:
             await self.ask(request, body)
         except ResponseError as error:
@@ -72,34 +84,41 @@ class GroupEndpoint:
         return True
 
 
-def _may_pass(error: ClientError) -> bool:
+def _is_temporary(error: ClientError) -> bool:
     if isinstance(error, ResponseError):
         return error.code in (ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY)
     return error.retryable
 
 
 async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEndpoint]:
-    """The groups of *cluster*, or of the only one. **Raises** UnknownName."""
+    """Return the broker groups of *cluster*, or of the only cluster.
+
+    **Raises** UnknownName if no broker is registered, or if *cluster* is None and there are several
+    clusters.
+    """
     info = await _registered(requester)
     known = {**(info.lost_groups or {}), **info.broker_addr_table}
     clusters = sorted({group.cluster for group in known.values()})
     if cluster is None and len(clusters) > 1:
-        raise UnknownName(f"which cluster? there are {', '.join(clusters)}")
+        raise UnknownName(f"there are several clusters; specify one of {', '.join(clusters)}")
     groups = [
         GroupEndpoint(
-            requester, name, tuple(each for _, each in sorted(group.broker_addrs.items()))
+            requester, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
         )
         for name, group in sorted(known.items())
         if cluster in (None, group.cluster)
     ]
     if not groups:
-        which = "" if cluster is None else f" of cluster {cluster!r}"
-        raise UnknownName(f"no broker{which} has registered with the name server")
+        suffix = "" if cluster is None else f" of cluster {cluster!r}"
+        raise UnknownName(f"no broker{suffix} has registered with the name server")
     return groups
 
 
 async def _registered(requester: Requester) -> ClusterInfo:
-    """What any name server knows: one that has just started may know only some groups."""
+    """Return the merged registrations of all name servers.
+
+    A name server that has just started may know only some of the broker groups.
+    """
     failures: list[ClientError] = []
 
     async def ask(address: str) -> ClusterInfo | None:
@@ -111,16 +130,19 @@ async def _registered(requester: Requester) -> ClusterInfo:
             return None
 
     addresses = await expand_names(requester.name_servers)
-    answers = [info for info in await side_by_side(addresses, ask) if info]
-    if not answers:
-        raise min(failures, key=_may_pass)
-    return merged(answers)
+    responses = [info for info in await side_by_side(addresses, ask) if info]
+    if not responses:
+        raise min(failures, key=_is_temporary)
+    return merged(responses)
 
 
 async def change_all(
     groups: Sequence[GroupEndpoint], change: Callable[[GroupEndpoint], Awaitable[ResultT]]
 ) -> dict[str, ResultT]:
-    """The results by group. **Raises** PartlyChanged, or a group's error if all have failed."""
+    """Apply *change* to every broker group, and return the results by group name.
+
+    **Raises** PartlyChanged if some groups failed, or one group's error if all failed.
+    """
     results: dict[str, ResultT] = {}
     failures: dict[str, ClientError] = {}
 
@@ -135,5 +157,7 @@ async def change_all(
         return dict(sorted(results.items()))
     if not results:
         raise max(failures.values(), key=lambda error: isinstance(error, Indefinite))
-    failed = "; ".join(f"not in {name}: {error}" for name, error in sorted(failures.items()))
-    raise PartlyChanged(f"done in {', '.join(sorted(results))}; {failed}", hint="repeat it")
+    failed = "; ".join(f"failed in {name}: {error}" for name, error in sorted(failures.items()))
+    raise PartlyChanged(
+        f"applied in {', '.join(sorted(results))}; {failed}", hint="repeat the change"
+    )

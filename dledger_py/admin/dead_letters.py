@@ -1,9 +1,10 @@
-"""The dead letters of a consumer group: reading them, and sending them again.
+"""Reads and resends the dead letters of a consumer group.
 
-Dead letters are an ordinary topic, `%DLQ%group`. Sending one again does not remove it. The copy
-goes to the group's retry topic, so that only this group gets it, or to a topic that the operator
-names. It is delivered immediately, and its retries count from zero. If the group pops, the broker
-stores the copy in the group's pop retry topic instead (`broker/produce/resent_dead_letters.py`).
+Dead letters are stored in an ordinary topic, `%DLQ%group`. Resending a dead letter does not remove
+it from that topic. The copy is sent either to the group's retry topic, so that only this group
+receives it, or to a topic that the operator chooses. It is delivered immediately, and its retry
+count starts at zero. If the group uses pop consumption, the broker stores the copy in the group's
+pop retry topic instead (see `broker/produce/resent_dead_letters.py`).
 """
 
 from collections.abc import AsyncIterator
@@ -18,7 +19,7 @@ from dledger_py.remoting.wire import properties as props
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
 RETRY_PREFIX: Final = "%RETRY%"
 
-_OF_THE_COPY: Final = frozenset(
+_NOT_COPIED: Final = frozenset(
     {
         props.UNIQ_KEY,
         props.KEYS,
@@ -32,19 +33,22 @@ _OF_THE_COPY: Final = frozenset(
         props.TRACE_ON,
         props.CLUSTER,
         props.POP_CK,
-        # It was committed already: as a half message it would not be delivered.
+        # The transaction is already committed, and a half message would not be delivered.
         props.TRANSACTION_PREPARED,
         props.PRODUCER_GROUP,
         props.TRANSACTION_ID,
     }
 )
-"""Properties that the copy gets anew, or that describe how the message became a dead letter."""
+"""The properties that are not copied.
+
+They are either set again on the copy, or describe how the message became a dead letter.
+"""
 
 
 async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
-    """The group's dead letters, queue by queue, the oldest first; none if it never had any.
+    """Yield the group's dead letters, queue by queue and oldest first.
 
-    Letters that arrive meanwhile are left out.
+    Dead letters that arrive during the iteration are not included.
     """
     topic = DEAD_LETTER_PREFIX + group
     try:
@@ -59,26 +63,27 @@ async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
                 yield message
 
 
-async def send_again(client: Client, letter: Message, group: str, to: str | None) -> Receipt:
-    """Store a dead letter once more, in the topic `to` or the group's retry topic.
+async def send_again(client: Client, dead_letter: Message, group: str, to: str | None) -> Receipt:
+    """Send a copy of a dead letter to the topic `to`, or to the group's retry topic.
 
-    **Durability**, **Raises**: as `Client.send`.
+    The durability guarantee and the errors are the same as for `Client.send`.
     """
     kept = {
         name: value
-        for name, value in letter.properties.items()
-        if name not in _OF_THE_COPY and not name.startswith("TIMER_")
+        for name, value in dead_letter.properties.items()
+        if name not in _NOT_COPIED and not name.startswith("TIMER_")
     }
-    if to is not None:  # in that topic it is a new message, which groups may pull
+    if to is not None:  # In another topic, the copy is a new message that groups may pull.
         kept.pop(props.FIRST_POP_TIME, None)
-    if len(props.encode(letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
-        # A large letter may have lost this mark of a copy, for which the broker makes room.
-        kept.setdefault(props.ORIGIN_MESSAGE_ID, letter.offset_message_id)
+    if len(props.encode(dead_letter.properties).encode()) > props.PROPERTIES_SIZE_MAX // 2:
+        # A large dead letter may have lost this property. It marks the message as a copy, for which
+        # the broker makes room.
+        kept.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     return await client.send(
         to or RETRY_PREFIX + group,
-        letter.body,
-        tag=letter.tag,
-        keys=letter.keys,
+        dead_letter.body,
+        tag=dead_letter.tag,
+        keys=dead_letter.keys,
         properties=kept,
         queue=0 if to is None else None,
     )

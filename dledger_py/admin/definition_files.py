@@ -1,9 +1,10 @@
-"""Reads a file of topics and consumer groups, and refuses whatever it would have to guess. Pure.
+"""Parses a file of topic and consumer group definitions, and rejects anything ambiguous.
 
-The protocol's reader (`json_bodies`) ignores unknown keys and takes any text for `false`, as a
-server has to. In a file that a person has edited, the same leniency would hide mistakes.
+This module does no I/O. The protocol's parser (`json_bodies`) ignores unknown keys and treats
+unrecognised strings as `false`, as a server must. In a hand-edited file, the same leniency would
+hide mistakes.
 
-Source: `TopicConfig.java`, `SubscriptionGroupConfig.java` and `ExportMetadataCommand.java` of
+Source: `TopicConfig.java`, `SubscriptionGroupConfig.java` and `ExportMetadataCommand.java` in
 RocketMQ 4.9 to 5.5.
 """
 
@@ -21,25 +22,28 @@ from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.runtime.json_text import SHOWN_MAX, InvalidJson, JsonObject, parse_json
 
 Settings = Mapping[str, Any]
-"""The settings of a topic or a group, under their keys in JSON."""
+"""The settings of a topic or a consumer group, keyed by their JSON names."""
 
 FILE_BYTES_MAX: Final = 128 << 20
-"""An export of the most topics and groups that a broker group can have takes about 60 MB."""
+"""The maximum file size.
+
+An export with the maximum number of topics and consumer groups per broker group is about 60 MB.
+"""
 
 PROBLEMS_MAX: Final = 20
-"""Problems that one error lists: more would not fit on a screen."""
+"""The maximum number of problems in one error message, so that it fits on a screen."""
 
-_EXPECTED: Final = "JSON as dledger export writes it is expected"
+_EXPECTED: Final = "expected JSON in the format that dledger export writes"
 
 _COMMENT_KEY: Final = re.compile(r"//|#|\$|_*comment", re.IGNORECASE)
-"""How people write comments where JSON has to stay valid."""
+"""Matches the keys that people use for comments, which JSON does not support."""
 
-_WITHOUT_MEANING: Final = ("dataVersion", "mappingDataVersion", "rocketmqVersion", "exportTime")
+_IGNORED_KEYS: Final = ("dataVersion", "mappingDataVersion", "rocketmqVersion", "exportTime")
 _NOT_IMPORTED: Final = (
     *("forbiddenTable", "topicQueueMappingDetailMap", "topicQueueMappingInfoMap"),
     *("subscriptionDataSet", "topicMessageType", "mappingDetail"),
 )
-"""Keys that RocketMQ writes for things that this broker does not have."""
+"""The keys that RocketMQ writes for features that this broker does not have."""
 
 _RETRY_POLICY: Final = {
     "type": "",
@@ -49,18 +53,18 @@ _RETRY_POLICY: Final = {
 
 
 class DefinitionsError(ValueError):
-    """Refused: the file cannot be read with certainty, so none of it is used."""
+    """Refused: the file is invalid or ambiguous, so no part of it is used."""
 
 
 @frozen(kw_only=True)
 class DefinitionKind:
-    """Topics or groups."""
+    """A kind of definition, which is either a topic or a consumer group."""
 
     noun: str
     table_key: str
     name_key: str
     example: Settings
-    """Has every key, with a value of the right type."""
+    """Example settings that contain every key, each with a value of the correct type."""
 
 
 TOPIC: Final = DefinitionKind(
@@ -79,15 +83,18 @@ GROUP: Final = DefinitionKind(
 
 @frozen(kw_only=True)
 class Definitions:
-    """Topics and groups by name. Those of a file have only the settings that the file gives."""
+    """Topics and consumer groups, keyed by name.
+
+    Definitions that were read from a file contain only the settings that appear in the file.
+    """
 
     topics: Mapping[str, Settings]
     groups: Mapping[str, Settings]
     notes: tuple[str, ...] = ()
-    """What the file has that is not imported."""
+    """Notes about the parts of the file that are not imported."""
 
     def as_text(self) -> str:
-        """JSON, sorted by name."""
+        """Return the definitions as JSON, sorted by name."""
         tables = {
             TOPIC.table_key: dict(sorted(self.topics.items())),
             GROUP.table_key: dict(sorted(self.groups.items())),
@@ -96,15 +103,18 @@ class Definitions:
 
 
 def from_text(text: str) -> Definitions:
-    """**Raises** DefinitionsError, which lists the problems with their lines."""
+    """Parse the contents of a definitions file.
+
+    **Raises** DefinitionsError if there are problems. The error lists them with line numbers.
+    """
     if not text.strip():
-        raise DefinitionsError(f"it is empty; {_EXPECTED}")
+        raise DefinitionsError(f"the file is empty; {_EXPECTED}")
     try:
         document = parse_json(text)
     except InvalidJson as error:
         raise DefinitionsError(str(error)) from error
     if not isinstance(document, JsonObject):
-        raise DefinitionsError(f"it holds no object; {_EXPECTED}")
+        raise DefinitionsError(f"the file does not contain a JSON object; {_EXPECTED}")
     return _Reader().read(document)
 
 
@@ -136,7 +146,7 @@ class _Reader:
 
     def _table(self, kind: DefinitionKind, table: Any, line: int) -> dict[str, Settings]:
         if not isinstance(table, JsonObject):
-            self._wrong_type(line, kind.table_key, table, f"an object with a key per {kind.noun}")
+            self._wrong_type(line, kind.table_key, table, f"an object with one key per {kind.noun}")
             return {}
         entries: dict[str, Settings] = {}
         for name, entry in table.items():
@@ -154,8 +164,10 @@ class _Reader:
         return entries
 
     def _value(self, value: Any, example: Any, line: int, subject: str) -> Any:
-        """The value with the type of the example; None if it does not fit. Numbers and truth values
-        may be in quotes, as for RocketMQ."""
+        """Convert the value to the type of the example, or return None if that is not possible.
+
+        As in RocketMQ, numbers and booleans may be quoted.
+        """
         spelling = str(value).lower() if isinstance(value, str | int | float) else ""
         match example:
             case bool():
@@ -163,9 +175,9 @@ class _Reader:
                     return spelling == "true"
                 expected = "true or false"
             case int():
-                if whole := re.fullmatch(r"([-+]?[0-9]{1,19})(\.0)?", spelling.strip()):
-                    return int(whole[1])
-                expected = "a whole number"
+                if integer := re.fullmatch(r"([-+]?[0-9]{1,19})(\.0)?", spelling.strip()):
+                    return int(integer[1])
+                expected = "an integer"
             case str():
                 if type(value) is int or (isinstance(value, str) and value.isprintable()):
                     return str(value)
@@ -173,7 +185,7 @@ class _Reader:
             case list():
                 if isinstance(value, list):
                     return [self._value(item, 0, line, subject) for item in value]
-                expected = "a list of whole numbers"
+                expected = "a list of integers"
             case _:
                 if isinstance(value, JsonObject):
                     return self._members(value, example, subject)
@@ -182,7 +194,10 @@ class _Reader:
         return None
 
     def _members(self, found: JsonObject, example: Settings, subject: str) -> dict[str, Any]:
-        """An empty example stands for attributes, whose keys only the broker knows."""
+        """Parse an object.
+
+        An empty example is used for attributes, whose keys only the broker knows.
+        """
         example = example or dict.fromkeys(found, "")
         members = {
             key: self._value(found[key], example[key], found.lines[key], f"{subject}: {key}")
@@ -191,7 +206,7 @@ class _Reader:
         return {key: value for key, value in members.items() if value is not None}
 
     def _known_keys(self, found: JsonObject, known: Collection[str], subject: str) -> Iterator[str]:
-        """The known keys that have a value; null counts as left out."""
+        """Yield the known keys that have a value. A null value is treated as a missing key."""
         for key, value in found.items():
             line = found.lines[key]
             if key in known:
@@ -201,7 +216,7 @@ class _Reader:
                 if value:
                     note = f"line {line}: {key} is not imported, since this broker does not use it"
                     self._notes.setdefault(key, note)
-            elif key not in _WITHOUT_MEANING and not _COMMENT_KEY.match(key):
+            elif key not in _IGNORED_KEYS and not _COMMENT_KEY.match(key):
                 problem = (
                     f"{subject} has the unknown key {key[:SHOWN_MAX]!r}; {_advice(key, known)}"
                 )
@@ -210,12 +225,14 @@ class _Reader:
     def _wrong_type(self, line: int, subject: str, value: Any, expected: str) -> None:
         containers: dict[type, str] = {list: "a list", JsonObject: "an object"}
         shown = containers.get(type(value)) or json.dumps(value)
-        self._problems.append((line, f"{subject} is {shown[:SHOWN_MAX]}; {expected} is expected"))
+        self._problems.append((line, f"{subject} is {shown[:SHOWN_MAX]}; expected {expected}"))
 
 
 def _advice(key: str, known: Collection[str]) -> str:
     by_spelling = {name.lower(): name for name in known}
     close = difflib.get_close_matches(key[:SHOWN_MAX].lower(), by_spelling, n=1, cutoff=0.7)
     return (
-        f"did you mean {by_spelling[close[0]]!r}?" if close else f"it may have {', '.join(known)}"
+        f"did you mean {by_spelling[close[0]]!r}?"
+        if close
+        else f"the valid keys are {', '.join(known)}"
     )

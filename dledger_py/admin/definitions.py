@@ -1,13 +1,13 @@
-"""Exports the topics and consumer groups of a cluster, and imports them into one.
+"""Exports and imports the topics and consumer groups of a cluster.
 
-The file is JSON as `mqadmin exportMetadata` writes it, so definitions move between RocketMQ and
-this broker. Topics and groups of the system, retry topics and dead letters are left out: each
-broker creates them.
+The file format is the JSON that `mqadmin exportMetadata` writes, so definitions can be moved
+between RocketMQ and this broker. System topics, system consumer groups, retry topics and
+dead-letter topics are omitted, because each broker creates them.
 
-An import has three steps: `plan` compares the file with each broker group, `check` lets every
-broker group validate its changes, and only then `apply` makes them.
+An import has three steps. First, `plan` compares the file with each broker group. Then `check` lets
+every broker group validate its changes. Finally, `apply` makes the changes.
 
-See also: reading the file (`definition_files`).
+See also: `definition_files` parses the file.
 """
 
 import json
@@ -54,22 +54,22 @@ EVERY_BROKERS_GROUPS: Final = frozenset(
         *("CID_ONSAPI_OWNER", "CID_ONSAPI_PULL", "CID_RMQ_SYS_TRANS"),
     }
 )
-"""Every broker has these groups from the start, so files leave them out."""
+"""The consumer groups that every broker creates automatically. Exports omit them."""
 
 SYSTEM_TOPICS: Final = frozenset(
     {"TBW102", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
 )
-"""System topics that a broker may not have, and so does not list."""
+"""System topics that a broker may not have created, and therefore may not list."""
 
 LEFT_OUT_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
 
-AT_ONCE: Final = 100
-"""Topics or groups per request: a broker creates them together."""
+BATCH_SIZE: Final = 100
+"""The number of topics or consumer groups per request. A broker creates them together."""
 
 
 @frozen(kw_only=True)
 class Change:
-    """A topic or group that an import creates or changes in one broker group."""
+    """A topic or consumer group that an import creates or updates in one broker group."""
 
     kind: DefinitionKind
     name: str
@@ -77,7 +77,7 @@ class Change:
     new: Settings
 
     def differences(self) -> Iterator[tuple[str, Any, Any]]:
-        """The key, the old and the new value of each setting that changes; None is not set."""
+        """Yield the key, old value and new value of each changed setting. None means unset."""
         if self.old is not None:
             old, new = _flat(self.old), _flat(self.new)
             yield from ((key, old.get(key), new[key]) for key in new if old.get(key) != new[key])
@@ -85,17 +85,17 @@ class Change:
 
 @frozen(kw_only=True)
 class Plan:
-    """What an import would do."""
+    """The changes that an import would make."""
 
     changes: Mapping[str, Sequence[Change]]
-    """By the address of a member of each broker group."""
+    """The changes for each broker group, keyed by the address of one of its members."""
     left_out: tuple[str, ...]
-    """Topics and groups of the file that brokers manage themselves."""
+    """The topics and consumer groups in the file that the brokers manage themselves."""
 
 
 @frozen(kw_only=True)
 class _Tables:
-    """What one broker group has."""
+    """The topics and consumer groups of one broker group."""
 
     topics: Mapping[str, Settings]
     groups: Mapping[str, Settings]
@@ -113,8 +113,10 @@ class _Tables:
 async def of_cluster(
     admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
 ) -> Definitions:
-    """The topics and groups that users created in a cluster. If broker groups differ in the number
-    of queues of a topic, the largest number counts."""
+    """Return the topics and consumer groups that users have created in a cluster.
+
+    If a topic has different queue counts in different broker groups, the largest count is used.
+    """
     topics: dict[str, Settings] = {}
     groups: dict[str, Settings] = {}
     for tables in (await _read_tables(admin, cluster, progress)).values():
@@ -135,10 +137,12 @@ async def plan(
     cluster: str | None = None,
     progress: ProgressReporter = SILENT,
 ) -> Plan:
-    """Compare the definitions with each broker group. A setting that they leave out keeps its
-    value; for a new topic or group it is that of another broker group, or RocketMQ's default.
+    """Compare the definitions with each broker group, and return the necessary changes.
 
-    **Raises** DefinitionsError.
+    A setting that the definitions omit keeps its current value. For a new topic or consumer group,
+    the value comes from another broker group, or else from RocketMQ's defaults.
+
+    **Raises** DefinitionsError if a setting has an invalid value.
     """
     found = await _read_tables(admin, cluster, progress)
     changes: dict[str, list[Change]] = {address: [] for address in found}
@@ -158,10 +162,11 @@ async def plan(
 
 
 async def check(admin: Admin, planned: Plan) -> None:
-    """Let each broker group validate its changes without making them. Brokers of earlier releases
-    ignore the request.
+    """Ask each broker group to validate its changes without applying them.
 
-    **Raises** ResponseError.
+    Brokers from earlier releases ignore the request.
+
+    **Raises** ResponseError if a broker rejects a change.
     """
     try:
         for address, changes in planned.changes.items():
@@ -173,7 +178,10 @@ async def check(admin: Admin, planned: Plan) -> None:
 
 
 async def apply(admin: Admin, planned: Plan, progress: ProgressReporter = SILENT) -> None:
-    """Make the changes. **Raises** ClientError: some of them may have been made."""
+    """Apply the planned changes.
+
+    **Raises** ClientError if a request fails. Some changes may have been applied in that case.
+    """
     progress.begin("importing", sum(map(len, planned.changes.values())), "definitions")
     try:
         for address, changes in planned.changes.items():
@@ -186,7 +194,7 @@ async def apply(admin: Admin, planned: Plan, progress: ProgressReporter = SILENT
                 await admin.ask(address, CreateGroups(), encode_body(groups))
                 progress.advance(len(batch))
     except ResponseError as error:
-        error.hint = "other changes may have been made; --dry-run shows those that are left"
+        error.hint = "other changes may have been applied; use --dry-run to list the remaining ones"
         raise
 
 
@@ -223,7 +231,10 @@ def _checks(changes: Sequence[Change]) -> Iterator[tuple[CreateTopics | CreateGr
 
 
 def _merged(kind: DefinitionKind, old: Settings, given: Settings) -> Settings:
-    """All settings after the import. **Raises** DefinitionsError."""
+    """Return the complete settings after the import.
+
+    **Raises** DefinitionsError if a setting has an invalid value.
+    """
     attributes = {key.lstrip("+"): value for key, value in given.get("attributes", {}).items()}
     merged = _overlaid(old, {**given, "attributes": attributes})
     record = TopicConfig if kind is TOPIC else GroupConfig
@@ -236,7 +247,7 @@ def _merged(kind: DefinitionKind, old: Settings, given: Settings) -> Settings:
 
 
 def _overlaid(old: Settings, given: Settings) -> Settings:
-    """The old settings with the given ones in their place, also inside nested objects."""
+    """Return the old settings updated with the given ones, merging nested objects."""
     merged = dict(old)
     for key, value in given.items():
         is_nested = isinstance(value, Mapping) and isinstance(old.get(key), Mapping)
@@ -252,11 +263,11 @@ def _flat(settings: Settings) -> dict[str, Any]:
 
 def _batches(changes: Sequence[Change], kind: DefinitionKind) -> Iterator[Sequence[Change]]:
     of_kind = [change for change in changes if change.kind is kind]
-    return (of_kind[at : at + AT_ONCE] for at in range(0, len(of_kind), AT_ONCE))
+    return (of_kind[start : start + BATCH_SIZE] for start in range(0, len(of_kind), BATCH_SIZE))
 
 
 def _topics(changes: Sequence[Change]) -> tuple[TopicConfig, ...]:
-    """In a request, the attributes of a topic are changes: `+key`."""
+    """Convert changes to topic settings for a request, in which attributes are `+key` updates."""
     configs = []
     for change in changes:
         config = decode_body(TopicConfig, json.dumps(change.new).encode())

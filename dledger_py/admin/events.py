@@ -1,4 +1,4 @@
-"""Merges the events of several members into one history. Pure."""
+"""Merges the events of several members into one history. This module does no I/O."""
 
 from collections.abc import Iterable
 from operator import attrgetter
@@ -7,7 +7,10 @@ from dledger_py.remoting.commands.events import Event
 
 
 def merged_events(events: Iterable[Event]) -> tuple[Event, ...]:
-    """The oldest first. Of a change of leader that several members saw, the first report stays."""
+    """Return the events, oldest first.
+
+    If several members reported the same leader change, only the earliest report is kept.
+    """
     first: dict[object, Event] = {}
     for event in sorted(events, key=attrgetter("at_ms")):
         shared = event.key.startswith("leader.")

@@ -1,7 +1,8 @@
-"""Consumer groups and producers: their settings, their connected clients, their offsets.
+"""The settings, connected clients and offsets of consumer groups and producer groups.
 
-Each broker group has its own settings of a consumer group. So settings are read from all of them,
-and changed on all unless a cluster is named. A change keeps the settings that it does not name.
+Each broker group stores a consumer group's settings separately. Settings are therefore read from,
+and changed on, all broker groups unless a cluster is specified. A change keeps the settings that it
+does not mention.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -41,8 +42,11 @@ from dledger_py.remoting.commands.statistics import (
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.codes import ResponseCode
 
-ANSWER_OF_A_CLIENT_S = 12.0
-"""How long the answer of a client may take: a broker waits ten seconds for it."""
+CLIENT_RESPONSE_TIMEOUT_S = 12.0
+"""The timeout for a request that a broker relays to a client.
+
+The broker itself waits ten seconds for the client's response.
+"""
 
 NO_OFFSET = -1
 THE_END_MS = -1
@@ -50,7 +54,7 @@ THE_END_MS = -1
 
 @frozen(kw_only=True)
 class GroupSettings:
-    """The settings of a consumer group on one broker group."""
+    """The settings of a consumer group in one broker group."""
 
     broker_name: str
     config: GroupConfig
@@ -58,7 +62,7 @@ class GroupSettings:
 
 @frozen(kw_only=True)
 class ResetTo:
-    """The new offset of a group in one queue."""
+    """The new offset of a consumer group in one queue."""
 
     broker_name: str
     queue_id: int
@@ -68,8 +72,10 @@ class ResetTo:
 async def settings(
     admin: Admin, group: str, *, cluster: str | None = None
 ) -> tuple[GroupSettings, ...]:
-    """The group's settings on each broker group that knows it. **Raises** UnknownName if none
-    does."""
+    """Return the consumer group's settings in each broker group that knows it.
+
+    **Raises** UnknownName if no broker group knows it.
+    """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
     async def ask(broker: BrokerData) -> GroupSettings | None:
@@ -78,7 +84,7 @@ async def settings(
             return None
         return GroupSettings(broker_name=broker.broker_name, config=config)
 
-    found = tuple(each for each in await side_by_side(brokers, ask) if each is not None)
+    found = tuple(result for result in await side_by_side(brokers, ask) if result is not None)
     if not found:
         raise UnknownName(f"no broker knows consumer group {group!r}")
     return found
@@ -92,17 +98,19 @@ async def update(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
-    """Create or change a group on one broker, or on a cluster's leaders; returns their addresses.
+    """Create or update a consumer group, and return the addresses of the brokers.
 
-    *changes* are fields of `GroupConfig`. The others do not change, or get RocketMQ's defaults.
+    The change is sent to one broker, or to every broker group of a cluster. *changes* contains
+    fields of `GroupConfig`. Other fields keep their values, or get RocketMQ's defaults if the
+    consumer group is new.
     """
     addresses = await admin.masters(cluster, broker_address)
 
-    async def tell(address: str) -> None:
+    async def update_at(address: str) -> None:
         config = await _settings_at(admin, address, group) or GroupConfig(group_name=group)
         await admin.ask(address, CreateGroup(), encode_body(evolve(config, **changes)))
 
-    await side_by_side(addresses, tell)
+    await side_by_side(addresses, update_at)
     return addresses
 
 
@@ -114,9 +122,10 @@ async def delete(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
-    """Remove a group; with *clean* also its offsets, its retry topic and its dead letters.
+    """Delete a consumer group, and return the addresses of the brokers that had data for it.
 
-    Returns the brokers that had any of it; none is not an error.
+    If *clean* is true, also delete its offsets, retry topic and dead letters. If the group did not
+    exist, the result is empty and no error is raised.
     """
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
@@ -124,7 +133,7 @@ async def delete(
     async def knows(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
-        return clean and await _left_something(admin, address, group)
+        return clean and await _has_leftovers(admin, address, group)
 
     known = await side_by_side(addresses, knows)
     await admin.tell_masters(request, cluster, broker_address)
@@ -133,14 +142,15 @@ async def delete(
             await admin.delete_topic(prefix + group, cluster=cluster)
         else:
             await admin.tell_masters(DeleteTopic(topic=prefix + group), None, broker_address)
-    return tuple(address for address, there in zip(addresses, known, strict=True) if there)
+    return tuple(address for address, existed in zip(addresses, known, strict=True) if existed)
 
 
 async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> ConsumerConnections:
-    """The group's connected consumers and their subscriptions. A consumer that is connected to
-    several brokers is listed once.
+    """Return the group's connected consumers and their subscriptions.
 
-    **Raises** UnknownName if there are none.
+    A consumer that is connected to several brokers is listed once.
+
+    **Raises** UnknownName if no consumer is connected.
     """
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
@@ -154,10 +164,12 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
             raise
         return decoded(ConsumerConnections, reply.body, address)
 
-    found = [each for each in await side_by_side(brokers, ask) if each is not None]
+    found = [result for result in await side_by_side(brokers, ask) if result is not None]
     if not found:
         raise UnknownName(f"no consumer of group {group!r} is online")
-    clients = {client.client_id: client for each in found for client in each.connection_set}
+    clients = {
+        client.client_id: client for connections in found for client in connections.connection_set
+    }
     return evolve(
         found[0],
         connection_set=tuple(clients.values()),
@@ -166,11 +178,13 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
 
 
 def _differences(found: Iterable[ConsumerConnections]) -> dict[str, dict[str, tuple[str, ...]]]:
-    """Topic, expression, client ids: subscriptions of members that differ, as all brokers see
-    them."""
+    """Merge the conflicting subscriptions that the brokers report.
+
+    The result maps each topic to its expressions, and each expression to client ids.
+    """
     merged: dict[str, dict[str, tuple[str, ...]]] = {}
-    for each in found:
-        for topic, expressions in (each.subscription_differences or {}).items():
+    for connections in found:
+        for topic, expressions in (connections.subscription_differences or {}).items():
             known = merged.setdefault(topic, {})
             for expression, ids in expressions.items():
                 known[expression] = tuple(sorted({*known.get(expression, ()), *ids}))
@@ -178,32 +192,34 @@ def _differences(found: Iterable[ConsumerConnections]) -> dict[str, dict[str, tu
 
 
 async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = False) -> Any:
-    """The state that a consumer reports about itself, as JSON in the form of its language; a broker
-    relays the request.
+    """Return the state that a consumer reports about itself, as parsed JSON.
 
-    **Raises** UnknownName, or ResponseError if the consumer does not answer.
+    A broker relays the request. The structure of the result depends on the client's language.
+
+    **Raises** UnknownName if the consumer is not online, or ResponseError if it does not respond.
     """
-    patient = evolve(admin, timeout_s=max(admin.timeout_s, ANSWER_OF_A_CLIENT_S))
+    slow_admin = evolve(admin, timeout_s=max(admin.timeout_s, CLIENT_RESPONSE_TIMEOUT_S))
     request = GetConsumerRunningInfo(
         consumer_group=group, client_id=client_id, jstack_enable=stacks
     )
     for broker in groups_of(await admin.cluster_routes(), None):
         try:
-            reply = await patient.ask(speaker_of(broker), request)
+            reply = await slow_admin.ask(speaker_of(broker), request)
         except ResponseError as error:
-            if error.code == ResponseCode.SYSTEM_ERROR:  # not connected to this one
+            # The consumer is not connected to this broker.
+            if error.code == ResponseCode.SYSTEM_ERROR:
                 continue
             raise
         try:
             return parse(reply.body)
-        except MalformedBody:  # an unknown dialect: the text is better than nothing
+        except MalformedBody:  # The JSON dialect is unknown, so return the raw text.
             return reply.body.decode(errors="replace")
     raise UnknownName(f"no client {client_id!r} of group {group!r} is online")
 
 
 async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
-    """The producers of a group that are connected to a broker of the topic."""
-    addresses = [speaker_of(each) for each in (await admin.topic_route(topic)).broker_datas]
+    """Return the producers of a group that are connected to a broker of the topic."""
+    addresses = [speaker_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]
 
     async def ask(address: str) -> ProducerConnections:
         try:
@@ -215,11 +231,13 @@ async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConn
         return decoded(ProducerConnections, reply.body, address)
 
     found = await side_by_side(addresses, ask)
-    return tuple({c.client_id: c for each in found for c in each.connection_set}.values())
+    return tuple(
+        {c.client_id: c for connections in found for c in connections.connection_set}.values()
+    )
 
 
 async def producers(admin: Admin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
-    """Every producer that is connected to a broker, by group."""
+    """Return the producers that are connected to a broker, keyed by producer group."""
     reply = await admin.ask(address, GetAllProducers())
     return decoded(ProducerTable, reply.body, address).data
 
@@ -234,9 +252,13 @@ async def reset(
     offset: int = NO_OFFSET,
     broker_name: str | None = None,
 ) -> tuple[ResetTo, ...]:
-    """Move a group to a point in time, the end, or an offset of one queue; returns the new offsets.
+    """Reset a consumer group's offsets, and return the new offsets.
 
-    Connected consumers move with their next pull. **Raises** NoRoute, ResponseError.
+    The target is a point in time, the end of each queue, or an offset in one queue. Connected
+    consumers move to the new offsets with their next pull.
+
+    **Raises** NoRoute if the topic has no route to the broker group, or ResponseError if a broker
+    rejects the reset.
     """
     request = ResetOffsets(
         group=group,
@@ -247,35 +269,38 @@ async def reset(
         offset=None if offset == NO_OFFSET else offset,
     )
     brokers = [
-        each
-        for each in (await admin.topic_route(topic)).broker_datas
-        if broker_name in (None, each.broker_name)
+        candidate
+        for candidate in (await admin.topic_route(topic)).broker_datas
+        if broker_name in (None, candidate.broker_name)
     ]
     if not brokers:
         raise NoRoute(topic, f"it has no broker group {broker_name!r}")
 
-    async def tell(broker: BrokerData) -> OffsetsByQueue:
+    async def reset_at(broker: BrokerData) -> OffsetsByQueue:
         address = leader_of(broker)
         return decoded(OffsetsByQueue, (await admin.ask(address, request)).body, address)
 
-    found = await side_by_side(brokers, tell)
+    found = await side_by_side(brokers, reset_at)
     return tuple(
-        ResetTo(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=at)
-        for each in found
-        for queue, at in sorted(each.offset_table.items(), key=lambda item: item[0])
+        ResetTo(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
+        for offsets in found
+        for queue, new_offset in sorted(offsets.offset_table.items(), key=lambda item: item[0])
     )
 
 
 async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:
-    """Copy the offsets of *source* in a topic to *destination*. Unless *offline*, the topic is left
-    out if connected consumers of the source do not subscribe to it."""
+    """Copy the offsets of the consumer group *source* in a topic to *destination*.
+
+    Unless *offline* is true, the topic is skipped if the connected consumers of *source* do not
+    subscribe to it.
+    """
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
-    addresses = [leader_of(each) for each in (await admin.topic_route(topic)).broker_datas]
+    addresses = [leader_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]
     await side_by_side(addresses, lambda address: admin.ask(address, request))
 
 
 async def names(admin: Admin) -> tuple[str, ...]:
-    """Every group that has settings on a broker, or a retry topic."""
+    """Return the names of all consumer groups that have settings on a broker or a retry topic."""
     brokers = groups_of(await admin.cluster_routes(), None)
 
     async def ask(broker: BrokerData) -> GroupTable:
@@ -289,19 +314,19 @@ async def names(admin: Admin) -> tuple[str, ...]:
 
 
 async def is_known(admin: Admin, group: str) -> bool:
-    """Whether a broker has settings of this group, offsets, or a retry topic."""
-    addresses = [speaker_of(each) for each in groups_of(await admin.cluster_routes(), None)]
+    """Check whether any broker has settings, offsets or a retry topic for this consumer group."""
+    addresses = [speaker_of(broker) for broker in groups_of(await admin.cluster_routes(), None)]
 
     async def ask(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
-        return await _left_something(admin, address, group)
+        return await _has_leftovers(admin, address, group)
 
     return any(await side_by_side(addresses, ask))
 
 
-async def _left_something(admin: Admin, address: str, group: str) -> bool:
-    """Whether there are offsets or dead letters of a group that has no settings there."""
+async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
+    """Check whether a group without settings still has offsets, retries or dead letters."""
     reply = await admin.ask(address, QueryGroupTopics(group=group))
     if decoded(TopicList, reply.body, address).topic_list:
         return True

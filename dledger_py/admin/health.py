@@ -1,6 +1,9 @@
-"""Whether a cluster is healthy, judged by the answers of its name servers and members. Pure.
+"""Evaluates the health of a cluster from the responses of its name servers and members.
 
-See also: the rules for one group, which /readyz shares (`dledger_py.monitoring.health`).
+This module does no I/O.
+
+See also: `dledger_py.monitoring.health` contains the rules for a single broker group, which /readyz
+also uses.
 """
 
 from collections.abc import Mapping, Sequence
@@ -24,52 +27,61 @@ __all__ = ["LAG_ENTRIES_MAX", "Finding", "GroupHealth", "Health", "Severity", "j
 
 @frozen(kw_only=True)
 class GroupHealth:
-    """One broker group."""
+    """The health of one broker group."""
 
     cluster: str
+    """The name of the cluster that the broker group belongs to."""
     broker_name: str
+    """The name of the broker group."""
     leader: str
-    """The member that leads; empty if there is none."""
+    """The name of the leader, or empty if there is no leader."""
     term: int | None
+    """The leader's Raft term, or None if it is unknown or there is no leader."""
     voters: int
-    """Members that count for a majority; for other brokers, all that are registered."""
+    """The number of voting members. For brokers without Raft, this counts all registered ones."""
     voters_ready: int
-    """The leader, and those that follow it and have caught up; without a leader, those that
-    answer."""
+    """The number of voters that are ready.
+
+    This counts the leader and the followers that have caught up. If there is no leader, it counts
+    the voters that respond.
+    """
     findings: tuple[Finding, ...] = ()
+    """The problems that were found in this broker group."""
     stable_address: str = ""
-    """The address that clients get instead of the members' addresses; empty if there is none."""
+    """The address that clients receive instead of the member addresses, or empty if none is set."""
     reached_node: str = ""
-    """The member that responded at the stable address; empty if none did, or it was not tried."""
+    """The member that responded at the stable address, or empty if none did or it was not tried."""
 
     @property
     def is_seen_from_outside(self) -> bool:
-        """Whether only the stable address could be reached, so that the voters are unknown."""
+        """Whether only the stable address was reachable, so the state of the voters is unknown."""
         return bool(self.reached_node) and not self.voters_ready
 
 
 @frozen(kw_only=True)
 class Health:
-    """The result of `judge`."""
+    """The health of a cluster, as returned by `Admin.health`."""
 
     name_servers: tuple[NameServerState, ...]
+    """The state of each name server."""
     groups: tuple[GroupHealth, ...]
+    """The health of each broker group."""
     findings: tuple[Finding, ...]
-    """All problems, the worst first."""
+    """All problems that were found, with the most severe first."""
 
     @property
     def severity(self) -> Severity:
-        """The worst of the findings; NOTE if there are none."""
+        """The highest severity among the findings, or NOTE if there are no findings."""
         return self.findings[0].severity if self.findings else Severity.NOTE
 
     @property
     def healthy(self) -> bool:
-        """Whether nothing is missing."""
+        """Whether the cluster is neither degraded nor unavailable."""
         return self.severity is Severity.NOTE
 
     @property
     def serves(self) -> bool:
-        """Whether every group serves requests, possibly without one of its members."""
+        """Whether every broker group is serving requests, even if some members are down."""
         return self.severity is not Severity.UNAVAILABLE
 
 
@@ -80,17 +92,24 @@ def judge(
     expected: Sequence[str] = (),
     stable: Sequence[StableAddressState] = (),
 ) -> Health:
-    """The health of a cluster. *members* come from `Admin.cluster_list`; *expected* names broker
-    groups that have to be there, whether or not a name server knows them. *stable* comes from
-    `Admin.stable_address_states`."""
-    answering = [each for each in name_servers if each.info is not None]
-    found = [_silent(each, bool(answering)) for each in name_servers if each.info is None]
+    """Evaluate the health of a cluster.
+
+    *members* is the result of `Admin.cluster_list`, and *stable* is the result of
+    `Admin.stable_address_states`. *expected* names the broker groups that must exist, whether or
+    not a name server knows them.
+    """
+    responding = [server for server in name_servers if server.info is not None]
+    found = [
+        _name_server_finding(server, bool(responding))
+        for server in name_servers
+        if server.info is None
+    ]
     grouped = by_group(members)
     groups = [
-        _with_stable_address(_judge_group(name, group, answering), group, answering, stable)
+        _with_stable_address(_evaluate_group(name, group, responding), group, responding, stable)
         for name, group in sorted(grouped.items())
     ]
-    if answering:
+    if responding:
         found += [
             Finding(
                 severity=Severity.UNAVAILABLE,
@@ -107,7 +126,7 @@ def judge(
                     severity=Severity.UNAVAILABLE,
                     about="group",
                     text="no broker is registered with "
-                    + ", ".join(each.address for each in answering),
+                    + ", ".join(server.address for server in responding),
                 )
             )
     found += [finding for group in groups for finding in group.findings]
@@ -115,18 +134,18 @@ def judge(
     return Health(
         name_servers=tuple(name_servers),
         groups=tuple(groups),
-        findings=tuple(sorted(found, key=lambda each: worst_first.index(each.severity))),
+        findings=tuple(sorted(found, key=lambda problem: worst_first.index(problem.severity))),
     )
 
 
-def _judge_group(
+def _evaluate_group(
     name: str, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
 ) -> GroupHealth:
     leader = leader_among(members) or _master_among(members)
-    views = [_view(each, leader) for each in members]
-    routes = {each.address: _route(each, name) for each in name_servers}
+    views = [_member_report(member, leader) for member in members]
+    routes = {server.address: _route(server, name) for server in name_servers}
     voters = voters_among(views)
-    ready = [each for each in voters if each.in_touch and each.lag <= LAG_ENTRIES_MAX]
+    ready = [voter for voter in voters if voter.in_touch and voter.lag <= LAG_ENTRIES_MAX]
     return GroupHealth(
         cluster=members[0].cluster,
         broker_name=name,
@@ -148,7 +167,7 @@ def _with_stable_address(
     states = [state for state in stable if state.broker_name == name]
     working = next((state for state in states if state.failure is None), None)
     if working is not None and all(member.failure for member in members):
-        group = _judge_from_outside(group, members, working)
+        group = _evaluate_from_outside(group, members, working)
     shown = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
@@ -158,11 +177,14 @@ def _with_stable_address(
     )
 
 
-def _judge_from_outside(
+def _evaluate_from_outside(
     group: GroupHealth, members: Sequence[MemberState], state: StableAddressState
 ) -> GroupHealth:
-    """A group of which only the stable address can be reached. It serves if the member there knows
-    a leader; whether it has all its voters cannot be seen."""
+    """Evaluate a broker group that is reachable only at its stable address.
+
+    The group is available if the member at that address knows a leader. The state of the other
+    voters cannot be determined.
+    """
     name, leader = group.broker_name, state.runtime.get("raftLeader", "")
     error = out_of_reach(name, state.address, (member.address for member in members))
     unknown = Finding(
@@ -185,7 +207,7 @@ def _judge_from_outside(
     )
 
 
-def _view(member: MemberState, leader: MemberState | None) -> MemberReport:
+def _member_report(member: MemberState, leader: MemberState | None) -> MemberReport:
     wrong_clock = member.runtime.get("clockIsWrong") == "true"
     return MemberReport(
         broker_name=member.broker_name,
@@ -208,31 +230,32 @@ def _route(name_server: NameServerState, broker_name: str) -> Mapping[int, str]:
     return group.broker_addrs if group else {}
 
 
-def _silent(name_server: NameServerState, others_answer: bool) -> Finding:
-    why = str(name_server.error)
-    if not why.startswith(name_server.address):  # it refused, as a broker does
-        refusal = name_server.error.args[0] if name_server.error else why
-        why = f"{name_server.address} {refusal}: is it a name server?"
+def _name_server_finding(name_server: NameServerState, others_respond: bool) -> Finding:
+    reason = str(name_server.error)
+    # The server rejected the request, as a broker would.
+    if not reason.startswith(name_server.address):
+        rejection = name_server.error.args[0] if name_server.error else reason
+        reason = f"{name_server.address} {rejection}; check that this is a name server"
     return Finding(
-        severity=Severity.DEGRADED if others_answer else Severity.UNAVAILABLE,
+        severity=Severity.DEGRADED if others_respond else Severity.UNAVAILABLE,
         about="name server",
-        text=f"name server {why}",
+        text=f"name server {reason}",
         address=name_server.address,
     )
 
 
 def _master_among(members: Sequence[MemberState]) -> MemberState | None:
-    """The leader of a group that does not replicate by Raft."""
+    """Return the master of a broker group that does not replicate with Raft."""
     masters = [
-        each
-        for each in members
-        if each.broker_id == 0 and each.failure is None and "raftRole" not in each.runtime
+        member
+        for member in members
+        if member.broker_id == 0 and member.failure is None and "raftRole" not in member.runtime
     ]
     return masters[0] if masters else None
 
 
 def _is_in_touch(member: MemberState, leader: MemberState | None) -> bool:
-    """Whether it answers, and follows the leader if there is one."""
+    """Check whether the member responds and, if there is a leader, follows that leader."""
     if member.failure is not None:
         return False
     if leader is None or member is leader or "raftRole" not in member.runtime:
@@ -241,7 +264,7 @@ def _is_in_touch(member: MemberState, leader: MemberState | None) -> bool:
 
 
 def _lag(member: MemberState, leader: MemberState | None) -> int:
-    """Entries known to be on a majority's disks that are not on its own."""
+    """Return the number of committed entries that the member has not yet written to disk."""
     if leader is None:
         return 0
     durable, committed = member.index("raftDurableIndex"), leader.index("raftCommittedIndex")

@@ -1,7 +1,8 @@
-"""The part of `Admin` that is about the members of broker groups: their state and their roles.
+"""The methods of `Admin` that show and change the members of broker groups.
 
-These calls connect to the members' own addresses. If a group responds only at its stable address,
-they raise an `Unreachable` that says so, and `health` reports it.
+These methods connect to the addresses of individual members. If a broker group responds only at its
+stable address, they raise an `Unreachable` error that explains this. The `health` method reports it
+as a finding instead.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -63,11 +64,12 @@ class MemberAdmin(AccessAdmin):
     """Shows and changes the members of broker groups."""
 
     async def cluster_list(self, *, cluster: str | None = None) -> tuple[MemberState, ...]:
-        """Every member of every broker group with its own figures, including those that do not
-        answer.
+        """Return the state and statistics of all members, including those that do not respond.
 
-        A member that no name server knows is listed as long as another member of its group answers.
-        **Raises** MembersOutOfReach.
+        If *cluster* is given, only its broker groups are listed. A member that is not registered
+        with any name server is listed if another member of its group responds.
+
+        **Raises** MembersOutOfReach if a broker group is reachable only at its stable address.
         """
         name_servers = await self.name_server_states()
         members = await self._members(name_servers, cluster)
@@ -76,34 +78,38 @@ class MemberAdmin(AccessAdmin):
         return members
 
     async def raft_status(self, *, cluster: str | None = None) -> tuple[RaftState, ...]:
-        """The position of every member in the log of its group, including members that do not
-        answer."""
+        """Return the Raft state of all members, including those that do not respond.
+
+        **Raises** MembersOutOfReach if a broker group is reachable only at its stable address.
+        """
         return raft_states(await self.cluster_list(cluster=cluster))
 
     async def name_server_states(self) -> tuple[NameServerState, ...]:
-        """What each name server knows, or why it did not answer."""
+        """Return each name server's registrations, or the reason why it did not respond."""
         return await side_by_side(await expand_names(self.name_servers), self._name_server_state)
 
     async def health(
         self, *, groups: Sequence[str] = (), try_stable_addresses: bool = True
     ) -> Health:
-        """Whether every broker group has a leader, all its voters and a route; and what is missing.
+        """Check that every broker group has a leader, all its voters and a route.
 
-        *groups* are broker groups that have to be there: a restarted name server does not know a
-        group of which no member runs. A server that does not answer is part of the result, not an
-        error. Without *try_stable_addresses*, it does not connect to stable addresses, and only
-        checks that all servers agree on them.
+        *groups* names broker groups that must exist. This is useful because, after a restart, a
+        name server does not know about groups that have no running member. A server that does not
+        respond is reported in the result and does not cause an exception. If *try_stable_addresses*
+        is false, the method does not connect to stable addresses and only checks that all servers
+        agree on them.
 
-        **Raises** AccessDenied; TlsFailed if that keeps it from every name server.
+        **Raises** AccessDenied if the credentials are rejected, or TlsFailed if a TLS error
+        prevents it from reaching any name server.
         """
         name_servers = await self.name_server_states()
         members: tuple[MemberState, ...] = ()
-        if any(each.info is not None for each in name_servers):
+        if any(server.info is not None for server in name_servers):
             members = await self._members(name_servers, None)
         else:
-            for each in name_servers:
-                if isinstance(each.error, NOT_ADMITTED):
-                    raise each.error
+            for state in name_servers:
+                if isinstance(state.error, NOT_ADMITTED):
+                    raise state.error
         tried = members if try_stable_addresses else ()
         stable = await self.stable_address_states(name_servers, tried)
         return judge(name_servers, members, expected=groups, stable=stable)
@@ -111,10 +117,12 @@ class MemberAdmin(AccessAdmin):
     async def stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
     ) -> tuple[StableAddressState, ...]:
-        """Where the stable addresses of these members' groups lead. **Raises** AccessDenied.
+        """Connect to the stable addresses of these members' groups, and return the results.
 
-        A group whose members respond and have no leader is left out: a load balancer has no member
-        to choose then, and waiting for it would only delay the report.
+        A broker group whose members respond but have no leader is skipped. A load balancer has no
+        member to choose in that case, and waiting for it would only delay the report.
+
+        **Raises** AccessDenied if the credentials are rejected.
         """
         targets = [
             (address, group)
@@ -125,10 +133,13 @@ class MemberAdmin(AccessAdmin):
         return await side_by_side(targets, lambda target: self._stable_address_state(*target))
 
     async def events(self, broker_name: str | None = None) -> tuple[Event, ...]:
-        """What the members of all groups, or of one, remember to have happened; the oldest first.
+        """Return the recent events of all broker groups, or of one group, oldest first.
 
-        Members that do not answer are left out. **Raises** UnknownName, AccessDenied, TlsFailed,
-        MembersOutOfReach.
+        Members that do not respond are skipped.
+
+        **Raises** UnknownName if *broker_name* is not registered, AccessDenied or TlsFailed if a
+        server does not accept the caller, or MembersOutOfReach if a broker group is reachable only
+        at its stable address.
         """
         info = await self.cluster_routes()
         groups = groups_of(info, None) if broker_name is None else [_only_group(info, broker_name)]
@@ -143,11 +154,12 @@ class MemberAdmin(AccessAdmin):
         return merged_events(event for events in found.values() for event in events or ())
 
     async def transfer_leader(self, node: str, *, broker_name: str | None = None) -> str:
-        """Make the member *node* the leader of its group; returns the group's name.
+        """Make the member *node* the leader of its broker group, and return the group's name.
 
-        *broker_name* is needed if there are several groups.
+        *broker_name* is required if there are several broker groups.
 
-        **Raises** UnknownName, or ResponseError if leadership was not transferred.
+        **Raises** UnknownName if the group is unknown or has no leader, or ResponseError if
+        leadership was not transferred.
         """
         async with self._group(broker_name) as group:
             await self.ask(leader_of(group), TransferLeadership(transferee_id=node))
@@ -161,13 +173,14 @@ class MemberAdmin(AccessAdmin):
         broker_name: str | None = None,
         stays_learner: bool = False,
     ) -> str:
-        """Add the member *node*, which listens for its peers at *address*, to a group; returns the
-        group's name.
+        """Add the member *node* to a broker group, and return the group's name.
 
-        It receives the log as a learner, and gets a vote once it has caught up, unless
-        *stays_learner*.
+        *address* is the address at which the member listens for its peers. The member receives the
+        log as a learner. Unless *stays_learner* is true, it becomes a voter once it has caught up.
+        *broker_name* is required if there are several broker groups.
 
-        **Raises** UnknownName, or ResponseError if it was not added.
+        **Raises** UnknownName if the group is unknown or has no leader, or ResponseError if the
+        member was not added.
         """
         async with self._group(broker_name) as group:
             await self.ask(
@@ -179,9 +192,12 @@ class MemberAdmin(AccessAdmin):
         return group.broker_name
 
     async def remove_member(self, node: str, *, broker_name: str | None = None) -> str:
-        """Remove the member *node* from its group; returns the group's name.
+        """Remove the member *node* from its broker group, and return the group's name.
 
-        **Raises** UnknownName, or ResponseError if it was not removed.
+        *broker_name* is required if there are several broker groups.
+
+        **Raises** UnknownName if the group is unknown or has no leader, or ResponseError if the
+        member was not removed.
         """
         async with self._group(broker_name) as group:
             await self.ask(leader_of(group), ChangeMembers(change="remove", node=node))
@@ -195,23 +211,25 @@ class MemberAdmin(AccessAdmin):
         broker_name: str | None = None,
         force: bool = False,
     ) -> str:
-        """Remove a member whose data folder was lost, and add it again; returns the group's name.
+        """Remove and re-add a member that lost its data, and return its broker group's name.
 
-        It is added at *address*, or where it was. With *force* this also works for a member that
-        has its folder: it loses its vote, and receives the whole log again.
+        The member is added with the peer address *address*, or with its previous one. If *force* is
+        true, this also works for a member that still has its data directory. That member loses its
+        vote until it has received the complete log again.
 
-        **Raises** UnknownName, or ResponseError if it was not removed or not added again.
+        **Raises** UnknownName if the group or the peer address is unknown, or ResponseError if the
+        member was not removed or not added again.
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
             if address is None:
                 table = (await self.broker_status(broker_address=leader))[0].table
                 address = dict(
-                    each.split("=", 1) for each in table.get("raftAddresses", "").split(",") if each
+                    pair.split("=", 1) for pair in table.get("raftAddresses", "").split(",") if pair
                 ).get(node)
             if address is None:
                 raise UnknownName(
-                    f"where does {node!r} listen for its peers? The group does not know"
+                    f"the broker group has no peer address for {node!r}; specify the address"
                 )
             removal = ChangeMembers(change="remove", node=node, only_silent=not force)
             await self.ask(leader, removal)
@@ -220,16 +238,19 @@ class MemberAdmin(AccessAdmin):
 
     @asynccontextmanager
     async def _group(self, broker_name: str | None) -> AsyncIterator[BrokerData]:
-        """The members of the group with this name, or of the only one. **Raises** UnknownName."""
+        """Provide the members of the named broker group, or of the only group.
+
+        **Raises** UnknownName if no single group matches.
+        """
         async with self.reaching_members() as info:
             yield _only_group(info, broker_name)
 
     async def broker_status(
         self, *, broker_address: str | None = None, cluster: str | None = None
     ) -> tuple[BrokerState, ...]:
-        """The runtime table of one broker, or of a cluster's leaders.
+        """Return the runtime statistics of one broker, or of all leaders in a cluster.
 
-        **Raises** the error of the first broker that did not answer.
+        **Raises** the error of the first broker that did not respond.
         """
         if broker_address is not None:
             return (await self._broker_state(broker_address),)
@@ -246,7 +267,8 @@ class MemberAdmin(AccessAdmin):
             return NameServerState(address=address, error=error)
         try:
             settings = decode_settings((await self.ask(address, GetNamesrvConfig())).body)
-        except (ClientError, MalformedBody):  # another name server may not tell them
+        except (ClientError, MalformedBody):
+            # Other name server implementations may not report their settings.
             settings = {}
         return NameServerState(
             address=address,
@@ -258,16 +280,19 @@ class MemberAdmin(AccessAdmin):
     async def _members(
         self, name_servers: Sequence[NameServerState], cluster: str | None
     ) -> tuple[MemberState, ...]:
-        """The members that these name servers know, and the others of their groups.
+        """Return the members that these name servers know, and the other members of their groups.
 
-        **Raises** the first name server's error if none answered, or UnknownName.
+        **Raises** the first name server's error if none responded, or UnknownName if *cluster* is
+        not registered.
         """
-        answering = [each.info for each in name_servers if each.info is not None]
-        if not answering:
-            raise next(each.error for each in name_servers if each.error is not None)
-        info = merged(answering)
+        responses = [server.info for server in name_servers if server.info is not None]
+        if not responses:
+            raise next(server.error for server in name_servers if server.error is not None)
+        info = merged(responses)
         lost = [
-            each for each in (info.lost_groups or {}).values() if cluster in (None, each.cluster)
+            lost_group
+            for lost_group in (info.lost_groups or {}).values()
+            if cluster in (None, lost_group.cluster)
         ]
         only_lost = bool(lost) and cluster is not None and cluster not in info.cluster_addr_table
         groups = () if only_lost else groups_of(info, cluster)
@@ -282,17 +307,17 @@ class MemberAdmin(AccessAdmin):
             for group in (*groups, *lost)
             for broker_id, address in sorted(group.broker_addrs.items())
         ]
-        known = identified(await side_by_side(listed, self._asked))
-        others = await side_by_side(unregistered(known), self._asked)
-        return tuple(sorted((*known, *others), key=lambda each: each.broker_name))
+        known = identified(await side_by_side(listed, self._query_member))
+        others = await side_by_side(unregistered(known), self._query_member)
+        return tuple(sorted((*known, *others), key=lambda member: member.broker_name))
 
-    async def _asked(self, member: MemberState) -> MemberState:
-        """The member with its own figures, or the reason why there are none."""
+    async def _query_member(self, member: MemberState) -> MemberState:
+        """Return the member with its statistics, or with the reason why they are unavailable."""
         if not member.address:
             return evolve(member, failure="its address is not known")
         try:
             return evolve(member, runtime=(await self._broker_state(member.address)).table)
-        except AccessDenied:  # it says nothing about the member's health
+        except AccessDenied:  # This error says nothing about the member's health.
             raise
         except ClientError as error:
             return evolve(member, failure=str(error))
@@ -300,13 +325,17 @@ class MemberAdmin(AccessAdmin):
     async def _stable_address_state(
         self, address: str, members: Sequence[MemberState]
     ) -> StableAddressState:
-        """It connects once for each member, because a load balancer may pick them in turn."""
+        """Check a stable address.
+
+        This connects once per member, because a load balancer may choose the members in turn.
+        """
         state = StableAddressState(broker_name=members[0].broker_name, address=address)
         for _ in members:
             try:
                 runtime = (await self._broker_state(address)).table
             except ClientError as error:
-                # If a member has accepted these credentials, the denial comes from another broker.
+                # If a member has accepted these credentials, the denial must come from some other
+                # broker.
                 if isinstance(error, AccessDenied) and all(member.failure for member in members):
                     raise
                 return evolve(state, failure=stable_addresses.describe_failure(address, error))
@@ -317,7 +346,7 @@ class MemberAdmin(AccessAdmin):
     async def _require_in_reach(
         self, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
     ) -> None:
-        """**Raises** MembersOutOfReach if this group responds only at its stable address."""
+        """Raise MembersOutOfReach if this broker group responds only at its stable address."""
         if all(member.failure for member in members):
             for state in await self.stable_address_states(name_servers, members):
                 if state.failure is None:
@@ -329,7 +358,7 @@ class MemberAdmin(AccessAdmin):
             return decoded(EventList, (await self.ask(address, GetEvents())).body, address).events
         except NOT_ADMITTED:
             raise
-        except ClientError:  # it is down, or of a release without events
+        except ClientError:  # The member is down, or runs a release that does not record events.
             return None
 
     async def _broker_state(self, address: str) -> BrokerState:
@@ -339,11 +368,16 @@ class MemberAdmin(AccessAdmin):
 
 
 def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:
-    """The group with this name, or the only one. **Raises** UnknownName."""
+    """Return the named broker group, or the only group.
+
+    **Raises** UnknownName if no single group matches.
+    """
     groups = [group for group in groups_of(info, None) if broker_name in (None, group.broker_name)]
     if len(groups) != 1:
         names = ", ".join(sorted(group.broker_name for group in groups))
         raise UnknownName(
-            f"which broker group? there are {names}" if groups else f"no group {broker_name!r}"
+            f"there are several broker groups; specify one of {names}"
+            if groups
+            else f"broker group {broker_name!r} is not registered"
         )
     return groups[0]

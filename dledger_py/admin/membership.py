@@ -1,7 +1,7 @@
-"""The members of each broker group, including those that no name server knows.
+"""Determines the members of each broker group, including those that are not registered.
 
-A name server forgets a member whose connection ends. The log of the group lists all members, and
-each member that answers reports the list with their addresses.
+A name server forgets a member when the member's connection closes. The group's log lists all
+members, however, and each member that responds reports this list with the addresses.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,18 +14,21 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 
 @frozen(kw_only=True)
 class ListedMember:
-    """One member, as its group's log has it."""
+    """One member, as recorded in its broker group's log."""
 
     node: str
     membership: str
-    """voter, learner, joining or leaving."""
+    """One of `voter`, `learner`, `joining` and `leaving`."""
     address: str
-    """Where clients reach it; empty if the group does not know, or its version does not tell."""
+    """The member's client address, or empty if it is unknown or the release does not report it."""
 
 
 def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
-    """The knowledge of several name servers in one; where two differ about a member, the first
-    counts. A stable address takes precedence over the addresses of members."""
+    """Merge the registrations of several name servers.
+
+    If two name servers disagree about a member, the first one takes precedence. A stable address
+    takes precedence over member addresses.
+    """
     groups: dict[str, BrokerData] = {}
     clusters: dict[str, tuple[str, ...]] = {}
     lost: dict[str, BrokerData] = {}
@@ -51,7 +54,7 @@ def merged(found: Iterable[ClusterInfo]) -> ClusterInfo:
 
 
 def by_group(members: Iterable[MemberState]) -> Mapping[str, Sequence[MemberState]]:
-    """The members of each broker group, in their order."""
+    """Return the members keyed by broker group, in their original order."""
     groups: dict[str, list[MemberState]] = {}
     for member in members:
         groups.setdefault(member.broker_name, []).append(member)
@@ -59,21 +62,26 @@ def by_group(members: Iterable[MemberState]) -> Mapping[str, Sequence[MemberStat
 
 
 def leader_among(members: Iterable[MemberState]) -> MemberState | None:
-    """The leader of a group: of several members that report to lead, the one with the highest
-    term."""
-    leading = [each for each in members if each.failure is None and each.role == "leader"]
-    return max(leading, key=lambda each: each.term or 0, default=None)
+    """Return the leader among a group's members, or None if there is none.
+
+    If several members claim to be the leader, return the one with the highest term.
+    """
+    leading = [member for member in members if member.failure is None and member.role == "leader"]
+    return max(leading, key=lambda member: member.term or 0, default=None)
 
 
 def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
-    """The members of a group from the leader's log, or else from the log of the member with the
-    highest term and the most entries; none if no member reports them."""
-    answering = [each for each in members if each.runtime.get("raftMembership")]
-    if not answering:
+    """Return the members that are recorded in a broker group's log.
+
+    This uses the leader's log, or else the log of the member with the highest term and the most
+    entries. The result is empty if no member reports the membership.
+    """
+    responding = [member for member in members if member.runtime.get("raftMembership")]
+    if not responding:
         return ()
-    teller = leader_among(answering) or max(answering, key=_progress)
-    addresses = _pairs(teller.runtime.get("raftClientAddresses", ""), "=")
-    memberships = _pairs(teller.runtime["raftMembership"], ":")
+    source = leader_among(responding) or max(responding, key=_progress)
+    addresses = _pairs(source.runtime.get("raftClientAddresses", ""), "=")
+    memberships = _pairs(source.runtime["raftMembership"], ":")
     return tuple(
         ListedMember(node=node, membership=membership, address=addresses.get(node, ""))
         for node, membership in memberships.items()
@@ -81,19 +89,19 @@ def listed(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
 
 
 def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
-    """The same members, group by group, each with its name and membership as far as its group knows
-    them."""
+    """Return the members, ordered by broker group, with their names and memberships if known."""
     found = []
     for group in by_group(members).values():
-        known = {each.node: each for each in listed(group)}
-        at = {each.address: each.node for each in known.values() if each.address}
+        known = {entry.node: entry for entry in listed(group)}
+        node_by_address = {entry.address: entry.node for entry in known.values() if entry.address}
         nodes = [
-            each.node or each.runtime.get("raftNode") or at.get(each.address, "") for each in group
+            state.node or state.runtime.get("raftNode") or node_by_address.get(state.address, "")
+            for state in group
         ]
         unnamed = [number for number, node in enumerate(nodes) if not node]
-        left = known.keys() - set(nodes)
-        if len(unnamed) == len(left) == 1:  # a version that does not tell addresses
-            (nodes[unnamed[0]],) = left
+        unassigned = known.keys() - set(nodes)
+        if len(unnamed) == len(unassigned) == 1:  # This release does not report addresses.
+            (nodes[unnamed[0]],) = unassigned
         for member, node in zip(group, nodes, strict=True):
             membership = known[node].membership if node in known else ""
             found.append(evolve(member, node=node, membership=membership))
@@ -101,23 +109,25 @@ def identified(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
 
 
 def unregistered(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
-    """Members of the same groups that are not among *members*, without figures. *members* are
-    `identified`."""
+    """Return the other members of these members' broker groups, without statistics.
+
+    *members* must be the result of `identified`.
+    """
     found = []
     for name, group in by_group(members).items():
-        present = {each.node for each in group}
+        present = {member.node for member in group}
         found += [
             MemberState(
                 cluster=group[0].cluster,
                 broker_name=name,
                 broker_id=NOT_REGISTERED_ID,
-                address=each.address,
-                node=each.node,
-                membership=each.membership,
+                address=entry.address,
+                node=entry.node,
+                membership=entry.membership,
                 runtime={},
             )
-            for each in listed(group)
-            if each.node not in present
+            for entry in listed(group)
+            if entry.node not in present
         ]
     return tuple(found)
 
@@ -128,6 +138,6 @@ def _progress(member: MemberState) -> tuple[int, int]:
 
 
 def _pairs(text: str, separator: str) -> dict[str, str]:
-    """`n0=a,n1=b`"""
-    found = (each.partition(separator) for each in text.split(",") if each)
+    """Parse a list of pairs, such as `n0=a,n1=b`."""
+    found = (pair.partition(separator) for pair in text.split(",") if pair)
     return {name: value for name, _, value in found}

@@ -1,8 +1,9 @@
-"""Single messages: finding them by id or key, who has consumed them, and their traces.
+"""Finds messages by id or key, and reports their consumption status and traces.
 
-Every broker group that has the topic is asked. A message is named by its offset message id, which
-is its place in one group's log, or by the unique id of its sender. Both look alike, so an id counts
-as the former only if it names a stable address or a registered member.
+These functions query every broker group that has the topic. A message is identified either by its
+offset message id, which encodes its position in one broker group's log, or by the unique id that
+its producer assigned. The two look alike, so an id is treated as an offset message id only if it
+contains a stable address or the address of a registered member.
 """
 
 from collections.abc import Iterable, Mapping
@@ -48,35 +49,39 @@ from dledger_py.remoting.wire.message import (
 TRACE_TOPIC: Final = "RMQ_SYS_TRACE_TOPIC"
 
 MESSAGES_MAX: Final = 64
-"""Messages per request and broker group; brokers return no more. Also the default for a whole
-search."""
+"""The maximum number of messages that a broker returns per request.
+
+This is also the default limit for a complete search.
+"""
 
 UNIQUE_MAX: Final = 32
-"""Messages with the same unique id per request."""
+"""The maximum number of messages with the same unique id that one request returns."""
 
 TRACES_MAX: Final = 1000
-"""Messages of the trace topic that are read for one message; each has the records of one or a few
-clients."""
+"""The maximum number of trace messages that are read for one message.
+
+Each trace message contains the records of one or a few clients.
+"""
 
 FOR_EVER_MS: Final = 2**63 - 1
 LOG_POSITION_MAX: Final = 2**63 - 1
 
 
 class Standing(Enum):
-    """The state of one message for a consumer group; the names are mqadmin's."""
+    """The status of a message in a consumer group. The names are the same as in mqadmin."""
 
-    CONSUMED = "it has gone past it"
-    CONSUMED_BUT_FILTERED = "it has gone past it, and its filter does not want it"
-    NOT_CONSUME_YET = "it is online, and has not come there yet"
-    NOT_ONLINE = "it has no consumer online, and has not come there yet"
-    CONSUME_BROADCASTING = "each consumer has an offset of its own"
-    PULL = "it pulls, and keeps its offsets where it likes"
-    UNKNOWN = "its broker did not tell"
+    CONSUMED = "the group's offset is past the message"
+    CONSUMED_BUT_FILTERED = "the group's offset is past the message, but its filter excludes it"
+    NOT_CONSUME_YET = "the group is online and has not reached the message yet"
+    NOT_ONLINE = "the group has no consumer online and has not reached the message yet"
+    CONSUME_BROADCASTING = "each consumer has a separate offset"
+    PULL = "the group uses pull consumers, which manage their offsets themselves"
+    UNKNOWN = "the broker did not report the status"
 
 
 @frozen(kw_only=True)
 class Track:
-    """One consumer group and one message."""
+    """The status of one message in one consumer group."""
 
     group: str
     standing: Standing
@@ -85,13 +90,13 @@ class Track:
 
 @frozen(kw_only=True)
 class KeyedMessages:
-    """The result of a search by key, the newest message first."""
+    """The result of a search by key, with the newest message first."""
 
     messages: tuple[Message, ...]
     more: bool = False
-    """Whether there are older messages than were asked for."""
+    """Whether older matching messages exist beyond the requested limit."""
     given_up: bool = False
-    """Whether a broker stopped before it had searched its whole log."""
+    """Whether a broker stopped before it had searched its entire log."""
 
 
 async def search(
@@ -104,15 +109,14 @@ async def search(
     end_ms: int = FOR_EVER_MS,
     most: int = MESSAGES_MAX,
 ) -> KeyedMessages:
-    """The messages of *topic* with this key, or with *unique* this unique id; finding none is not
-    an error.
+    """Find the messages in *topic* that have this key, or this unique id if *unique* is true.
 
-    The times are store times, both ends included.
+    *begin_ms* and *end_ms* are inclusive limits on the store time. An empty result is not an error.
     """
     request = QueryMessage(
         topic=topic,
         key=key,
-        max_num=min(most + 1, MESSAGES_MAX),  # one more shows whether there are more
+        max_num=min(most + 1, MESSAGES_MAX),  # The extra message shows whether more exist.
         begin_timestamp=begin_ms,
         end_timestamp=end_ms,
         by_unique_key=unique,
@@ -123,19 +127,19 @@ async def search(
         return await _pages(admin, group, request, most + 1)
 
     pages = await side_by_side(route.broker_datas, ask)
-    found = [message for each in pages for message in each.messages]
+    found = [message for page in pages for message in page.messages]
     found.sort(key=lambda message: message.stored_at, reverse=True)
     return KeyedMessages(
         messages=tuple(found[:most]),
         more=len(found) > most,
-        given_up=any(each.given_up for each in pages),
+        given_up=any(page.given_up for page in pages),
     )
 
 
 async def _pages(
     admin: Admin, group: BrokerData, request: QueryMessage, most: int
 ) -> KeyedMessages:
-    """The newest messages of one group, by as many requests as it takes."""
+    """Return the newest matching messages of one broker group, using as many requests as needed."""
     address = speaker_of(group)
     found: dict[int, Message] = {}  # by log position
     given_up = False
@@ -152,25 +156,29 @@ async def _pages(
             break
         page = messages_in(reply.body, group.broker_name, address)
         is_new = any(position not in found for position in page)
-        found |= {position: each for position, each in page.items() if position not in found}
+        found |= {position: message for position, message in page.items() if position not in found}
         next_page, skipped = _next_page(next_page, page, is_new=is_new)
         given_up |= skipped
     newest = sorted(found, reverse=True)[:most]
-    return KeyedMessages(messages=tuple(found[each] for each in newest), given_up=given_up)
+    return KeyedMessages(messages=tuple(found[position] for position in newest), given_up=given_up)
 
 
 def _next_page(
     request: QueryMessage, page: Mapping[int, Message], *, is_new: bool
 ) -> tuple[QueryMessage | None, bool]:
-    """The request for the messages before those of *page*, if there may be any; and whether it
-    skips some. *is_new*: the page has messages that the pages before it had not."""
+    """Return the request for the next older page, and whether that request skips messages.
+
+    The request is None if there can be no older messages. *is_new* is true if *page* contains
+    messages that earlier pages did not.
+    """
     if not page or (request.by_unique_key and len(page) < UNIQUE_MAX):
-        return None, False  # copies of one message are not worth another search of the whole log
+        # More copies of one message do not justify searching the entire log again.
+        return None, False
     oldest = min(page)
     if is_new:
         return evolve(request, before_offset=oldest), False
-    # RocketMQ's brokers do not know `before_offset`, and page by time alone. If all of a page has
-    # one store time, there may be more of that millisecond, which this skips.
+    # RocketMQ's brokers ignore `before_offset` and paginate by time only. If all messages on a page
+    # have the same store time, this skips any further messages from that millisecond.
     stored_ms = round(page[oldest].stored_at.timestamp() * 1000)
     is_stuck = stored_ms >= request.end_timestamp
     skipped = is_stuck and len(page) >= request.max_num
@@ -178,20 +186,24 @@ def _next_page(
 
 
 async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...]:
-    """The message with this id of either kind; none if there is none. There may be several if a
-    sender tried again, or if several groups have the id."""
+    """Return the messages that have this offset message id or unique id.
+
+    The result is empty if there is no match. It can contain several messages if a producer retried,
+    or if several broker groups have the id.
+    """
     group, position = await place_of(admin, message_id)
     if group is None:
         return (await search(admin, topic, message_id, unique=True)).messages
     failure: ClientError | None = None
     missing = False
-    for _, address in sorted(group.broker_addrs.items()):  # the leader first: it has it soonest
+    # Try the leader first, because it stores the message first.
+    for _, address in sorted(group.broker_addrs.items()):
         try:
             reply = await admin.ask(address, ViewMessage(offset=position, topic=topic))
         except ResponseError as error:
             if error.code != ResponseCode.SYSTEM_ERROR:
                 raise
-            missing = True  # or this member's log is damaged there
+            missing = True  # Alternatively, this member's log is damaged at that position.
         except ClientError as error:
             failure = failure or error
         else:
@@ -202,12 +214,12 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
 
 
 async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
-    """The state of a message for each consumer group of its topic, by name."""
+    """Return the status of a message in each consumer group of its topic, sorted by group name."""
     broker, topic = message.queue.broker, message.queue.topic
     route = await admin.topic_route(topic)
     found = [group for group in route.broker_datas if group.broker_name == broker]
     if not found:
-        raise NoRoute(topic, f"it has no broker group {broker!r} now")
+        raise NoRoute(topic, f"it currently has no broker group {broker!r}")
     address = speaker_of(found[0])
     reply = await admin.ask(address, QueryTopicGroups(topic=topic))
     groups = decoded(GroupList, reply.body, address).group_list
@@ -229,23 +241,27 @@ async def trace(
     begin_ms: int = 0,
     end_ms: int = FOR_EVER_MS,
 ) -> Trace:
-    """What clients traced of the message with this unique id. **Raises** NoRoute if there is no
-    such trace topic."""
+    """Return the trace that clients reported for the message with this unique id.
+
+    **Raises** NoRoute if the trace topic does not exist.
+    """
     found = await search(
         admin, topic, message_id, begin_ms=begin_ms, end_ms=end_ms, most=TRACES_MAX
     )
     bodies = []
-    for each in reversed(found.messages):
+    for message in reversed(found.messages):
         try:
-            bodies.append(each.body)
+            bodies.append(message.body)
         except UnsupportedCompression:
-            bodies.append(each.stored_body)  # counted as what cannot be read
+            bodies.append(message.stored_body)  # These bytes will be counted as unreadable.
     return evolve(trace_of(message_id, bodies), more=found.more or found.given_up)
 
 
 async def place_of(admin: Admin, message_id: str) -> tuple[BrokerData | None, int]:
-    """The group and the log position that an offset message id names; no group for another kind of
-    id."""
+    """Return the broker group and log position that an offset message id refers to.
+
+    The broker group is None for any other kind of id.
+    """
     try:
         host, port, position = parse_offset_message_id(message_id)
     except MalformedRecord:
@@ -254,8 +270,8 @@ async def place_of(admin: Admin, message_id: str) -> tuple[BrokerData | None, in
         return None, 0
     groups = (await admin.cluster_routes()).broker_addr_table.values()
     routed = [(group, address) for group in groups for address in group.broker_addrs.values()]
-    # Messages from before the group had a stable address name a member. Members come last, because
-    # this machine may not be able to resolve their names.
+    # Messages that were stored before the group had a stable address contain a member's address.
+    # Members are checked last, because this machine may be unable to resolve their names.
     hidden = [
         (group, address) for group in groups for address in (group.member_addrs or {}).values()
     ]
@@ -265,21 +281,21 @@ async def place_of(admin: Admin, message_id: str) -> tuple[BrokerData | None, in
     return None, 0
 
 
-async def _track(admin: Admin, group_of: BrokerData, message: Message, group: str) -> Track:
+async def _track(admin: Admin, broker: BrokerData, message: Message, group: str) -> Track:
     queue = MessageQueue(
         topic=message.queue.topic,
         broker_name=message.queue.broker,
         queue_id=message.queue.queue_id,
     )
-    address = speaker_of(group_of)
-    # In the list it is answered for a topic, too, that the group has left since.
+    address = speaker_of(broker)
+    # With `topic_list`, the broker also responds for a topic that the group has unsubscribed from.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     reply = await admin.ask(address, request)
     progress = decoded(ConsumeStats, reply.body, address).offset_table.get(queue)
-    online = await _connected(admin, group_of.broker_addrs.values(), group)
+    online = await _connected(admin, broker.broker_addrs.values(), group)
     subscription = online.subscription_table.get(queue.topic) if online else None
     if progress is not None and progress.consumer_offset > message.queue_offset:
-        wanted = subscription is None or _wants(subscription, message)
+        wanted = subscription is None or _matches_tags(subscription, message)
         return Track(
             group=group,
             standing=Standing.CONSUMED if wanted else Standing.CONSUMED_BUT_FILTERED,
@@ -301,7 +317,7 @@ async def _track(admin: Admin, group_of: BrokerData, message: Message, group: st
 async def _connected(
     admin: Admin, addresses: Iterable[str], group: str
 ) -> ConsumerConnections | None:
-    """The group's consumers, from the first member that knows any; None if none does."""
+    """Return the group's consumers from the first member that reports any, or None."""
     for address in addresses:
         try:
             reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
@@ -315,20 +331,25 @@ async def _connected(
     return None
 
 
-def _wants(subscription: SubscriptionData, message: Message) -> bool:
-    """Whether the tags select the message; True for an SQL92 expression, which is not evaluated
-    here."""
+def _matches_tags(subscription: SubscriptionData, message: Message) -> bool:
+    """Check whether the subscription's tags match the message.
+
+    SQL92 expressions are not evaluated and always match.
+    """
     tags = subscription.tags_set
     return not tags or subscription.expression_type != "TAG" or message.tag in tags
 
 
 def messages_in(body: bytes, broker: str, address: str) -> dict[int, Message]:
-    """The messages of an answer by log position, in its order. **Raises** MalformedAnswer."""
+    """Decode the messages in a response, keyed by log position and in their original order.
+
+    **Raises** MalformedAnswer if the body cannot be decoded.
+    """
     try:
         found = decode_records(body)
     except MalformedRecord as error:
         raise MalformedAnswer(address, str(error)) from error
     return {
-        each.physical_offset: as_message(each, Queue(each.topic, broker, each.queue_id))
-        for each in found
+        record.physical_offset: as_message(record, Queue(record.topic, broker, record.queue_id))
+        for record in found
     }

@@ -1,11 +1,13 @@
-"""Reads RocketMQ's `plain_acl.yml` (ACL 1.0) as users and policy entries that decide alike.
+"""Converts RocketMQ's `plain_acl.yml` (ACL 1.0) into equivalent users and policy entries.
 
 Invariants:
-- Values are taken as they are written: the secret 01234567 is no octal number.
-- Errors and notes name lines, and quote no unchecked text: a wrong indent moves a secret.
-- The permission of a named topic or group replaces the default one for all actions.
+- Values are read literally. For example, the secret 01234567 is not an octal number.
+- Errors and notes give line numbers and never quote unchecked text, because incorrect indentation
+  can move a secret into any field.
+- The permission for a named topic or consumer group replaces the default permission for all
+  actions.
 
-Source: PlainPermissionChecker and Permission of ACL 1.0, and AuthMigrator.
+Source: PlainPermissionChecker and Permission in ACL 1.0, and AuthMigrator.
 """
 
 import copy
@@ -28,7 +30,7 @@ from dledger_py.runtime.toml_errors import FENCES
 ACTIONS: Final[dict[str, tuple[str, ...]]] = {
     "DENY": (),
     "PUB": ("Pub",),
-    "SUB": ("Sub", "Get"),  # consumers ask for offsets, which ACL 1.0 does not check
+    "SUB": ("Sub", "Get"),  # Consumers query offsets, which ACL 1.0 does not check.
     "PUB|SUB": ("Pub", "Sub", "Get"),
     "SUB|PUB": ("Pub", "Sub", "Get"),
 }
@@ -39,16 +41,18 @@ _ACCOUNT_KEYS: Final = (
     *("defaultTopicPerm", "defaultGroupPerm", "topicPerms", "groupPerms"),
 )
 _STANDARD_TAG: Final = "tag:yaml.org,2002:"
-_WHITE: Final = "is not carried over: clients at these addresses need keys and permissions, too"
+_WHITELIST_NOTE: Final = (
+    "is not imported: clients at these addresses also need keys and permissions"
+)
 
 
 class InvalidAclFile(ValueError):
-    """Refused: the file cannot be read with certainty, so none of it is used."""
+    """Refused: the file is invalid or ambiguous, so no part of it is used."""
 
 
 @frozen(kw_only=True)
 class PlainAccount:
-    """One account of the file."""
+    """One account in the file."""
 
     name: str
     secret_key: str = field(repr=False)
@@ -58,46 +62,54 @@ class PlainAccount:
 
 @frozen
 class PlainAcl:
-    """What a file says."""
+    """The contents of a `plain_acl.yml` file."""
 
     accounts: tuple[PlainAccount, ...]
     notes: tuple[str, ...]
-    """What is not carried over, or may not be what its author meant."""
+    """Notes about settings that are not imported, or that may not mean what their author intended.
+    """
 
 
 def read(path: Path) -> PlainAcl:
-    """**Raises** InvalidAclFile, OSError."""
+    """Read an ACL file.
+
+    **Raises** InvalidAclFile if the file is invalid, or OSError if it cannot be read.
+    """
     try:
         return from_text(read_text(path))
-    except NotText as error:  # its message may quote a line
+    except NotText as error:  # The error's message may quote a line of the file.
         line = re.match(r"line \d+: ", str(error))
         raise InvalidAclFile(
-            f"{line[0] if line else ''}no Unicode text: save the file as UTF-8"
+            f"{line[0] if line else ''}the file is not valid Unicode text; save it as UTF-8"
         ) from None
 
 
 def from_text(text: str) -> PlainAcl:
-    """**Raises** InvalidAclFile."""
-    # Tabs at a line's end are blanks to YAML, and errors to PyYAML.
+    """Parse the contents of an ACL file. **Raises** InvalidAclFile if they are invalid."""
+    # YAML treats trailing tabs as whitespace, but PyYAML rejects them.
     text = "\n".join(line.rstrip(" \t") for line in text.split("\n"))
     try:
         return _Reader().file(yaml.compose(text, yaml.SafeLoader))
-    except (yaml.YAMLError, RecursionError) as error:  # PyYAML's messages quote the text
+    except (yaml.YAMLError, RecursionError) as error:  # PyYAML's messages quote the file.
         mark = getattr(error, "problem_mark", None)
-        where = f"line {mark.line + 1}, column {mark.column + 1}: " if mark else ""
+        location = f"line {mark.line + 1}, column {mark.column + 1}: " if mark else ""
         if mark and "".join(text.split("\n")[mark.line : mark.line + 1]).startswith(FENCES):
-            raise InvalidAclFile(f"{where}this is the fence of a code block; delete it") from None
+            raise InvalidAclFile(
+                f"{location}this line is a Markdown code fence; delete it"
+            ) from None
         raise InvalidAclFile(
-            f"{where}no valid YAML. Look for tabs and no-break spaces, and put values with special"
-            " characters in quotes"
+            f"{location}invalid YAML; check for tabs and no-break spaces, and quote values that "
+            "contain special characters"
         ) from None
 
 
 async def apply(
     admin: AccessAdmin, accounts: Sequence[PlainAccount], cluster: str | None = None
 ) -> None:
-    """Give these users the file's secret, type and entries, and no other entries. A disabled user
-    stays disabled. It may be repeated after a failure."""
+    """Set each account's secret, type and entries, and remove its other entries.
+
+    A disabled user stays disabled. The call can be repeated after a failure.
+    """
     disabled = {user.name for user in await admin.users(cluster=cluster) if not user.enabled}
     before: defaultdict[str, list[PolicyEntry]] = defaultdict(list)
     for entry in await admin.policies(cluster=cluster):
@@ -112,10 +124,12 @@ async def apply(
             cluster=cluster,
         )
         await admin.set_entries(account.entries, cluster=cluster)
-        kept = {(each.default, each.resource) for each in account.entries}
+        kept = {(imported.default, imported.resource) for imported in account.entries}
         stale = [entry for entry in before[name] if (entry.default, entry.resource) not in kept]
-        for each in sorted(stale, key=lambda each: not each.allows):  # denials go last
-            await admin.revoke(name, [each.resource], default=each.default, cluster=cluster)
+        for obsolete in sorted(
+            stale, key=lambda entry: not entry.allows
+        ):  # Denials are removed last.
+            await admin.revoke(name, [obsolete.resource], default=obsolete.default, cluster=cluster)
 
 
 class _Reader:
@@ -126,15 +140,21 @@ class _Reader:
 
     def file(self, root: yaml.Node | None) -> PlainAcl:
         members = {} if root is None else _members(root, _FILE_KEYS)
-        if white := members.get("globalWhiteRemoteAddresses"):
-            self._note(white, f"globalWhiteRemoteAddresses{_addresses(white)} {_WHITE}")
+        if whitelist := members.get("globalWhiteRemoteAddresses"):
+            self._note(
+                whitelist, f"globalWhiteRemoteAddresses{_addresses(whitelist)} {_WHITELIST_NOTE}"
+            )
         accounts: dict[str, PlainAccount] = {}
         for node in _items(members.get("accounts")):
             account = self._account(node)
             if accounts.setdefault(account.name, account) is not account:
-                self._note(node, f"{account.name} is there twice: the first counts, as in RocketMQ")
+                self._note(
+                    node,
+                    f"{account.name} is defined twice; the first definition is used, as in "
+                    "RocketMQ",
+                )
         if not accounts:
-            raise InvalidAclFile("it has no accounts")
+            raise InvalidAclFile("the file contains no accounts")
         return PlainAcl(tuple(accounts.values()), tuple(self._notes))
 
     def _account(self, node: yaml.Node) -> PlainAccount:
@@ -148,12 +168,14 @@ class _Reader:
             except ValueError as error:
                 raise _invalid(members[key], f"{key}: {error}") from None
         name = _text(members["accessKey"])
-        if white := members.get("whiteRemoteAddress"):
-            self._note(white, f"whiteRemoteAddress of {name}{_addresses(white)} {_WHITE}")
-        super_user = "admin" in members and _truth(members["admin"])
+        if whitelist := members.get("whiteRemoteAddress"):
+            self._note(
+                whitelist, f"whiteRemoteAddress of {name}{_addresses(whitelist)} {_WHITELIST_NOTE}"
+            )
+        super_user = "admin" in members and _boolean(members["admin"])
         entries = tuple(self._entries(name, members))
         if super_user and members.keys() & {"topicPerms", "groupPerms"}:
-            self._note(node, f"{name} becomes a Super user, whom its permissions do not limit")
+            self._note(node, f"{name} becomes a Super user, so its permissions do not restrict it")
         return PlainAccount(
             name=name,
             secret_key=_text(members["secretKey"]),
@@ -175,7 +197,7 @@ class _Reader:
         for resource, actions in named.items():
             yield from entries_for(user, [resource], actions or ["All"], allows=bool(actions))
             if actions and not set(actions).issuperset(defaults[resource.partition(":")[0]]):
-                # An entry says nothing about other actions, so the default would allow them.
+                # An entry does not cover other actions, so the default would allow them.
                 yield from entries_for(user, [resource], ["All"], allows=False, default=True)
 
     def _named(
@@ -186,19 +208,24 @@ class _Reader:
             try:
                 name, permission = _text(node).split("=")
                 if "*" in name:
-                    self._note(node, "left out: a name with * matches nothing in ACL 1.0")
+                    self._note(
+                        node, "skipped, because a name that contains * matches nothing in ACL 1.0"
+                    )
                     continue
                 resource = re.sub("^Topic:%RETRY%", "Group:", f"{kind}:{name.strip()}")
                 if resource in seen:
-                    self._note(node, "this name is there twice: the last permission counts")
+                    self._note(node, "this name appears twice; the last permission is used")
                 seen.add(resource)
                 yield parse_resource(resource), self._actions(node, permission)
             except ValueError:
-                raise _invalid(node, "name=permission is expected, as in orders=PUB|SUB") from None
+                raise _invalid(node, "expected name=permission, such as orders=PUB|SUB") from None
 
     def _actions(self, node: yaml.Node, permission: str) -> tuple[str, ...]:
         if permission.strip() not in ACTIONS:
-            self._note(node, "not PUB, SUB, PUB|SUB or DENY: it counts as DENY, as in ACL 1.0")
+            self._note(
+                node,
+                "this is not PUB, SUB, PUB|SUB or DENY, so it is treated as DENY, as in ACL 1.0",
+            )
         return ACTIONS.get(permission.strip(), ())
 
     def _note(self, node: yaml.Node, text: str) -> None:
@@ -206,16 +233,16 @@ class _Reader:
 
 
 def _members(node: yaml.Node, keys: Sequence[str]) -> dict[str, yaml.Node]:
-    """Those that are not empty."""
-    expected = f"`key: value` is expected, with one of the keys {', '.join(keys)}"
+    """Validate the keys of a mapping node, and return its non-empty values by key."""
+    expected = f"expected `key: value` with one of the keys {', '.join(keys)}"
     if not isinstance(node, yaml.MappingNode):
         raise _invalid(node, expected)
     seen: set[str] = set()
     for key, _ in node.value:
         if _text(key) in seen:
-            raise _invalid(key, "this key is there twice; does an account lack its `- `?")
+            raise _invalid(key, "this key appears twice; check that every account starts with `- `")
         seen.add(key.value)
-    merged = copy.deepcopy(node) if "<<" in seen else node  # flattening changes the nodes
+    merged = copy.deepcopy(node) if "<<" in seen else node  # Flattening modifies the nodes.
     yaml.constructor.SafeConstructor().flatten_mapping(merged)
     for key, _ in merged.value:
         if key.value not in keys:
@@ -233,25 +260,25 @@ def _items(node: yaml.Node | None) -> list[yaml.Node]:
     if node is None:
         return []
     if not isinstance(node, yaml.SequenceNode):
-        raise _invalid(node, "a list is expected: lines that begin with `- `")
+        raise _invalid(node, "expected a list, whose lines start with `- `")
     return [item for item in node.value if item.value]
 
 
 def _text(node: yaml.Node) -> str:
     if not isinstance(node, yaml.ScalarNode) or not node.tag.startswith(_STANDARD_TAG):
-        raise _invalid(node, "text is expected; put it in quotes")
+        raise _invalid(node, "expected a string; put the value in quotes")
     return str(node.value)
 
 
-def _truth(node: yaml.Node) -> bool:
-    truth = yaml.SafeLoader.bool_values.get(_text(node).lower())
-    if truth is None:
-        raise _invalid(node, "true or false is expected")
-    return bool(truth)
+def _boolean(node: yaml.Node) -> bool:
+    value = yaml.SafeLoader.bool_values.get(_text(node).lower())
+    if value is None:
+        raise _invalid(node, "expected true or false")
+    return bool(value)
 
 
 def _addresses(node: yaml.Node) -> str:
-    """For a note: the values that are patterns of IP addresses, and so no secrets."""
+    """Format the values that are IP address patterns, and therefore not secrets, for a note."""
     texts = map(_text, _items(node) if isinstance(node, yaml.SequenceNode) else [node])
     shown = [
         text for text in texts if re.fullmatch(r"\*|([\da-f*{},-]*[.:]){2,}[\da-f*{},-]+", text)

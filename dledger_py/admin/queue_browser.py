@@ -1,7 +1,7 @@
-"""Reads messages by their place in a queue.
+"""Reads messages by their queue offset.
 
-Unlike a pull, this needs only Get on the topic, counts as no delivery, and knows the size of a
-message before it fetches it.
+Unlike a pull, this requires only the Get permission on the topic, does not count as a delivery, and
+knows the size of a message before fetching it.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord, parse_offset_message_id
 
 LISTED_BYTES_MAX: Final = 256 * 1024
-"""Lists name larger messages without fetching them."""
+"""The maximum size of a message that is fetched for a list. Larger ones are only listed."""
 
 
 @frozen(kw_only=True)
@@ -33,45 +33,54 @@ class Listed:
     position: int
     size_bytes: int
     message: Message | None = None
-    """None if it is too large for a list, or was deleted meanwhile."""
+    """The message, or None if it is too large for a list or has been deleted."""
     withheld: bool = False
-    """Whether the user may not see it: it belongs to another topic than the queue that holds it."""
+    """Whether the user may not read the message, which belongs to a different topic than its queue.
+    """
 
 
 async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[Listed, ...]:
-    """Up to *count* messages from *offset* on. **Raises** UnknownName."""
+    """Return up to *count* messages, starting at *offset*.
+
+    **Raises** UnknownName if the broker group is not available.
+    """
     address = await address_of(admin, queue.broker)
-    return await _fetched(admin, address, await _listed(admin, address, queue, offset, count))
+    return await _fetch_messages(
+        admin, address, await _list_entries(admin, address, queue, offset, count)
+    )
 
 
 async def newest(
     admin: Admin, topic: str, queues: Sequence[QueueState], count: int
 ) -> list[Listed]:
-    """The last *count* messages of these queues, the newest first."""
-    filled = [each for each in queues if each.max_offset > each.min_offset]
-    recent = sorted(filled, key=lambda each: -each.last_update_ms)[:count]
+    """Return the last *count* messages in these queues, newest first."""
+    filled = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
+    recent = sorted(filled, key=lambda candidate: -candidate.last_update_ms)[:count]
     timed: list[tuple[float, Listed]] = []
-    for broker in dict.fromkeys(each.broker_name for each in recent):
+    for broker in dict.fromkeys(candidate.broker_name for candidate in recent):
         address = await address_of(admin, broker)
-        own = [each for each in recent if each.broker_name == broker]
+        broker_queues = [candidate for candidate in recent if candidate.broker_name == broker]
         listed: list[Listed] = []
-        for state in own:
+        for state in broker_queues:
             first = max(state.min_offset, state.max_offset - count)
             queue = Queue(topic, broker, state.queue_id)
-            listed += await _listed(admin, address, queue, first, count)
-        listed.sort(key=lambda each: -each.position)
-        stored_s = own[0].last_update_ms / 1000
-        for each in await _fetched(admin, address, listed[:count]):
-            stored_s = each.message.stored_at.timestamp() if each.message else stored_s
-            timed.append((stored_s, each))
-    return [each for _, each in sorted(timed, key=lambda pair: -pair[0])[:count]]
+            listed += await _list_entries(admin, address, queue, first, count)
+        listed.sort(key=lambda entry: -entry.position)
+        stored_s = broker_queues[0].last_update_ms / 1000
+        for fetched in await _fetch_messages(admin, address, listed[:count]):
+            stored_s = fetched.message.stored_at.timestamp() if fetched.message else stored_s
+            timed.append((stored_s, fetched))
+    return [entry for _, entry in sorted(timed, key=lambda pair: -pair[0])[:count]]
 
 
 async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
-    """The message at *offset*, of any size. **Raises** UnknownName."""
+    """Return the message at *offset*, whatever its size.
+
+    **Raises** UnknownName if there is no message at that offset.
+    """
     address = await address_of(admin, queue.broker)
-    for each in await _listed(admin, address, queue, offset, 1):
-        message = await _view(admin, address, queue.broker, each.position)
+    for entry in await _list_entries(admin, address, queue, offset, 1):
+        message = await _view(admin, address, queue.broker, entry.position)
         if message is not None and message.queue_offset == offset:
             return message
     raise UnknownName(
@@ -80,7 +89,7 @@ async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
 
 
 async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
-    """The message with this offset message id, also if the member that the id names is down."""
+    """Return the message with this offset message id, even if the member in the id is down."""
     try:
         host, port, position = parse_offset_message_id(message_id)
     except MalformedRecord:
@@ -101,14 +110,17 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
 
 
 async def address_of(admin: Admin, broker_name: str) -> str:
-    """The address that responds for a broker group. **Raises** UnknownName."""
+    """Return the address to query for a broker group.
+
+    **Raises** UnknownName if no member of the group is registered.
+    """
     group = (await admin.cluster_routes()).broker_addr_table.get(broker_name)
     if group is None:
         raise UnknownName(f"no member of broker group {broker_name!r} is available")
     return speaker_of(group)
 
 
-async def _listed(
+async def _list_entries(
     admin: Admin, address: str, queue: Queue, offset: int, count: int
 ) -> list[Listed]:
     request = QueryConsumeQueue(
@@ -117,24 +129,34 @@ async def _listed(
     try:
         reply = await admin.ask(address, request)
     except ResponseError as error:
-        if error.code != ResponseCode.SYSTEM_ERROR:  # the answer for an offset outside the queue
+        # SYSTEM_ERROR means that the offset is outside the queue.
+        if error.code != ResponseCode.SYSTEM_ERROR:
             raise
         return []
     return [
-        Listed(queue=queue, offset=at, position=each.physic_offset, size_bytes=each.physic_size)
-        for at, each in enumerate(decoded(QueueEntries, reply.body, address).queue_data, offset)
+        Listed(
+            queue=queue,
+            offset=queue_offset,
+            position=entry.physic_offset,
+            size_bytes=entry.physic_size,
+        )
+        for queue_offset, entry in enumerate(
+            decoded(QueueEntries, reply.body, address).queue_data, offset
+        )
     ]
 
 
-async def _fetched(admin: Admin, address: str, listed: Sequence[Listed]) -> tuple[Listed, ...]:
-    async def fetch(each: Listed) -> Listed:
-        if each.size_bytes > LISTED_BYTES_MAX:
-            return each
+async def _fetch_messages(
+    admin: Admin, address: str, listed: Sequence[Listed]
+) -> tuple[Listed, ...]:
+    async def fetch(entry: Listed) -> Listed:
+        if entry.size_bytes > LISTED_BYTES_MAX:
+            return entry
         try:
-            message = await _view(admin, address, each.queue.broker, each.position)
+            message = await _view(admin, address, entry.queue.broker, entry.position)
         except AccessDenied:
-            return evolve(each, withheld=True)
-        return evolve(each, message=message)
+            return evolve(entry, withheld=True)
+        return evolve(entry, message=message)
 
     return await side_by_side(listed, fetch)
 
@@ -143,7 +165,8 @@ async def _view(admin: Admin, address: str, broker_name: str, position: int) -> 
     try:
         reply = await admin.ask(address, ViewMessage(offset=position))
     except ResponseError as error:
-        if error.code != ResponseCode.SYSTEM_ERROR:  # the answer if no message begins there
+        # SYSTEM_ERROR means that no message starts at this position.
+        if error.code != ResponseCode.SYSTEM_ERROR:
             raise
         return None
     return next(iter(messages_in(reply.body, broker_name, address).values()), None)

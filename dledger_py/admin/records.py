@@ -1,4 +1,4 @@
-"""The results of `Admin`: frozen records."""
+"""The immutable records that `Admin` returns, and its errors."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -9,20 +9,20 @@ from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.remoting.commands.routes import ClusterInfo
 
 NOT_REGISTERED_ID: Final = -1
-"""The broker id of a member that no name server knows."""
+"""The broker id of a member that is not registered with any name server."""
 
 MEMBERS_HINT: Final = (
-    "this needs the members' own addresses and not the stable address: run it on a machine that"
-    " can reach the members"
+    "this operation connects to individual members, not to the stable address; run it on a "
+    "machine that can reach the members"
 )
 
 
 class UnknownName(Refused):
-    """There is no cluster, broker or group with that name; no request was sent."""
+    """Refused: the named cluster, broker or group does not exist, so no request was sent."""
 
 
 class MembersOutOfReach(Unreachable):
-    """The call needs the members of a group, and only its stable address can be reached."""
+    """The call must connect to a group's members, but only its stable address is reachable."""
 
     def __init__(self, address: str, message: str) -> None:
         super().__init__(address, message, hint=MEMBERS_HINT)
@@ -31,119 +31,140 @@ class MembersOutOfReach(Unreachable):
 
 @frozen(kw_only=True)
 class NameServerState:
-    """What one name server knows, or why it did not answer."""
+    """The registrations of one name server, or the reason why it did not respond."""
 
     address: str
+    """The address of the name server."""
     info: ClusterInfo | None = None
-    """The groups with the addresses of their members, as from `Admin.cluster_info`."""
+    """The broker groups and their member addresses, in the format of `Admin.cluster_info`.
+
+    This is None if the name server did not respond.
+    """
     version: str = ""
-    """The release of dledger-py that it runs; empty for other name servers."""
+    """The dledger-py release that the name server runs, or empty for other implementations."""
     error: ClientError | None = None
+    """The error of the request, or None if the name server responded."""
     stable_addresses: Mapping[str, str] = Factory(dict)
-    """By broker group: the address that it gives to clients instead of the members' addresses."""
+    """The stable addresses that the name server gives to clients, keyed by broker group."""
 
 
 @frozen(kw_only=True)
 class StableAddressState:
-    """The result of connecting to the stable address of a group."""
+    """The result of connecting to the stable address of a broker group."""
 
     broker_name: str
+    """The name of the broker group."""
     address: str
+    """The stable address."""
     runtime: Mapping[str, str] = Factory(dict)
-    """The runtime table of the member that responded there."""
+    """The runtime statistics of the member that responded at this address."""
     failure: str | None = None
-    """Why no member of the group responded."""
+    """The reason why no member of the group responded, or None if one did."""
 
 
 @frozen(kw_only=True)
 class MemberState:
-    """One member of a broker group, as `cluster_list` returns it."""
+    """The state of one member of a broker group, as returned by `Admin.cluster_list`."""
 
     cluster: str
+    """The name of the cluster."""
     broker_name: str
+    """The name of the broker group."""
     broker_id: int
-    """0 leads; `NOT_REGISTERED_ID` if no name server knows it."""
+    """The broker id, which is 0 for the leader and `NOT_REGISTERED_ID` (-1) if not registered."""
     address: str
-    """Where clients reach it; empty if that is not known."""
+    """The address at which clients reach the member, or empty if it is unknown."""
     runtime: Mapping[str, str]
-    """The member's own figures; empty if it did not answer."""
+    """The runtime statistics that the member reported, or empty if it did not respond."""
     failure: str | None = None
-    """Why it did not answer."""
+    """The reason why the member did not respond, or None if it did."""
     node: str = ""
-    """Its name in its group; empty if that is not known."""
+    """The member's name within its broker group, such as `n0`, or empty if it is unknown."""
     membership: str = ""
-    """voter, learner, joining or leaving, as its group's log has it."""
+    """`voter`, `learner`, `joining` or `leaving`, as recorded in the broker group's log."""
 
     @property
     def version(self) -> str:
-        """The protocol version, as RocketMQ names it."""
+        """The protocol version, under RocketMQ's name for it."""
         return self.runtime.get("brokerVersionDesc", "")
 
     @property
     def release(self) -> str:
-        """The release of dledger-py; empty for other brokers."""
+        """The dledger-py release that the member runs, or empty for other brokers."""
         return self.runtime.get("dledgerVersion", "")
 
     @property
     def stable_address(self) -> str:
-        """Its setting `stable_address`; empty if it has none, or did not respond."""
+        """The member's `stable_address` setting, or empty if it is unset or unknown."""
         return self.runtime.get("stableAddress", "")
 
     def index(self, name: str) -> int | None:
-        """A number of its runtime table, such as `raftLastIndex`; None if it is not there."""
+        """Return a numeric runtime statistic, such as `raftLastIndex`, or None if it is missing."""
         text = self.runtime.get(name, "")
         return int(text) if text.isdecimal() else None
 
     @property
     def role(self) -> str:
-        """leader, follower or candidate; for other brokers master or slave, after the id."""
+        """The Raft role: `leader`, `follower` or `candidate`.
+
+        For brokers without Raft, the role is `master` or `slave`, depending on the broker id.
+        """
         return self.runtime.get("raftRole") or ("master" if self.broker_id == 0 else "slave")
 
     @property
     def term(self) -> int | None:
+        """The member's Raft term, or None if it did not report one."""
         term = self.runtime.get("raftTerm", "")
         return int(term) if term.isdecimal() else None
 
     @property
     def put_per_s(self) -> float:
-        """Messages written per second, over the last ten seconds."""
+        """The number of messages written per second, averaged over the last ten seconds."""
         return _first_number(self.runtime.get("putTps", ""))
 
     @property
     def get_per_s(self) -> float:
-        """Messages read per second, over the last ten seconds."""
+        """The number of messages read per second, averaged over the last ten seconds."""
         return _first_number(self.runtime.get("getTransferredTps", ""))
 
 
 @frozen(kw_only=True)
 class RaftState:
-    """The position of one member in its group's log. Indices count entries, from 1."""
+    """The Raft state of one member.
+
+    Log indices start at 1. The term and the indices are None if the member did not report them.
+    """
 
     broker_name: str
+    """The name of the broker group."""
     node: str
+    """The member's name within its broker group, such as `n0`."""
     address: str
+    """The address at which clients reach the member."""
     role: str
-    """leader, follower or candidate; `down` if it did not answer."""
+    """`leader`, `follower` or `candidate`, or `down` if the member did not respond."""
     membership: str
-    """voter, learner, joining or leaving, from the group's log; empty if no member reports it."""
+    """`voter`, `learner`, `joining` or `leaving`, or empty if no member reports the membership."""
     term: int | None
+    """The member's current term."""
     last_index: int | None
-    """The newest entry it has written."""
+    """The index of the last entry that the member has written."""
     durable_index: int | None
-    """The newest entry on its disk."""
+    """The index of the last entry that the member has flushed to disk."""
     committed_index: int | None
-    """The newest entry it knows to be on a majority's disks."""
+    """The index of the last entry that the member knows to be on the disks of a majority."""
     applied_index: int | None
-    """The newest entry that its state includes."""
+    """The index of the last entry that the member has applied to its state."""
     snapshot_index: int | None
-    """The last entry in its newest snapshot; 0 if there is none."""
+    """The index of the last entry in the member's newest snapshot, or 0 if it has none."""
     lag: int | None
-    """Entries of the leader that it has not written yet."""
+    """The number of the leader's entries that the member has not yet written."""
     failure: str | None = None
+    """The reason why the member did not respond, or None if it did."""
 
 
 def raft_states(members: Sequence[MemberState]) -> tuple[RaftState, ...]:
-    """The members of broker groups as their consensus sees them."""
+    """Return the Raft state of each member."""
     newest: dict[str, int] = {}
     for member in members:
         last = member.index("raftLastIndex")
@@ -151,7 +172,7 @@ def raft_states(members: Sequence[MemberState]) -> tuple[RaftState, ...]:
             newest[member.broker_name] = max(last, newest.get(member.broker_name, 0))
     states = []
     for member in members:
-        last, leaders = member.index("raftLastIndex"), newest.get(member.broker_name)
+        last, leader_last = member.index("raftLastIndex"), newest.get(member.broker_name)
         states.append(
             RaftState(
                 broker_name=member.broker_name,
@@ -165,8 +186,8 @@ def raft_states(members: Sequence[MemberState]) -> tuple[RaftState, ...]:
                 committed_index=member.index("raftCommittedIndex"),
                 applied_index=member.index("raftAppliedIndex"),
                 snapshot_index=member.index("raftSnapshotIndex"),
-                # The leader was asked at another moment, so a follower may seem to be ahead.
-                lag=None if last is None or leaders is None else max(0, leaders - last),
+                # The leader was queried at a different time, so a follower may appear to be ahead.
+                lag=None if last is None or leader_last is None else max(0, leader_last - last),
                 failure=member.failure,
             )
         )
@@ -175,71 +196,88 @@ def raft_states(members: Sequence[MemberState]) -> tuple[RaftState, ...]:
 
 @frozen(kw_only=True)
 class QueueState:
-    """One queue of a topic."""
+    """The offsets of one queue of a topic."""
 
     broker_name: str
+    """The name of the broker group that stores the queue."""
     queue_id: int
+    """The id of the queue within its broker group."""
     min_offset: int
+    """The offset of the oldest message that is still stored."""
     max_offset: int
+    """The offset that the next message will have."""
     last_update_ms: int
-    """Store time of the newest message; 0 if there is none."""
+    """The store time of the newest message in milliseconds since 1970, or 0 if there is none."""
 
 
 @frozen(kw_only=True)
 class BrokerState:
-    """The runtime table of one broker, unchanged."""
+    """The runtime statistics of one broker, exactly as it reported them."""
 
     address: str
+    """The address of the broker."""
     table: Mapping[str, str]
+    """The statistics, keyed by name."""
 
 
 @frozen(kw_only=True)
 class QueueLag:
-    """The progress of a group in one queue."""
+    """The progress of a consumer group in one queue."""
 
     topic: str
+    """The topic that the queue belongs to."""
     broker_name: str
+    """The name of the broker group that stores the queue."""
     queue_id: int
+    """The id of the queue within its broker group."""
     broker_offset: int
+    """The offset that the next message in the queue will have."""
     consumer_offset: int
+    """The offset that the consumer group has committed."""
     pull_offset: int
+    """The offset up to which the consumer group has pulled messages."""
     last_ms: int
-    """Store time of the last message consumed; 0 if there is none."""
+    """The store time of the last consumed message in milliseconds, or 0 if there is none."""
 
     @property
     def lag(self) -> int:
-        """Messages not yet consumed."""
+        """The number of messages that have not been consumed yet."""
         return self.broker_offset - self.consumer_offset
 
     @property
     def inflight(self) -> int:
-        """Messages pulled and not yet consumed."""
+        """The number of messages that have been pulled but not yet consumed."""
         return self.pull_offset - self.consumer_offset
 
 
 @frozen(kw_only=True)
 class GroupProgress:
-    """The progress of a group, and its connected consumers."""
+    """The progress of a consumer group, and a summary of its connected consumers."""
 
     group: str
+    """The name of the consumer group."""
     queues: tuple[QueueLag, ...]
+    """The group's progress in each queue."""
     consume_tps: float
+    """The number of messages that the group consumes per second."""
     online: int
-    """Connected consumers; 0 if none is."""
+    """The number of connected consumers."""
     model: str = ""
-    """CLUSTERING or BROADCASTING; empty if no consumer is connected."""
+    """`CLUSTERING` or `BROADCASTING`, or empty if no consumer is connected."""
 
     @property
     def lag(self) -> int:
+        r"""The number of unconsumed messages in all queues."""
         return sum(queue.lag for queue in self.queues)
 
     @property
     def inflight(self) -> int:
+        r"""The number of messages in all queues that have been pulled but not yet consumed."""
         return sum(queue.inflight for queue in self.queues)
 
 
 def _first_number(text: str) -> float:
-    """Rates come as "10s 60s 600s"."""
+    """Return the first number of a rate, which lists averages over 10 s, 60 s and 600 s."""
     try:
         return float(text.split()[0])
     except (IndexError, ValueError):

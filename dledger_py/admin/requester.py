@@ -1,4 +1,4 @@
-"""Sends the requests of operators, and decides which members of a group get them."""
+"""Sends administrative requests, and selects the members of a broker group that receive them."""
 
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
@@ -29,11 +29,11 @@ from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
-ASKED_AT_ONCE = 16
-"""Brokers asked in parallel, so that one command does not load a large cluster."""
+PARALLEL_REQUESTS_MAX = 16
+"""The maximum number of parallel requests, so that one command cannot overload a large cluster."""
 
 TIMEOUT_S = 5.0
-"""How long one answer may take; mqadmin's value."""
+"""The default request timeout, which is the same as mqadmin's."""
 
 MASTER_ID = 0
 
@@ -45,14 +45,16 @@ ResultT = TypeVar("ResultT")
 async def side_by_side(
     items: Iterable[ItemT], ask: Callable[[ItemT], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
-    """`ask(item)` for all items in parallel. Returns the results in the order of the items.
-    **Raises** the first failure."""
+    """Call `ask(item)` for all items in parallel, and return the results in the same order.
+
+    **Raises** the error of the first item that failed.
+    """
     listed = list(items)
     results: dict[int, ResultT] = {}
     failures: dict[int, ClientError] = {}
-    limit = anyio.CapacityLimiter(ASKED_AT_ONCE)
+    limit = anyio.CapacityLimiter(PARALLEL_REQUESTS_MAX)
 
-    async def one(number: int, item: ItemT) -> None:
+    async def run_item(number: int, item: ItemT) -> None:
         async with limit:
             try:
                 results[number] = await ask(item)
@@ -61,25 +63,25 @@ async def side_by_side(
 
     async with anyio.create_task_group() as tasks:
         for number, item in enumerate(listed):
-            tasks.start_soon(one, number, item)
+            tasks.start_soon(run_item, number, item)
     if failures:
         raise failures[min(failures)]
     return tuple(results[number] for number in range(len(listed)))
 
 
 def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
-    """The groups of a cluster, or all."""
+    """Return the broker groups of a cluster, or of all clusters if *cluster* is None."""
     if cluster is None:
         return [group for _, group in sorted(info.broker_addr_table.items())]
     if cluster not in info.cluster_addr_table:
         known = ", ".join(sorted(info.cluster_addr_table)) or "none"
-        raise UnknownName(f"no cluster {cluster!r} is registered: there is {known}")
+        raise UnknownName(f"cluster {cluster!r} is not registered (registered clusters: {known})")
     names = info.cluster_addr_table[cluster]
     return [info.broker_addr_table[name] for name in sorted(names)]
 
 
 def with_members(info: ClusterInfo) -> ClusterInfo:
-    """The same groups, with the addresses of their members instead of a stable address."""
+    """Return the same broker groups, with member addresses in place of stable addresses."""
     groups = {
         name: evolve(group, broker_addrs=group.members, member_addrs=None)
         for name, group in info.broker_addr_table.items()
@@ -88,7 +90,7 @@ def with_members(info: ClusterInfo) -> ClusterInfo:
 
 
 def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
-    """By group: the stable addresses in a name server's response."""
+    """Return the stable addresses in a name server's response, keyed by broker group."""
     return {
         name: speaker_of(group)
         for name, group in info.broker_addr_table.items()
@@ -97,25 +99,29 @@ def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
 
 
 def masters_of(group: BrokerData) -> list[str]:
-    """The leader's address, in a list that is empty if the group has no leader."""
+    """Return a list that contains the leader's address, or is empty if there is no leader."""
     return [address for id_, address in group.broker_addrs.items() if id_ == MASTER_ID]
 
 
 def leader_of(group: BrokerData) -> str:
-    """The leader's address. **Raises** UnknownName if the group has none."""
+    """Return the leader's address. **Raises** UnknownName if the broker group has no leader."""
     masters = masters_of(group)
     if not masters:
-        raise UnknownName(f"broker group {group.broker_name!r} has no leader now")
+        raise UnknownName(f"broker group {group.broker_name!r} currently has no leader")
     return masters[0]
 
 
 def speaker_of(group: BrokerData) -> str:
-    """The address with the smallest id: the stable address, the leader, or another member."""
+    """Return the address to query for a broker group.
+
+    This is the address with the lowest broker id: the stable address if there is one, otherwise the
+    leader, and otherwise another member.
+    """
     return group.broker_addrs[min(group.broker_addrs)]
 
 
 def decoded(kind: type[BodyT], body: bytes, address: str) -> BodyT:
-    """The decoded body of a server's answer. **Raises** MalformedAnswer."""
+    """Decode the body of a response. **Raises** MalformedAnswer if the body is invalid."""
     try:
         return decode_body(kind, body, dialect_bytes_max=len(body))
     except MalformedBody as error:
@@ -126,15 +132,21 @@ def decoded(kind: type[BodyT], body: bytes, address: str) -> BodyT:
 class Requester:
     """Sends requests to the name servers and brokers of a cluster.
 
-    Credentials and *tls* are those of `dledger_py.client.connect`, with the same environment.
+    The credential arguments and *tls* have the same meaning as in `dledger_py.client.connect`, and
+    default to the same environment variables.
     """
 
     name_servers: tuple[str, ...] = field(converter=parse_name_servers)
+    """The addresses of the name servers."""
     timeout_s: float = TIMEOUT_S
+    """The timeout for each request, in seconds."""
     access_key: str | None = field(default=None, kw_only=True)
+    """The access key that was passed as an argument. See `user` for the key that is in use."""
     _secret_key: str | None = field(default=None, kw_only=True, repr=False)
     credentials_file: FilePath | None = field(default=None, kw_only=True)
+    """The path of the credentials file, if one was passed as an argument."""
     tls: Tls = field(default=None, kw_only=True)
+    """The TLS option, as in `dledger_py.client.connect`."""
     _credentials: Credentials | None = field(init=False, repr=False)
     _context: ssl.SSLContext | None = field(init=False, repr=False, eq=False)
 
@@ -148,7 +160,7 @@ class Requester:
 
     @property
     def user(self) -> str | None:
-        """The access key that signs the requests, from whichever source."""
+        """The access key that signs the requests, or None if requests are not signed."""
         return self._credentials.access_key if self._credentials else None
 
     @classmethod
@@ -160,7 +172,12 @@ class Requester:
         timeout_s: float = TIMEOUT_S,
         tls: Tls = None,
     ) -> Self:
-        """One that signs as the servers do, and so needs no user. **Raises** InvalidSetting."""
+        """Return an instance that signs requests with the cluster key, as the servers do.
+
+        It does not need a user. *key_file* is the file that the servers' `access.key_file` names.
+
+        **Raises** InvalidSetting if the key file is invalid.
+        """
         try:
             secret = ClusterKeys.read(Path(key_file)).server_secrets[0]
         except ValueError as error:
@@ -168,19 +185,25 @@ class Requester:
         return cls(name_servers, timeout_s, access_key=SERVER_USER, secret_key=secret, tls=tls)
 
     async def cluster_info(self) -> ClusterInfo:
-        """The brokers that are registered: each group with the addresses of its members."""
+        """Return the registered broker groups, each with the addresses of its members."""
         return with_members(await self.cluster_routes())
 
     async def cluster_routes(self) -> ClusterInfo:
-        """The broker groups as clients see them. A group with a stable address has only that in
-        `broker_addrs`; use it for every request that any member can serve."""
+        """Return the broker groups as clients see them.
+
+        If a group has a stable address, `broker_addrs` contains only that address. Use it for every
+        request that any member can handle.
+        """
         reply = await self.ask_name_server(GetClusterInfo())
         return decoded(ClusterInfo, reply.body, self.name_servers[0])
 
     @asynccontextmanager
     async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
-        """`cluster_info`, for a block that sends requests to members. If a member behind a stable
-        address cannot be reached, the error explains why it is needed."""
+        """Provide the result of `cluster_info` to a block that sends requests to members.
+
+        If a member behind a stable address is unreachable, a hint is added to the error to explain
+        why the member must be reachable.
+        """
         info = await self.cluster_routes()
         try:
             yield with_members(info)
@@ -197,17 +220,21 @@ class Requester:
         broker_address: str | None,
         body: bytes = b"",
     ) -> tuple[str, ...]:
-        """Send a change to one broker, or to each group of a cluster; returns the addresses. One
-        member per group suffices, because the group replicates the change."""
+        """Send a change to one broker or to each group of a cluster, and return the addresses.
+
+        One member per broker group is sufficient, because the group replicates the change.
+        """
         addresses = await self.masters(cluster, broker_address)
         await side_by_side(addresses, lambda address: self.ask(address, request, body))
         return addresses
 
     async def masters(self, cluster: str | None, broker_address: str | None) -> tuple[str, ...]:
-        """The brokers to send a change to: one per group, at its stable address or its leader.
+        """Return the addresses to which a change must be sent, one per broker group.
 
-        *broker_address* names a single broker instead. *cluster* is needed if there are several.
-        **Raises** UnknownName.
+        Each address is the group's stable address or its leader. If *broker_address* is given, only
+        that address is returned. *cluster* is required if there are several clusters.
+
+        **Raises** UnknownName if the cluster cannot be determined.
         """
         if broker_address is not None:
             return (broker_address,)
@@ -215,23 +242,28 @@ class Requester:
         return tuple(speaker_of(group) for group in groups)
 
     async def only_cluster(self) -> str:
-        """The name of the only cluster. **Raises** UnknownName if there is none, or more than
-        one."""
+        """Return the name of the only cluster.
+
+        **Raises** UnknownName if there is no cluster or more than one.
+        """
         names = sorted((await self.cluster_info()).cluster_addr_table)
         if len(names) != 1:
             raise UnknownName(
-                f"which cluster? there are {', '.join(names)}" if names else "no cluster is there"
+                f"there are several clusters; specify one of {', '.join(names)}"
+                if names
+                else "no cluster is registered"
             )
         return names[0]
 
     async def ask_name_server(self, request: Request[HeaderT]) -> Reply[HeaderT]:
-        """The answer of the first name server that gives one."""
+        """Try the name servers in order, and return the first response."""
         failure: ClientError | None = None
         for address in self.name_servers:
             try:
                 return await self.ask(address, request)
             except ResponseError as error:
-                if error.code != ResponseCode.SERVICE_NOT_AVAILABLE:  # else it knows no users yet
+                # SERVICE_NOT_AVAILABLE means that this name server has not received the users yet.
+                if error.code != ResponseCode.SERVICE_NOT_AVAILABLE:
                     raise
                 failure = failure or error
             except ClientError as error:
@@ -240,14 +272,14 @@ class Requester:
         raise failure
 
     async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
-        """The answers of all name servers."""
+        """Send a request to all name servers, and return their responses."""
         addresses = await expand_names(self.name_servers)
         return await side_by_side(addresses, lambda address: self.ask(address, request))
 
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes = b""
     ) -> Reply[HeaderT]:
-        """Send one request to one server, over a connection of its own."""
+        """Send one request to one server over a new connection, and return the response."""
         host, port = parse_address(address)
         async with open_connection(
             host,
@@ -261,7 +293,7 @@ class Requester:
             except ResponseError as error:
                 if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                     error.hint = (
-                        f"this was asked of {address}; name servers and brokers answer different"
-                        " requests: is it the right one?"
+                        "name servers and brokers handle different requests; check that "
+                        f"{address} is the right kind of server"
                     )
                 raise

@@ -1,4 +1,4 @@
-"""What `groups.reset` would do, without doing it."""
+"""Computes the effect of `groups.reset` without changing any offsets."""
 
 from attrs import frozen
 
@@ -12,7 +12,7 @@ from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, 
 
 @frozen(kw_only=True)
 class OffsetMove:
-    """The offset of a group in one queue, before and after a reset."""
+    """The offset of a consumer group in one queue, before and after a reset."""
 
     broker_name: str
     queue_id: int
@@ -21,21 +21,24 @@ class OffsetMove:
 
     @property
     def repeated(self) -> int:
-        """Messages that the group gets once more."""
+        """The number of messages that will be redelivered to the group."""
         return max(0, self.before - self.after)
 
     @property
     def skipped(self) -> int:
-        """Messages that the group never gets."""
+        """The number of messages that the group will skip."""
         return max(0, self.after - self.before)
 
 
 async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[OffsetMove, ...]:
-    """The moves of a reset to *at_ms*, or to `THE_END_MS`. **Raises** NoRoute."""
+    """Return the offset changes that a reset to *at_ms*, or to `THE_END_MS`, would make.
+
+    **Raises** NoRoute if the topic does not exist.
+    """
     route = await admin.topic_route(topic)
-    addresses = {each.broker_name: speaker_of(each) for each in route.broker_datas}
-    readable = {each.broker_name: each.read_queue_nums for each in route.queue_datas}
-    # The list makes brokers answer for a topic that the group has left, too.
+    addresses = {broker.broker_name: speaker_of(broker) for broker in route.broker_datas}
+    readable = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
+    # With `topic_list`, brokers also respond for a topic that the group has unsubscribed from.
     request = GetConsumeStats(consumer_group=group, topic=topic, topic_list=topic)
     progress: dict[MessageQueue, QueueProgress] = {}
     for address in addresses.values():
@@ -54,5 +57,9 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
             after=after,
         )
 
-    moved = [each for each in progress if each.queue_id < readable.get(each.broker_name, 0)]
+    moved = [
+        candidate
+        for candidate in progress
+        if candidate.queue_id < readable.get(candidate.broker_name, 0)
+    ]
     return await side_by_side(sorted(moved), move)

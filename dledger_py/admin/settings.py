@@ -1,4 +1,4 @@
-"""Settings of running brokers, and checks of expired transactions."""
+"""Reads and changes the settings of running brokers, and resumes expired transactions."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -17,7 +17,7 @@ from dledger_py.remoting.commands.transactions import ResumeCheck
 async def of_brokers(
     admin: Admin, *, cluster: str | None = None, broker_address: str | None = None
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
-    """(address, settings) of one broker, or of a cluster's leaders."""
+    """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
 
     async def ask(address: str) -> tuple[str, Mapping[str, str]]:
         reply = await admin.ask(address, GetBrokerConfig())
@@ -37,10 +37,11 @@ async def update(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
-    """Change settings of all members of one broker's group, or of every group of a cluster.
+    """Change settings on all members of one broker's group, or of every group in a cluster.
 
-    Returns the addresses of the brokers that got the change. **Raises** ResponseError if not all
-    members changed their settings.
+    Return the addresses of the brokers to which the change was sent.
+
+    **Raises** ResponseError if any member did not change its settings.
     """
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     async with _leaders(admin, cluster, broker_address) as addresses:
@@ -52,7 +53,7 @@ async def update(
 async def _leaders(
     admin: Admin, cluster: str | None, broker_address: str | None
 ) -> AsyncIterator[Sequence[str]]:
-    """*broker_address*, or one member of each group: the leader if there is one."""
+    """Provide *broker_address*, or one address per broker group, preferring the leader."""
     if broker_address is not None:
         yield [broker_address]
         return
@@ -62,11 +63,11 @@ async def _leaders(
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
-    """Check an expired half message with its producer again; returns the address of the broker that
-    does.
+    """Restart check-backs for an expired half message, and return the broker's address.
 
-    *message_id* is the offset message id of the copy in TRANS_CHECK_MAX_TIME_TOPIC. **Raises**
-    UnknownName for another kind of id.
+    *message_id* is the offset message id of the copy in TRANS_CHECK_MAX_TIME_TOPIC.
+
+    **Raises** UnknownName if it is any other kind of id.
     """
     group, _position = await place_of(admin, message_id)
     if group is None:

@@ -1,8 +1,8 @@
-"""Judges the stable address of a broker group: who agrees on it, and where it leads. Pure.
+"""Checks that the servers agree on a group's stable address, and that it reaches the group.
 
-An operator adds, changes or removes the setting on one member after the other, and waits for
-`dledger health` after each restart. So members that disagree are only a note, as long as every
-address that clients get works.
+This module does no I/O. An operator adds, changes or removes the setting on one member at a time,
+and waits for `dledger health` after each restart. A disagreement between members is therefore only
+a note, provided that every address that clients receive works.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,17 +23,20 @@ ABOUT: Final = "stable address"
 def addresses_of(
     members: Sequence[MemberState], name_servers: Sequence[NameServerState]
 ) -> tuple[str, ...]:
-    """The stable addresses that name servers show for one group, then others that its members
-    have in their settings. There is at most one unless they disagree."""
-    shown = _shown(members[0].broker_name, name_servers).values()
+    """Return the stable addresses of one broker group.
+
+    The addresses that name servers advertise come first, followed by any others in the members'
+    settings. There is at most one address unless the servers disagree.
+    """
+    advertised = _advertised_addresses(members[0].broker_name, name_servers).values()
     configured = (member.stable_address for member in members)
-    return tuple(filter(None, dict.fromkeys((*shown, *configured))))
+    return tuple(filter(None, dict.fromkeys((*advertised, *configured))))
 
 
 def wrong_destination(runtime: Mapping[str, str], members: Sequence[MemberState]) -> str | None:
-    """Why the broker with this runtime table is not one of *members*; None if it is."""
+    """Return an explanation if the broker with these statistics is not in *members*, or None."""
     address = runtime.get("memberAddress")
-    if address is None:  # releases before 0.4 report only their node
+    if address is None:  # Releases before 0.4 report only their node name.
         nodes = {member.node for member in members if "memberAddress" not in member.runtime}
         if runtime.get("raftNode") in nodes:
             return None
@@ -52,10 +55,13 @@ def judge_stable_address(
     name_servers: Sequence[NameServerState],
     states: Sequence[StableAddressState],
 ) -> list[Finding]:
-    """The problems of one group. *states* are the addresses that were tried."""
+    """Return the stable address problems of one broker group.
+
+    *states* contains the results for the addresses that were tried.
+    """
     name = members[0].broker_name
-    shown = _shown(name, name_servers)
-    findings = [_broken(state, shown) for state in states if state.failure is not None]
+    advertised = _advertised_addresses(name, name_servers)
+    findings = [_broken(state, advertised) for state in states if state.failure is not None]
     nodes_by_address: dict[str, list[str]] = {}
     for member in members:
         if member.failure is None:
@@ -64,15 +70,15 @@ def judge_stable_address(
         return [*findings, _disagreement(name, nodes_by_address)]
     for agreed in nodes_by_address:
         findings += [
-            _not_shown(name, name_server, agreed, address)
-            for name_server, address in shown.items()
+            _not_advertised(name, name_server, agreed, address)
+            for name_server, address in advertised.items()
             if address != agreed
         ]
     return findings
 
 
 def out_of_reach(broker_name: str, address: str, members: Iterable[str]) -> MembersOutOfReach:
-    """The error for a group that responds at its stable *address*, and at none of *members*."""
+    """Return the error for a group that responds at its stable *address* but not at *members*."""
     return MembersOutOfReach(
         address,
         f"{broker_name} responds at its stable address {address}, but none of its members can be"
@@ -81,7 +87,7 @@ def out_of_reach(broker_name: str, address: str, members: Iterable[str]) -> Memb
 
 
 def describe_failure(address: str, error: ClientError) -> str:
-    """Why a request to a stable address failed, and what to check."""
+    """Explain why a request to a stable address failed, and what the operator should check."""
     if isinstance(error, TlsFailed):
         host = address.rpartition(":")[0]
         reason = error.reason.rstrip(".")
@@ -90,8 +96,10 @@ def describe_failure(address: str, error: ClientError) -> str:
     return f"{reason}. Check the load balancer"
 
 
-def _shown(broker_name: str, name_servers: Sequence[NameServerState]) -> dict[str, str]:
-    """By name server that knows the group: its stable address there, or an empty string."""
+def _advertised_addresses(
+    broker_name: str, name_servers: Sequence[NameServerState]
+) -> dict[str, str]:
+    """Return the stable address, or an empty string, for each name server that knows the group."""
     return {
         name_server.address: name_server.stable_addresses.get(broker_name, "")
         for name_server in name_servers
@@ -99,8 +107,8 @@ def _shown(broker_name: str, name_servers: Sequence[NameServerState]) -> dict[st
     }
 
 
-def _broken(state: StableAddressState, shown: Mapping[str, str]) -> Finding:
-    clients_get_only_this = set(shown.values()) == {state.address}
+def _broken(state: StableAddressState, advertised: Mapping[str, str]) -> Finding:
+    clients_get_only_this = set(advertised.values()) == {state.address}
     return Finding(
         severity=Severity.UNAVAILABLE if clients_get_only_this else Severity.DEGRADED,
         about=ABOUT,
@@ -124,11 +132,11 @@ def _disagreement(broker_name: str, nodes_by_address: Mapping[str, Sequence[str]
     )
 
 
-def _not_shown(broker_name: str, name_server: str, agreed: str, shown: str) -> Finding:
-    if shown:
+def _not_advertised(broker_name: str, name_server: str, agreed: str, advertised: str) -> Finding:
+    if advertised:
         text = (
-            f"gives clients the stable address {shown} for {broker_name}, but the members that"
-            f" respond have {agreed or 'none'}"
+            f"gives clients the stable address {advertised} for {broker_name}, but the members "
+            f"that respond have {agreed or 'none'}"
         )
     else:
         text = (

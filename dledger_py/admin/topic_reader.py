@@ -1,4 +1,4 @@
-"""Reading topics as they are stored, without a consumer group."""
+"""Reads the stored messages of a topic without using a consumer group."""
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
@@ -7,15 +7,17 @@ from datetime import UTC, datetime, timedelta
 from dledger_py.client import Client, Message, PullStatus, Queue
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_LATEST_MS = 253_370_764_800_000  # the year 9999: no message is later, and no calendar longer
+_LATEST_MS = 253_370_764_800_000  # The year 9999, which is the last year that `datetime` supports.
 
 
 async def stored_between(
     client: Client, topic: str, begin_ms: int, end_ms: int, *, tags: str = "*"
 ) -> AsyncIterator[Message]:
-    """The messages of a topic with store times from *begin_ms* to *end_ms*, queue by queue.
+    """Yield a topic's messages with store times from *begin_ms* to *end_ms*, queue by queue.
 
-    Messages that are stored meanwhile are left out. **Raises** NoRoute.
+    Messages that are stored during the iteration are not included.
+
+    **Raises** NoRoute if the topic does not exist.
     """
     for queue in await client.queues(topic):
         end = await client.max_offset(topic, queue.queue_id, broker=queue.broker)
@@ -36,7 +38,7 @@ async def stored_between(
 async def read_range(
     client: Client, queue: Queue, offset: int, end: int, *, tags: str = "*"
 ) -> AsyncGenerator[Message, None]:
-    """The messages of *queue* from *offset* up to *end*, which is not included."""
+    """Yield the messages of *queue* from *offset* up to, but not including, *end*."""
     while offset < end:
         result = await client.pull(
             queue.topic, queue.queue_id, offset, broker=queue.broker, tags=tags

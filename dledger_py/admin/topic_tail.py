@@ -1,5 +1,4 @@
-"""Reading a topic as it grows, without a group and offsets, so that no consumer misses a
-message."""
+"""Follows a topic without a consumer group or offsets, so that consumers are not affected."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -18,10 +17,11 @@ from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.wire.codes import ResponseCode
 
 WAIT_S: Final = 15.0
-"""How long a broker holds a pull for the next message."""
+"""How long a broker suspends a pull while it waits for the next message."""
 
 PAUSE_S: Final = 1.0
-"""The pause before a queue is read again that could not be read: its leader may be gone."""
+"""The delay before retrying a queue that could not be read, for example because its leader failed.
+"""
 
 
 @asynccontextmanager
@@ -34,36 +34,43 @@ async def following(
     to_the_end: bool = False,
     on_failure: Callable[[ClientError], object],
 ) -> AsyncIterator[MemoryObjectReceiveStream[Message]]:
-    """The topic's messages from *start* on, or the next ones; those of each queue in order. With
-    *to_the_end* the stream ends after the messages that are stored already.
+    """Provide a stream of the topic's messages from *start*, or of new messages if it is None.
 
-    *on_failure* is called when a queue cannot be read; reading is tried again. **Raises** NoRoute,
-    AccessDenied, TlsFailed, and ResponseError if a broker refuses the selection.
+    The messages of each queue arrive in order. If *to_the_end* is true, the stream ends after the
+    messages that are already stored. If a queue cannot be read, *on_failure* is called and the read
+    is retried.
+
+    **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if a server does not
+    accept the client, or ResponseError if a broker rejects the selection.
     """
-    begins = [(queue, await _begin(client, queue, start)) for queue in await client.queues(topic)]
+    start_offsets = [
+        (queue, await _start_offset(client, queue, start)) for queue in await client.queues(topic)
+    ]
     ends = {
         queue: await client.max_offset(topic, queue.queue_id, broker=queue.broker)
-        for queue, _ in (begins if to_the_end else ())
+        for queue, _ in (start_offsets if to_the_end else ())
     }
     sender, receiver = anyio.create_memory_object_stream[Message]()
-    refusals: list[ClientError] = []
+    rejections: list[ClientError] = []
     async with receiver, open_tasks() as tasks:
         with anyio.CancelScope() as reading:
 
-            def refuse(error: ClientError) -> None:
-                refusals.append(error)
+            def on_rejection(error: ClientError) -> None:
+                rejections.append(error)
                 reading.cancel()
 
             async with sender:
-                for queue, begin in begins:
-                    reader = _Reader(client, queue, selection, ends.get(queue), on_failure, refuse)
+                for queue, begin in start_offsets:
+                    reader = _Reader(
+                        client, queue, selection, ends.get(queue), on_failure, on_rejection
+                    )
                     tasks.start_soon(reader.run, begin, sender.clone())
             yield receiver
-    if refusals:
-        raise refusals[0]
+    if rejections:
+        raise rejections[0]
 
 
-async def _begin(client: Client, queue: Queue, start: datetime | None) -> int:
+async def _start_offset(client: Client, queue: Queue, start: datetime | None) -> int:
     topic, number, broker = queue.topic, queue.queue_id, queue.broker
     if start is None:
         return await client.max_offset(topic, number, broker=broker)
@@ -81,10 +88,10 @@ class _Reader:
         selection: Selection,
         end: int | None,
         on_failure: Callable[[ClientError], object],
-        refuse: Callable[[ClientError], object],
+        on_rejection: Callable[[ClientError], object],
     ) -> None:
         self._client, self._queue, self._selection = client, queue, selection
-        self._end, self._on_failure, self._refuse = end, on_failure, refuse
+        self._end, self._on_failure, self._on_rejection = end, on_failure, on_rejection
 
     async def run(self, offset: int, found: MemoryObjectSendStream[Message]) -> None:
         async with found:
@@ -103,7 +110,7 @@ class _Reader:
                         isinstance(error, ResponseError)
                         and error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
                     ):
-                        self._refuse(error)
+                        self._on_rejection(error)
                         return
                     self._on_failure(error)
                     await anyio.sleep(PAUSE_S)

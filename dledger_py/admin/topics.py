@@ -1,7 +1,8 @@
-"""Topics: queues whose messages no consumer reads.
+"""Finds the queues of a topic that no consumer reads.
 
-A topic that gets fewer read queues keeps the messages of the others. Consumers do not ask for them,
-so they wait until the topic reads as many queues again, or until retention takes them.
+When a topic's read queue count is reduced, the remaining queues keep their messages. Consumers do
+not pull from those queues, so the messages stay there until the count is raised again or retention
+deletes them.
 """
 
 from collections.abc import Iterable, Mapping
@@ -23,14 +24,14 @@ from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
 
 @frozen(kw_only=True)
 class UnreadQueues:
-    """Queues of one topic on one broker group that no consumer reads."""
+    """The queues of one topic in one broker group that no consumer reads."""
 
     topic: str
     broker_name: str
     read_queues: int
     write_queues: int
     messages: Mapping[int, int]
-    """By queue: how many messages wait there. Queues without any are left out."""
+    """The number of waiting messages, keyed by queue id. Empty queues are omitted."""
 
     @property
     def waiting(self) -> int:
@@ -38,16 +39,17 @@ class UnreadQueues:
 
     @property
     def are_written(self) -> bool:
-        """Whether producers still send to such queues."""
+        """Whether producers still send to queues that no consumer reads."""
         return self.write_queues > self.read_queues
 
 
 async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
-    """Messages in queues that consumers do not read, for each broker group that has or uses such
-    queues.
+    """Return the unread queues of each broker group that has messages in them or writes to them.
 
-    A message counts if one of the topic's consumer groups has not consumed it, or if there is no
-    group. **Raises** NoRoute.
+    A message is counted if at least one of the topic's consumer groups has not consumed it, or if
+    the topic has no consumer group.
+
+    **Raises** NoRoute if the topic does not exist.
     """
     brokers = (await admin.topic_route(topic)).broker_datas
 
@@ -68,32 +70,32 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
         }
         for group in groups:
             reply = await admin.ask(address, GetConsumeStats(consumer_group=group, topic=topic))
-            for queue, at in decoded(ConsumeStats, reply.body, address).offset_table.items():
+            for queue, progress in decoded(ConsumeStats, reply.body, address).offset_table.items():
                 if queue.queue_id in stored:
-                    first = max(at.consumer_offset, stored[queue.queue_id].min_offset)
-                    left = at.broker_offset - first
-                    waiting[queue.queue_id] = max(left, waiting[queue.queue_id])
+                    first = max(progress.consumer_offset, stored[queue.queue_id].min_offset)
+                    remaining = progress.broker_offset - first
+                    waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
         return _unread(broker.broker_name, config, waiting)
 
     found = await side_by_side(brokers, ask)
-    return tuple(each for each in found if each.messages or each.are_written)
+    return tuple(unread for unread in found if unread.messages or unread.are_written)
 
 
 async def unread_by(admin: Admin, queues: Iterable[QueueLag]) -> tuple[UnreadQueues, ...]:
-    """The queues in which a group is behind because consumers do not read them."""
+    """Return the queues in which a consumer group lags because consumers do not read them."""
     behind: dict[tuple[str, str], dict[int, int]] = {}
     for queue in queues:
         if queue.lag > 0:
             behind.setdefault((queue.topic, queue.broker_name), {})[queue.queue_id] = queue.lag
     brokers = (await admin.cluster_routes()).broker_addr_table if behind else {}
 
-    async def ask(place: tuple[str, str]) -> UnreadQueues:
-        topic, broker = place
+    async def ask(key: tuple[str, str]) -> UnreadQueues:
+        topic, broker = key
         config = await _config(admin, speaker_of(brokers[broker]), topic)
-        return _unread(broker, config, behind[place])
+        return _unread(broker, config, behind[key])
 
-    found = await side_by_side([place for place in behind if place[1] in brokers], ask)
-    return tuple(each for each in found if each.messages)
+    found = await side_by_side([key for key in behind if key[1] in brokers], ask)
+    return tuple(unread for unread in found if unread.messages)
 
 
 async def _config(admin: Admin, address: str, topic: str) -> TopicConfig:

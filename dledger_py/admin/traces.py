@@ -1,19 +1,22 @@
-"""Reads the records of RocketMQ's message trace, and joins those of one message.
+"""Parses RocketMQ's message trace records, and combines the records of one message.
 
-A client that traces sends ordinary messages to a trace topic. The body has any number of records,
-each ended by 0x02, with fields separated by 0x01. The first field is the event:
+A client with tracing enabled sends ordinary messages to a trace topic. A body contains any number
+of records. Each record ends with 0x02, and its fields are separated by 0x01. The first field is the
+event type:
 
-    Pub                   a send: producer, topic, duration, whether it was stored
-    SubBefore, SubAfter   a delivery began; it ended. A request id joins the two
-    EndTransaction        a transaction was committed or rolled back
-    Recall                the sender took back a delayed message
+    Pub                   A send, with its producer, topic, duration and result.
+    SubBefore, SubAfter   The start and the end of a delivery, linked by a request id.
+    EndTransaction        A transaction was committed or rolled back.
+    Recall                The producer recalled a delayed message.
 
-The last fields differ between Java's client, Go's and older ones. Any client may write to the trace
-topic, so records that cannot be read are counted and skipped.
+The last fields differ between the Java client, the Go client and older clients. Any client may
+write to the trace topic, so unreadable records are counted and skipped.
 
-Invariants: pure; `parse` accepts any bytes.
+Invariants:
+- This module does no I/O.
+- `parse` accepts arbitrary bytes.
 
-**Source**: RocketMQ's `TraceDataEncoder.java`; rocketmq-client-go's `internal/trace.go`.
+**Source**: RocketMQ's `TraceDataEncoder.java`, and `internal/trace.go` in rocketmq-client-go.
 """
 
 import re
@@ -25,27 +28,27 @@ from attrs import define, field, frozen
 RECORD_END: Final = "\x02"
 FIELD_END: Final = "\x01"
 
-NO_VALUE: Final = "null"  # Java's, for what is not there
+NO_VALUE: Final = "null"  # The Java client writes this for a missing value.
 
 KINDS: Final = ("normal", "half", "commit", "delay", "order")
-"""The kind of a message, by RocketMQ's number."""
+"""The message kinds, indexed by RocketMQ's numeric code."""
 
 OUTCOMES: Final = ("success", "time out", "exception", "returned null", "failed")
-"""The outcome of a delivery, by RocketMQ's number."""
+"""The delivery outcomes, indexed by RocketMQ's numeric code."""
 
 _NUMBER = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 
 
-class _Unreadable(Exception):
-    """The record is malformed, or of a newer kind."""
+class _UnreadableRecord(Exception):
+    """The record is malformed or has an unknown type."""
 
 
 @frozen(kw_only=True)
 class Sent:
-    """One attempt to send, as the producer saw it."""
+    """One send attempt, as reported by the producer."""
 
     at_ms: int
-    """When it began, by the producer's clock."""
+    """The start time, according to the producer's clock."""
     region: str
     group: str
     topic: str
@@ -59,12 +62,12 @@ class Sent:
     offset_message_id: str
     success: bool
     client_host: str
-    """The producer's address; empty if the record has none."""
+    """The producer's address, or empty if the record does not contain it."""
 
 
 @frozen(kw_only=True)
 class TakenUp:
-    """The beginning of a delivery."""
+    """The start of a delivery."""
 
     at_ms: int
     region: str
@@ -78,7 +81,7 @@ class TakenUp:
 
 @frozen(kw_only=True)
 class Finished:
-    """The end of a delivery; its beginning has the same request id."""
+    """The end of a delivery. The record of its start has the same request id."""
 
     request_id: str
     message_id: str
@@ -86,9 +89,9 @@ class Finished:
     success: bool
     outcome: str
     at_ms: int
-    """0 if the record has none."""
+    """The end time, or 0 if the record does not contain it."""
     group: str
-    """Empty if the record has none."""
+    """The consumer group, or empty if the record does not contain it."""
 
 
 @frozen(kw_only=True)
@@ -104,12 +107,12 @@ class TransactionEnded:
     state: str
     """COMMIT_MESSAGE, ROLLBACK_MESSAGE or UNKNOW."""
     after_check: bool
-    """Whether the broker had asked for it."""
+    """Whether the transaction ended in response to a check-back from the broker."""
 
 
 @frozen(kw_only=True)
 class Recalled:
-    """The sender took back a delayed message."""
+    """The producer recalled a delayed message."""
 
     at_ms: int
     group: str
@@ -125,23 +128,23 @@ TimedT = TypeVar("TimedT", Sent, TransactionEnded, Recalled)
 
 @frozen(kw_only=True)
 class Consumed:
-    """One delivery to one consumer: how it began, and how it ended if that is known."""
+    """One delivery to one consumer, including its result if that is known."""
 
     group: str
     begun_ms: int
-    """0 if only the end is known."""
+    """The start time, or 0 if only the end of the delivery is known."""
     client_host: str
     retry_times: int
     ended: bool
     success: bool
     outcome: str
-    """Empty if the end is not known."""
+    """The outcome, or empty if the end of the delivery is not known."""
     cost_ms: int
 
 
 @frozen(kw_only=True)
 class Trace:
-    """All traces of one message."""
+    """All trace records of one message."""
 
     message_id: str
     sent: tuple[Sent, ...] = ()
@@ -149,26 +152,26 @@ class Trace:
     transactions: tuple[TransactionEnded, ...] = ()
     recalled: tuple[Recalled, ...] = ()
     unreadable: int = 0
-    """Records that could not be read, of any message."""
+    """The number of unreadable records, which may belong to any message."""
     more: bool = False
-    """Whether older traces were left out."""
+    """Whether older trace records were omitted."""
 
     @property
     def known(self) -> bool:
-        """Whether there are any traces."""
+        """Whether any trace record was found."""
         return bool(self.sent or self.consumed or self.transactions or self.recalled)
 
 
 @define
 class Parsed:
-    """The records of a body, and how many could not be read."""
+    """The records in a body, and the number of records that could not be read."""
 
     records: list[Record] = field(factory=list)
     unreadable: int = 0
 
 
 def parse(body: bytes) -> Parsed:
-    """The records in the body of a trace message."""
+    """Parse the records in the body of a trace message."""
     parsed = Parsed()
     for text in body.decode(errors="replace").split(RECORD_END):
         if not text:
@@ -177,40 +180,44 @@ def parse(body: bytes) -> Parsed:
         read = _READERS.get(fields[0])
         try:
             if read is None:
-                raise _Unreadable
+                raise _UnreadableRecord
             parsed.records.append(read(_Fields(fields)))
-        except _Unreadable:
+        except _UnreadableRecord:
             parsed.unreadable += 1
     return parsed
 
 
 def trace_of(message_id: str, bodies: Iterable[bytes]) -> Trace:
-    """The traces of one message, from the bodies of trace messages, the earliest first.
+    """Build the trace of one message from the bodies of trace messages, oldest first.
 
-    A trace message may be stored twice, as any message; its records count once.
+    Like any message, a trace message may be stored twice. Duplicate records are counted once.
     """
     unreadable = 0
-    records: dict[Record, None] = {}  # ordered, and each once
+    records: dict[Record, None] = {}  # An ordered set.
     for body in bodies:
         parsed = parse(body)
         unreadable += parsed.unreadable
-        records.update((each, None) for each in parsed.records if each.message_id == message_id)
-    ends = {each.request_id: each for each in records if isinstance(each, Finished)}
-    begins = [each for each in records if isinstance(each, TakenUp)]
+        records.update(
+            (record, None) for record in parsed.records if record.message_id == message_id
+        )
+    ends = {record.request_id: record for record in records if isinstance(record, Finished)}
+    begins = [record for record in records if isinstance(record, TakenUp)]
     consumed = [_consumed(begin, ends.pop(begin.request_id, None)) for begin in begins]
     consumed += [_consumed(None, end) for end in ends.values()]
     return Trace(
         message_id=message_id,
-        sent=_in_time(each for each in records if isinstance(each, Sent)),
-        consumed=tuple(sorted(consumed, key=lambda each: (each.group, each.begun_ms))),
-        transactions=_in_time(each for each in records if isinstance(each, TransactionEnded)),
-        recalled=_in_time(each for each in records if isinstance(each, Recalled)),
+        sent=_sorted_by_time(record for record in records if isinstance(record, Sent)),
+        consumed=tuple(sorted(consumed, key=lambda delivery: (delivery.group, delivery.begun_ms))),
+        transactions=_sorted_by_time(
+            record for record in records if isinstance(record, TransactionEnded)
+        ),
+        recalled=_sorted_by_time(record for record in records if isinstance(record, Recalled)),
         unreadable=unreadable,
     )
 
 
-def _in_time(records: Iterable[TimedT]) -> tuple[TimedT, ...]:
-    return tuple(sorted(records, key=lambda each: each.at_ms))
+def _sorted_by_time(records: Iterable[TimedT]) -> tuple[TimedT, ...]:
+    return tuple(sorted(records, key=lambda record: record.at_ms))
 
 
 def _consumed(begin: TakenUp | None, end: Finished | None) -> Consumed:
@@ -232,38 +239,38 @@ def _consumed(begin: TakenUp | None, end: Finished | None) -> Consumed:
 
 @frozen
 class _Fields:
-    """The fields of one record, by place."""
+    """The fields of one record, accessed by position."""
 
     values: Sequence[str]
 
     def at_least(self, count: int) -> None:
         if len(self.values) < count:
-            raise _Unreadable
+            raise _UnreadableRecord
 
-    def text(self, at: int) -> str:
-        """Empty for Java's null, and for what is not there."""
-        value = self.values[at] if at < len(self.values) else ""
+    def text(self, index: int) -> str:
+        """Return a field as text, or an empty string if it is missing or Java's null."""
+        value = self.values[index] if index < len(self.values) else ""
         return "" if value == NO_VALUE else value
 
-    def number(self, at: int) -> int:
-        if not _NUMBER.fullmatch(self.values[at]):
-            raise _Unreadable
-        return int(self.values[at])
+    def number(self, index: int) -> int:
+        if not _NUMBER.fullmatch(self.values[index]):
+            raise _UnreadableRecord
+        return int(self.values[index])
 
-    def flag(self, at: int) -> bool:
-        value = self.values[at].lower()
+    def flag(self, index: int) -> bool:
+        value = self.values[index].lower()
         if value not in ("true", "false"):
-            raise _Unreadable
+            raise _UnreadableRecord
         return value == "true"
 
-    def named(self, at: int, values: Sequence[str]) -> str:
-        number = self.number(at)
+    def named(self, index: int, values: Sequence[str]) -> str:
+        number = self.number(index)
         return values[number] if 0 <= number < len(values) else str(number)
 
 
 def _sent(fields: _Fields) -> Sent:
     fields.at_least(13)
-    # Before 4.4 there was no offset message id; Go adds where the client is.
+    # Clients before 4.4 omit the offset message id. The Go client appends its host address.
     has_id = len(fields.values) > 13
     return Sent(
         at_ms=fields.number(1),
@@ -283,7 +290,7 @@ def _sent(fields: _Fields) -> Sent:
     )
 
 
-def _taken_up(fields: _Fields) -> TakenUp:
+def _delivery_started(fields: _Fields) -> TakenUp:
     fields.at_least(8)
     return TakenUp(
         at_ms=fields.number(1),
@@ -297,10 +304,10 @@ def _taken_up(fields: _Fields) -> TakenUp:
     )
 
 
-def _finished(fields: _Fields) -> Finished:
+def _delivery_finished(fields: _Fields) -> Finished:
     fields.at_least(6)
     success = fields.flag(4)
-    has_outcome = len(fields.values) > 6  # older clients write neither outcome nor time
+    has_outcome = len(fields.values) > 6  # Older clients write neither the outcome nor the time.
     return Finished(
         request_id=fields.text(1),
         message_id=fields.text(2),
@@ -339,8 +346,8 @@ def _recalled(fields: _Fields) -> Recalled:
 
 _READERS: Final[Mapping[str, Callable[[_Fields], Record]]] = {
     "Pub": _sent,
-    "SubBefore": _taken_up,
-    "SubAfter": _finished,
+    "SubBefore": _delivery_started,
+    "SubAfter": _delivery_finished,
     "EndTransaction": _transaction_ended,
     "Recall": _recalled,
 }
