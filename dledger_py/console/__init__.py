@@ -1,4 +1,7 @@
-"""The console: web pages that show and change a cluster. See also: docs/operations/console.md."""
+"""The web console, which shows and changes the state of a cluster.
+
+See also: docs/operations/console.md.
+"""
 
 from dledger_py.console.server import DEFAULT_PORT, serve
 

@@ -1,4 +1,4 @@
-"""`python -m dledger_py.console`, with the options of `dledger console`."""
+"""Run the web console. The options are the same as for `dledger console`."""
 
 import argparse
 

@@ -1,4 +1,4 @@
-"""The console's addresses, and the way of a request from the checks to its page."""
+"""The console's routes, and the dispatcher that checks each request and calls its page handler."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -70,7 +70,7 @@ FORMS: Final[Mapping[str, Page]] = {
 
 _PUBLIC: Final = (sign_in.form, sign_in.sign_in, sign_in.sign_out, errors.unknown)
 
-PAGES_AT_ONCE: Final = 16  # bounds the load on the cluster; further requests wait
+PAGES_AT_ONCE: Final = 16  # This limits the load on the cluster. Further requests wait.
 REQUEST_TIMEOUT_S: Final = 60
 
 
@@ -78,19 +78,19 @@ REQUEST_TIMEOUT_S: Final = 60
 async def open_app(
     name_servers: str, tls: Tls, host_names: Sequence[str]
 ) -> AsyncIterator[Starlette]:
-    """The ASGI application, with its connections and samplers."""
+    """Provide the ASGI application, and run its connections and sampling tasks."""
     templates = await trio.to_thread.run_sync(assets.load_templates)
     async with trio.open_nursery() as nursery:
         dispatcher = _Dispatcher(
             LoginSessions(nursery, name_servers, find_context(tls)),
             templates,
-            frozenset(each.lower() for each in host_names),
+            frozenset(name.lower() for name in host_names),
             trio.CapacityLimiter(PAGES_AT_ONCE),
         )
         routes = [Route("/static/{name}", assets.static_file)]
         for method, table in (("POST", FORMS), ("GET", PAGES)):
             routes += [
-                Route(path, partial(dispatcher.answer, page), methods=[method])
+                Route(path, partial(dispatcher.dispatch, page), methods=[method])
                 for path, page in table.items()
             ]
         yield Starlette(routes=routes)
@@ -104,11 +104,12 @@ class _Dispatcher:
     host_names: frozenset[str]
     limiter: trio.CapacityLimiter
 
-    async def answer(self, page: Page, request: Request) -> Response:
+    async def dispatch(self, page: Page, request: Request) -> Response:
         if not is_own_host(request.headers.get("host", ""), self.host_names):
             advice = "Unknown host name. Use an IP address, or start the console with --host-name."
             return PlainTextResponse(advice, 421, HEADERS)
-        name = f"dledger-console-{request.scope['server'][1]}"  # cookies do not tell ports apart
+        # The name includes the port, because browsers share cookies between ports.
+        name = f"dledger-console-{request.scope['server'][1]}"
         cookie = request.cookies.get(name, "")[:64] or new_cookie()
         visit = PageRequest(
             request=request,
@@ -125,9 +126,9 @@ class _Dispatcher:
             response = errors.explain(visit, error)
         except Exception:
             log.exception("console.page_failed", path=request.scope["path"])
-            response = errors.explain(visit, Rejected("The console's log has the reason.", 500))
+            response = errors.explain(visit, Rejected("See the console's log for details.", 500))
         if visit.cookie != request.cookies.get(name):
-            # Behind a proxy, only the origin of the sign-in form tells that the browser uses TLS.
+            # Behind a proxy, only the origin of the sign-in form shows that the browser uses TLS.
             secure = request.headers.get("origin", request.scope["scheme"]).startswith("https")
             response.set_cookie(name, visit.cookie, httponly=True, samesite="lax", secure=secure)
         response.headers.update(HEADERS)
@@ -138,11 +139,11 @@ class _Dispatcher:
             visit.fields = await read_form(visit.request, self.sessions.token_of(visit.cookie))
         async with self.limiter:
             if page not in _PUBLIC:
-                await self._survey(visit)
+                await self._load_status(visit)
             return await page(visit)
 
-    async def _survey(self, visit: PageRequest) -> None:
-        """Find the servers that hang, and end a session whose keys are valid no more."""
+    async def _load_status(self, visit: PageRequest) -> None:
+        """Detect unresponsive servers, and end the session if its keys are no longer valid."""
         if not visit.is_refresh:
             visit.viewer.forget_answers()
         try:

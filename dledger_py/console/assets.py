@@ -23,7 +23,7 @@ _CONTENTS: Final = {name: (files(__package__) / "static" / name).read_bytes() fo
 
 @cache
 def load_templates() -> Environment:
-    """**Blocks** while it compiles them."""
+    """Load and compile the templates. This function blocks, so call it in a worker thread."""
     templates = Environment(
         loader=PackageLoader("dledger_py.console"),
         autoescape=True,
@@ -38,7 +38,9 @@ def load_templates() -> Environment:
         queue_link=formats.queue_link,
         plot=charts.plot,
         version=__version__,
-        static={name: f"/static/{name}?{zlib.crc32(each):x}" for name, each in _CONTENTS.items()},
+        static={
+            name: f"/static/{name}?{zlib.crc32(content):x}" for name, content in _CONTENTS.items()
+        },
     )
     for name in templates.list_templates():
         templates.get_template(name)
@@ -48,6 +50,7 @@ def load_templates() -> Environment:
 async def static_file(request: Request) -> Response:
     name = request.path_params["name"]
     if name not in _CONTENTS:
-        return PlainTextResponse("No such file.", 404, HEADERS)
-    headers = HEADERS | {"Cache-Control": "max-age=86400"}  # the address changes with the content
+        return PlainTextResponse("File not found.", 404, HEADERS)
+    # The URL changes whenever the content does.
+    headers = HEADERS | {"Cache-Control": "max-age=86400"}
     return Response(_CONTENTS[name], headers=headers, media_type=_TYPES[name])

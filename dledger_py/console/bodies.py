@@ -1,4 +1,4 @@
-"""The body of a message as JSON, text or bytes. Work and output are bounded for any body."""
+"""Formats a message body as JSON, text or bytes, with bounded time and output size."""
 
 import codecs
 import zlib
@@ -16,12 +16,12 @@ VIEWS: Final = ("auto", "json", "text", "bytes")
 TEXT_BYTES_MAX: Final = 64 * 1024
 DUMP_BYTES_MAX: Final = 4 * 1024
 EXCERPT_BYTES_MAX: Final = 120
-JSON_DEPTH_MAX: Final = 32  # indenting multiplies the size by the depth
+JSON_DEPTH_MAX: Final = 32  # Indentation multiplies the size by the depth.
 
 
 @frozen
 class Body:
-    """What a page shows of a body."""
+    """A message body, formatted for a page."""
 
     view: str
     text: str
@@ -29,37 +29,41 @@ class Body:
 
 
 def shown(message: Message, view: str) -> Body:
-    """The body in one of `VIEWS`; as text if it is not the JSON that was asked for."""
+    """Format the body in one of `VIEWS`, falling back to text or bytes if it is not JSON."""
     remarks = []
-    start = _start(message, TEXT_BYTES_MAX + 1)
+    start = _body_prefix(message, TEXT_BYTES_MAX + 1)
     if start is None:
         start, view = message.stored_body, "bytes"
-        remarks.append("Compressed with another method than zlib, or damaged: shown as stored.")
+        remarks.append(
+            "The body is shown as stored, because it is damaged or its compression is not zlib."
+        )
     if view in ("auto", "json"):
         indented = _indented(start)
         if indented is not None:
             return Body("json", visible(indented), ())
         if view == "json":
-            remarks.append("This is not JSON, or too large or too deeply nested to indent.")
+            remarks.append("The body is not JSON, or is too large or too deeply nested to format.")
         view = "text" if _is_text(start) else "bytes"
     limit = TEXT_BYTES_MAX if view == "text" else DUMP_BYTES_MAX
     if len(start) > limit:
-        remarks.append(f"Only the first {size(limit)} are shown. The download has all of it.")
+        remarks.append(
+            f"Only the first {size(limit)} are shown. Download the body to see all of it."
+        )
     if view == "text":
         return Body(view, visible(start[:limit].decode(errors="replace")), tuple(remarks))
     return Body(view, _dump(start[:limit]), tuple(remarks))
 
 
 def excerpt(message: Message) -> str:
-    """One line for a list."""
-    start = _start(message, EXCERPT_BYTES_MAX + 1)
+    """Return a one-line excerpt of the body, for use in a list."""
+    start = _body_prefix(message, EXCERPT_BYTES_MAX + 1)
     if start is None or not _is_text(start):
         return f"({size(len(message.stored_body))} of binary data)"
     text = visible(" ".join(start[:EXCERPT_BYTES_MAX].decode(errors="ignore").split()))
     return text + "…" if len(start) > EXCERPT_BYTES_MAX else text or "(blank)"
 
 
-def _start(message: Message, count: int) -> bytes | None:
+def _body_prefix(message: Message, count: int) -> bytes | None:
     if not message.sys_flag & COMPRESSED:
         return message.stored_body[:count]
     try:
@@ -76,16 +80,19 @@ def _is_text(start: bytes) -> bool:
 
 
 def _indented(body: bytes) -> str | None:
-    """Numbers, escapes and repeated keys stay as they were written."""
+    """Return the body as indented JSON, or None if it cannot be formatted.
+
+    Numbers, escapes and duplicate keys are preserved exactly.
+    """
     if len(body) > TEXT_BYTES_MAX:
         return None
     try:
         level = [msgspec.json.decode(body)]
         for _ in range(JSON_DEPTH_MAX):
             nested = (
-                each.values() if isinstance(each, dict) else each
-                for each in level
-                if isinstance(each, dict | list)
+                item.values() if isinstance(item, dict) else item
+                for item in level
+                if isinstance(item, dict | list)
             )
             level = [value for values in nested for value in values]
         text = "" if level else msgspec.json.format(body).decode()
@@ -96,8 +103,8 @@ def _indented(body: bytes) -> str | None:
 
 def _dump(content: bytes) -> str:
     lines = []
-    for at in range(0, len(content), 16):
-        row = content[at : at + 16]
+    for offset in range(0, len(content), 16):
+        row = content[offset : offset + 16]
         letters = "".join(chr(byte) if 32 <= byte < 127 else "." for byte in row)
-        lines.append(f"{at:04x}  {row.hex(' '):<47}  {letters}")
+        lines.append(f"{offset:04x}  {row.hex(' '):<47}  {letters}")
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""The geometry of charts, in percent of their width and height. Templates draw it as SVG."""
+"""Computes chart geometry as percentages of width and height, which templates render as SVG."""
 
 from collections.abc import Iterator, Sequence
 from math import floor, inf, log10
@@ -10,12 +10,12 @@ from dledger_py.admin import Event
 from dledger_py.console.history import SAMPLE_S, Series
 
 SPAN_S_MIN: Final = 30
-GAP_S: Final = 4 * SAMPLE_S  # a line is not drawn across a longer time without samples
+GAP_S: Final = 4 * SAMPLE_S  # A longer interval without samples leaves a gap in the line.
 
 
 @frozen(kw_only=True)
 class Plot:
-    """A series as SVG paths, from zero up to `top`."""
+    """A series as SVG paths, on a scale from zero to `top`."""
 
     line: str
     area: str
@@ -43,7 +43,7 @@ def plot(series: Series) -> Plot:
 
 @frozen(kw_only=True)
 class Period:
-    """A time in which a member led, or was down."""
+    """A period during which a member was the leader or was down."""
 
     node: str
     kind: str
@@ -57,13 +57,13 @@ class Period:
 def periods(
     events: Sequence[Event], leader: str, down: Sequence[str], begin_ms: float, end_ms: float
 ) -> list[Period]:
-    """The time line of one broker group, from its events, the oldest first.
+    """Return the timeline of one broker group, given its events in chronological order.
 
-    Events are lost with the member that saw them. So a period without an end reaches the present
-    only if its member is the *leader* now, or is *down*.
+    A member's events are lost when it fails. A period without an end event therefore extends to the
+    present only if its member is currently the *leader* or is *down*.
     """
-    found = [("leader", *each) for each in _terms(events, leader, end_ms)]
-    found += [("down", *each) for each in _outages(events, down, end_ms)]
+    found = [("leader", *span) for span in _terms(events, leader, end_ms)]
+    found += [("down", *span) for span in _outages(events, down, end_ms)]
     scale = 100 / max(1, end_ms - begin_ms)
     return [
         Period(
@@ -81,7 +81,7 @@ def periods(
 
 
 def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tuple[Event, float]]:
-    """Each election, and until when its winner led."""
+    """Yield each election, and the time until which its winner was the leader."""
     elected: Event | None = None
     lost_ms = 0
     for event in events:
@@ -90,7 +90,8 @@ def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tupl
                 yield elected, lost_ms or event.at_ms
             elected, lost_ms = event, 0
         elif elected is not None and (event.subject, event.term) == (elected.subject, elected.term):
-            # One follower may lose a leader that the others keep, and hear it again.
+            # One follower may lose contact with a leader that the others still follow, and later
+            # regain contact.
             lost_ms = event.at_ms if event.key == "leader.lost" else 0
     if elected is not None:
         yield elected, end_ms if elected.subject == leader else lost_ms or events[-1].at_ms
@@ -99,15 +100,15 @@ def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tupl
 def _outages(
     events: Sequence[Event], down: Sequence[str], end_ms: float
 ) -> Iterator[tuple[Event, float]]:
-    """Each report that a member went down, and when it was back."""
+    """Yield each report that a member went down, and the time at which the member returned."""
     absent: dict[str, Event] = {}
     for event in events:
         if event.key == "member.went_down":
             absent.setdefault(event.subject, event)
         elif event.subject in absent and event.key in ("member.came_back", "leader.elected"):
             yield absent.pop(event.subject), event.at_ms
-    for node, event in {each.subject: each for each in events}.items():
-        if node in down and event.key == "leader.lost":  # and no new leader has reported it
+    for node, event in {report.subject: report for report in events}.items():
+        if node in down and event.key == "leader.lost":  # No new leader has reported the outage.
             absent.setdefault(node, event)
     for node, event in absent.items():
         yield event, end_ms if node in down else event.at_ms

@@ -1,4 +1,4 @@
-"""What a request has to pass before a page sees it, and the headers of every answer."""
+"""The checks that run before a page handles a request, and the headers of every response."""
 
 import hmac
 import re
@@ -11,7 +11,7 @@ import trio
 from starlette.datastructures import QueryParams
 from starlette.requests import ClientDisconnect, Request
 
-FORM_BYTES_MAX: Final = 256 * 1024  # the largest test message, with each byte escaped
+FORM_BYTES_MAX: Final = 256 * 1024  # This fits the largest test message with every byte escaped.
 FORM_FIELDS_MAX: Final = 100
 FORM_TIMEOUT_S: Final = 10
 
@@ -29,7 +29,7 @@ _HOST: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9._-]+)(:[0-9]{1,5})?")
 
 
 class Rejected(Exception):
-    """Refused by the console itself; the message is for the person."""
+    """Refused: the console itself rejected the request. The message is shown to the user."""
 
     def __init__(self, message: str, status: int = 400) -> None:
         super().__init__(message)
@@ -37,7 +37,7 @@ class Rejected(Exception):
 
 
 def is_own_host(header: str, names: Container[str]) -> bool:
-    """False for a name that another site may have pointed at this machine (DNS rebinding)."""
+    """Check whether the Host header is trusted, as a defence against DNS rebinding."""
     match = _HOST.fullmatch(header.lower())
     if match is None:
         return False
@@ -49,7 +49,10 @@ def is_own_host(header: str, names: Container[str]) -> bool:
 
 
 async def read_form(request: Request, token: str) -> QueryParams:
-    """The fields of a form that one of the console's pages has sent. **Raises** Rejected."""
+    """Return the fields of a form that was submitted from one of the console's pages.
+
+    **Raises** Rejected if the form is invalid, has expired or came from another site.
+    """
     body = await _body_of(request)
     origin = request.headers.get("origin")
     if origin is not None and origin.partition("://")[2] != request.headers["host"]:
@@ -59,9 +62,11 @@ async def read_form(request: Request, token: str) -> QueryParams:
             [*parse_qsl(body.decode(), errors="strict", max_num_fields=FORM_FIELDS_MAX)]
         )
     except ValueError:
-        raise Rejected(f"A form in UTF-8 of up to {FORM_FIELDS_MAX} fields is expected.") from None
+        raise Rejected(
+            f"The form must be UTF-8 and have at most {FORM_FIELDS_MAX} fields."
+        ) from None
     if not hmac.compare_digest(fields.get("token", "").encode(), token.encode()):
-        raise Rejected("The form has expired, or cookies are blocked. Load it again.", 403)
+        raise Rejected("The form has expired, or cookies are blocked. Reload the page.", 403)
     return fields
 
 
@@ -69,7 +74,8 @@ async def _body_of(request: Request) -> bytearray:
     body = bytearray()
     try:
         with trio.fail_after(FORM_TIMEOUT_S):
-            async for chunk in request.stream():  # to its end, or the browser misses the answer
+            # Read the entire body, because the browser would otherwise miss the response.
+            async for chunk in request.stream():
                 if len(body) <= FORM_BYTES_MAX:
                     body += chunk
     except (trio.TooSlowError, ClientDisconnect):

@@ -1,4 +1,4 @@
-"""The state of all servers at one moment."""
+"""A snapshot of the state of all servers."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,7 @@ from dledger_py.admin.records import raft_states
 
 @frozen
 class BrokerGroupStatus:
-    """One broker group, with its members in the order of their names."""
+    """The state of one broker group, with its members sorted by name."""
 
     health: GroupHealth
     members: tuple[MemberState, ...]
@@ -30,7 +30,7 @@ class BrokerGroupStatus:
 
     @property
     def is_measured(self) -> bool:
-        """Whether any member has reported its figures."""
+        """Whether any member has reported its statistics."""
         return any(member.failure is None for member in self.members)
 
     @property
@@ -39,12 +39,12 @@ class BrokerGroupStatus:
 
     @property
     def spare_voters(self) -> int:
-        """How many more may fail; negative without a quorum."""
+        """The number of additional voters that may fail, which is negative without a quorum."""
         return self.health.voters_ready - self.majority
 
     @property
     def severity(self) -> Severity:
-        found = (each.severity for each in self.health.findings)
+        found = (finding.severity for finding in self.health.findings)
         return max(found, key=list(Severity).index, default=Severity.NOTE)
 
     @property
@@ -53,26 +53,28 @@ class BrokerGroupStatus:
 
     @property
     def delivered_per_s(self) -> float:
-        return sum(each.get_per_s for each in self.members)
+        return sum(member.get_per_s for member in self.members)
 
     def state_of(self, node: str) -> RaftState:
-        """**Raises** UnknownName."""
-        for each in self.states:
-            if each.node == node and each.membership:
-                return each
+        """Return the Raft state of a member. **Raises** UnknownName if it is not in the group."""
+        for state in self.states:
+            if state.node == node and state.membership:
+                return state
         raise UnknownName(f"broker group {self.name!r} has no member {node!r}")
 
 
 @frozen
 class ClusterStatus:
-    """What name servers and members said, and what that means."""
+    """The responses of the name servers and members, and the health derived from them."""
 
     health: Health
     groups: tuple[BrokerGroupStatus, ...]
 
     @classmethod
     def of(cls, health: Health, members: Sequence[MemberState]) -> "ClusterStatus":
-        ordered = sorted(members, key=lambda each: (len(each.node), each.node, each.address))
+        ordered = sorted(
+            members, key=lambda member: (len(member.node), member.node, member.address)
+        )
         groups = (
             BrokerGroupStatus(
                 group, tuple(m for m in ordered if m.broker_name == group.broker_name)
@@ -83,7 +85,7 @@ class ClusterStatus:
 
     @property
     def absent(self) -> list[str]:
-        """The broker groups of which no member responds, not even at the stable address."""
+        """The broker groups in which no member responds, even at the stable address."""
         return [
             group.name
             for group in self.groups
@@ -91,8 +93,8 @@ class ClusterStatus:
         ]
 
     def group(self, name: str) -> BrokerGroupStatus:
-        """**Raises** UnknownName."""
-        for each in self.groups:
-            if each.name == name:
-                return each
+        """Return the named broker group. **Raises** UnknownName if it does not exist."""
+        for group in self.groups:
+            if group.name == name:
+                return group
         raise UnknownName(f"there is no broker group {name!r}")

@@ -1,7 +1,7 @@
-"""An `Admin` for pages: it keeps its connections, and does not wait twice for a server that hangs.
+"""An `Admin` for pages, which reuses connections and waits only once for an unresponsive server.
 
-A server that misses a deadline is *silent*. Requests to it fail at once, and routes leave it out,
-until it answers a probe in the background.
+A server that misses a deadline is marked as *silent*. Until it responds to a background probe,
+requests to it fail immediately and routes omit it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.schema import Request
 
-SILENT_S_MAX: Final = 60.0  # so that the probes of a removed member end
+SILENT_S_MAX: Final = 60.0  # This limit stops the probes of a member that was removed.
 PROBE_PAUSE_S: Final = 1.0
 
 
@@ -33,21 +33,26 @@ class ConsoleConnections:
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
     ) -> Reply[HeaderT]:
-        """For requests that change nothing. **Raises** ClientError."""
+        """Send a read-only request. **Raises** ClientError if it fails or the server is silent."""
         if address not in self._silent:
             reply = await self._call(address, request, body, timeout_s)
             if reply is not None:
                 return reply
-        if address not in self._silent:  # unless another request has found that out meanwhile
+        # Another request may have marked the server in the meantime.
+        if address not in self._silent:
             self._silent.add(address)
             self._nursery.start_soon(self._probe, address)
-        raise Unreachable(address, "it does not answer")
+        raise Unreachable(address, "it is not responding")
 
     def answering(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
-        """The groups without their silent members; unchanged if that would leave none."""
+        """Return the groups without their silent members, or unchanged if none would remain."""
         listed, kept = tuple(groups), []
         for group in listed:
-            members = {id_: at for id_, at in group.broker_addrs.items() if at not in self._silent}
+            members = {
+                id_: address
+                for id_, address in group.broker_addrs.items()
+                if address not in self._silent
+            }
             if members:
                 kept.append(evolve(group, broker_addrs=members))
         return tuple(kept) or listed
@@ -55,7 +60,7 @@ class ConsoleConnections:
     async def _call(
         self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
     ) -> Reply[HeaderT] | None:
-        """None if no answer came in time."""
+        """Send a request, and return None if it times out."""
         with trio.move_on_after(timeout_s):
             connection = await self._pool.get(address)
             try:
@@ -66,26 +71,32 @@ class ConsoleConnections:
 
     async def _probe(self, address: str) -> None:
         with trio.move_on_after(SILENT_S_MAX):
-            while await self._hangs(address):  # noqa: ASYNC110 (only asking tells)
+            while await self._is_unresponsive(address):  # noqa: ASYNC110 (there is no event to wait for)
                 await trio.sleep(PROBE_PAUSE_S)
         self._silent.remove(address)
 
-    async def _hangs(self, address: str) -> bool:
-        """A timeout also ends the connection: at a stable address, the next one may reach another
-        member."""
+    async def _is_unresponsive(self, address: str) -> bool:
+        """Probe a server, and return True if it still does not respond.
+
+        A timeout also closes the connection. At a stable address, the next connection may then
+        reach another member.
+        """
         try:
             connection = await self._pool.get(address)
             await connection.call(GetFeatureLevel(), b"", timeout_s=SILENT_S)
         except CallTimedOut:
             return True
-        except ClientError as error:  # a refusal is an answer, too
+        except ClientError as error:  # A rejection also shows that the server is responding.
             return isinstance(error, Unreachable) and error.retryable and not error.at_once
         return False
 
 
 @frozen
 class Reader(Admin):
-    """Reads from the members that answer. Changes take a plain `Admin`, which skips no group."""
+    """An `Admin` that reads only from members that respond.
+
+    Changes must use a plain `Admin`, which does not skip any broker group.
+    """
 
     connections: ConsoleConnections = field(kw_only=True)
 
@@ -97,7 +108,7 @@ class Reader(Admin):
     async def cluster_routes(self) -> ClusterInfo:
         info = await super().cluster_routes()
         groups = self.connections.answering(info.broker_addr_table.values())
-        return evolve(info, broker_addr_table={each.broker_name: each for each in groups})
+        return evolve(info, broker_addr_table={group.broker_name: group for group in groups})
 
     async def topic_route(self, topic: str) -> TopicRoute:
         route = await super().topic_route(topic)
@@ -106,5 +117,5 @@ class Reader(Admin):
     async def members_known_to(
         self, name_servers: Sequence[NameServerState]
     ) -> tuple[MemberState, ...]:
-        """As `cluster_list`, from answers that the name servers have given before."""
+        """Return the members like `cluster_list`, using earlier responses of the name servers."""
         return await self._members(name_servers, None)

@@ -1,4 +1,4 @@
-"""Numbers, times, errors and addresses as pages show them."""
+"""Formats numbers, times, errors and URLs for pages."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -11,12 +11,13 @@ from dledger_py.client.errors import NoRoute, ResponseError
 
 NO_VALUE: Final = "\N{EN DASH}"
 
-# Control characters but tab and line ends, and those that reorder the text around them.
+# Control characters other than tabs and line endings, and characters that reorder the surrounding
+# text.
 _HIDDEN: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
 def link(path: str, /, **fields: object) -> str:
-    """Names go into the query, where any character may stand."""
+    """Build a URL. Names are passed in the query string, where any character can be encoded."""
     query = urlencode(
         {name: value for name, value in fields.items() if value not in (None, "")}, errors="replace"
     )
@@ -52,30 +53,30 @@ def duration(seconds: float) -> str:
 
 
 def moment(at: float | datetime, *, precise: bool = False) -> str:
-    """A time in UTC, with its date unless that is today's. Numbers are milliseconds."""
+    """Format a time in UTC, omitting today's date. A number is milliseconds since 1970."""
     if not at:
         return NO_VALUE
     try:
         time = at if isinstance(at, datetime) else datetime.fromtimestamp(at / 1000, UTC)
-    except (ValueError, OverflowError, OSError):  # clients write what they like into traces
+    except (ValueError, OverflowError, OSError):  # Clients can write arbitrary values into traces.
         return NO_VALUE
     text = time.replace(tzinfo=None).isoformat(" ", "milliseconds" if precise else "seconds")
     return text.removeprefix(f"{datetime.now(UTC).date()} ")
 
 
 def visible(text: str) -> str:
-    """The text with escapes for the characters that a browser would hide or obey."""
+    """Escape the characters that a browser would hide or interpret."""
     return _HIDDEN.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def reason(error: Exception) -> str:
-    """The error as a sentence, without its advice for programmers."""
+    """Format an error as a sentence, omitting the hint that is meant for programmers."""
     if isinstance(error, NoRoute) and "does not exist" in str(error):
         return f"There is no topic “{error.topic}”."
     text = str(error.args[0]) if error.args else ""
     if isinstance(error, ResponseError) and error.remark:
         text = error.remark.removeprefix("access denied: ")
-    if text.partition(" ")[0].isalpha():  # not a name such as n1
+    if text.partition(" ")[0].isalpha():  # Do not capitalise a name such as n1.
         text = text[0].upper() + text[1:]
     return text.rstrip(".") + "."
 

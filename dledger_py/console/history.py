@@ -1,4 +1,4 @@
-"""Rates and lags of the last quarter of an hour, in bounded memory."""
+"""Stores the rates and lags of the last 15 minutes in bounded memory."""
 
 from array import array
 from bisect import bisect_left
@@ -10,13 +10,17 @@ from dledger_py.admin import GroupProgress, QueueLag
 
 KEPT_S: Final = 900
 SAMPLE_S: Final = 5
-GROUPS_MAX: Final = 8  # each costs every broker group two requests a sample
-QUEUES_MAX: Final = 50  # of one group: a page of them
+# Each sampled consumer group costs every broker group two requests per sample.
+GROUPS_MAX: Final = 8
+QUEUES_MAX: Final = 50  # The queues of one consumer group that fit on a page.
 
 
 class Series:
-    """Values by monotonic time. The newest is replaced until it is a sample's length from the one
-    before it."""
+    """A series of values with monotonic timestamps.
+
+    A new value replaces the newest one until that one is a full sampling interval after its
+    predecessor.
+    """
 
     def __init__(self) -> None:
         self.times_s = array("d")
@@ -32,14 +36,14 @@ class Series:
 
 
 def largest_first(progress: GroupProgress) -> list[QueueLag]:
-    """The queues in their own order if one page holds them, else by lag."""
-    queues = sorted(progress.queues, key=lambda each: each.topic.startswith("%"))
-    return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda each: -each.lag)
+    """Return the queues in their usual order if they fit on one page, and otherwise by lag."""
+    queues = sorted(progress.queues, key=lambda queue: queue.topic.startswith("%"))
+    return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda queue: -queue.lag)
 
 
 @define(eq=False)
 class LagHistory:
-    """The lag of one consumer group: in all, and in the queues that are furthest behind."""
+    """The lag history of one consumer group, in total and for the queues with the largest lag."""
 
     total: Series = field(factory=Series)
     _queues: dict[tuple[str, str, int], Series] = field(factory=dict)
@@ -58,14 +62,14 @@ class LagHistory:
 
 @define(eq=False)
 class History:
-    """What was sampled for one user."""
+    """The samples that were collected for one user."""
 
     stored: Series = field(factory=Series)
     delivered: Series = field(factory=Series)
     lags: dict[str, LagHistory] = field(factory=dict)
 
     def watch(self, group: str) -> LagHistory:
-        """Sample this group, if need be in place of the one that was opened longest ago."""
+        """Start sampling this consumer group, evicting the least recently viewed if necessary."""
         self.lags[group] = self.lags.pop(group, LagHistory())
         if len(self.lags) > GROUPS_MAX:
             del self.lags[next(iter(self.lags))]

@@ -1,4 +1,4 @@
-"""One request for a page: its fields, its user, and the ways to answer it."""
+"""A request for a page, with its fields, its user and helpers that build the response."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -30,7 +30,7 @@ ROWS_MAX: Final = 50
 
 @frozen(kw_only=True)
 class Slice(Generic[T]):
-    """The rows of a long list that are on one page."""
+    """The rows of a long list that appear on one page."""
 
     rows: Sequence[T]
     first: int
@@ -41,17 +41,20 @@ class Slice(Generic[T]):
 
 @define(kw_only=True, eq=False)
 class PageRequest:
-    """What every page gets. The methods that read fields raise `Rejected`."""
+    """The argument of every page handler.
+
+    The methods that read fields raise `Rejected` if a field is missing or invalid.
+    """
 
     request: Request
     fields: QueryParams
-    """Of the address, or of the form that was posted."""
+    """The fields of the query string, or of the form that was posted."""
     cookie: str
     sessions: LoginSessions
     viewer: Viewer
     templates: Environment
     survey: ClusterStatus | None = None
-    """None if the user may not see the cluster's servers."""
+    """The cluster status, or None if the user is not permitted to see the cluster's servers."""
 
     @property
     def is_refresh(self) -> bool:
@@ -67,7 +70,8 @@ class PageRequest:
             raise Rejected(f"The field “{name}” is missing.")
         if len(value) > FIELD_CHARACTERS_MAX or any(letter < " " for letter in value):
             raise Rejected(
-                f"The field “{name}” takes one line of up to {FIELD_CHARACTERS_MAX:,} characters."
+                f"The field “{name}” must be one line of at most {FIELD_CHARACTERS_MAX:,} "
+                "characters."
             )
         return value
 
@@ -75,19 +79,19 @@ class PageRequest:
         return _number(name, self.text(name, None if default is None else str(default)))
 
     def numbers(self, name: str) -> list[int]:
-        return [_number(name, each) for each in self.fields.getlist(name)]
+        return [_number(name, value) for value in self.fields.getlist(name)]
 
     def choice(self, name: str, choices: Sequence[str]) -> str:
-        """By default the first."""
+        """Return a field that must be one of *choices*. The first choice is the default."""
         value = self.text(name, choices[0])
         if value not in choices:
-            raise Rejected(f"The field “{name}” takes one of: {', '.join(choices)}.")
+            raise Rejected(f"The field “{name}” must be one of: {', '.join(choices)}.")
         return value
 
     def queue(self) -> Queue:
         queue_id = self.number("queue")
         if queue_id >= 2**31:
-            raise Rejected(f"No topic has a queue {queue_id}.")
+            raise Rejected(f"The queue id {queue_id} is out of range.")
         return Queue(self.text("topic"), self.text("broker"), queue_id)
 
     def slice(self, rows: Sequence[T], field: str = "page") -> Slice[T]:
@@ -103,7 +107,7 @@ class PageRequest:
         )
 
     def here(self, **changed: object) -> str:
-        """The address of this page, with some fields changed."""
+        """Return the URL of this page with some fields changed."""
         return link(self.request.scope["path"], **{**self.request.query_params, **changed})
 
     def show(self, template: str, status: int = 200, **values: object) -> Response:
@@ -124,7 +128,10 @@ class PageRequest:
 
     @contextmanager
     def changing(self, action: str, **facts: object) -> Iterator[dict[str, object]]:
-        """Log the change that the block makes, however it ends. The block may add facts."""
+        """Log the change that the block makes, whatever its outcome.
+
+        The block may add fields to the dictionary that it receives.
+        """
         facts |= {"action": action, "user": self.viewer.user, "source": self.source}
         try:
             yield facts
@@ -139,5 +146,5 @@ class PageRequest:
 
 def _number(name: str, text: str) -> int:
     if not (text.isascii() and text.isdecimal() and len(text) <= 18):
-        raise Rejected(f"The field “{name}” takes a whole number of up to 18 digits.")
+        raise Rejected(f"The field “{name}” must be a whole number of at most 18 digits.")
     return int(text)

@@ -1,4 +1,4 @@
-"""The console as a process of its own."""
+"""Runs the console as a separate process."""
 
 import ssl
 import sys
@@ -27,7 +27,7 @@ from dledger_py.runtime.port_checks import (
 
 log = structlog.get_logger()
 
-VIEWER_DESCRIPTORS: Final = 256  # each user has a connection to every server of the cluster
+VIEWER_DESCRIPTORS: Final = 256  # Each user has a connection to every server in the cluster.
 
 
 def run(
@@ -39,11 +39,15 @@ def run(
     certificate: str | None,
     key: str | None,
 ) -> int:
-    """Serve until a signal arrives; returns the exit code."""
+    """Serve until a signal arrives, and return the exit code."""
     logs.configure()
     try:
         parse_name_servers(name_servers)
-        tls, https, wanted = find_context(tls_ca), _watch_https(certificate, key), _wanted(listen)
+        tls, https, listen_address = (
+            find_context(tls_ca),
+            _watch_https(certificate, key),
+            _parse_listen(listen),
+        )
     except ValueError as error:
         print(f"dledger: {error}", file=sys.stderr)
         return 2
@@ -51,14 +55,14 @@ def run(
 
     async def main() -> None:
         descriptors.reserve(VIEWER_DESCRIPTORS)
-        await NameWaiter().wait_local(wanted)
+        await NameWaiter().wait_local(listen_address)
         try:
-            listener = listen_at(wanted)
+            listener = listen_at(listen_address)
         except CannotListen as error:
-            raise _Failed(str(error)) from error
-        if https is None and not is_loopback(wanted.host):
+            raise _ConsoleFailure(str(error)) from error
+        if https is None and not is_loopback(listen_address.host):
             log.warning("console.exposed", listen=listen, advice="use --certificate and --key")
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(wanted.host, wanted.host)
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(listen_address.host, listen_address.host)
         address = join_address(host, listener.getsockname()[1])
         load()
         print(f"console: {'https' if https else 'http'}://{address}/", flush=True)
@@ -67,13 +71,13 @@ def run(
                 nursery.start_soon(https.watch, RealHost())
             context = partial(_current_context, https) if https else None
             await serve(listener, name_servers, tls, host_names=(host, *host_names), https=context)
-            raise _Failed("the console has failed; its log has the reason")
+            raise _ConsoleFailure("the console failed; see its log for details")
 
     return process.run(main)
 
 
-class _Failed(Exception):
-    """Fatal: the console cannot serve."""
+class _ConsoleFailure(Exception):
+    """Fatal: the console cannot serve requests."""
 
     exit_code = 1
 
@@ -84,17 +88,17 @@ class _Https:
     expires: Expiry | None
 
 
-def _wanted(listen: str) -> ListenAddress:
+def _parse_listen(listen: str) -> ListenAddress:
     host, _, port = listen.rpartition(":")
     if not (port.isascii() and port.isdecimal() and int(port) < 65536):
-        raise ValueError(f"--listen {listen!r}: a port or host:port is expected")
+        raise ValueError(f"--listen must be a port or host:port, got {listen!r}")
     return ListenAddress(setting="--listen", host=host.strip("[]") or "127.0.0.1", port=int(port))
 
 
 def _watch_https(certificate: str | None, key: str | None) -> WatchedFiles[_Https] | None:
     if certificate is None:
         if key is not None:
-            raise ValueError("--key needs --certificate")
+            raise ValueError("--key requires --certificate")
         return None
     load_files = partial(_load_https, certificate, key)
     files = WatchedFiles((certificate, key or certificate), load_files, used_for="console")
@@ -110,10 +114,11 @@ def _current_context(https: WatchedFiles[_Https]) -> ssl.SSLContext:
 def _load_https(certificate: str, key: str | None) -> _Https:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        context.load_cert_chain(certificate, key, password="")  # else OpenSSL would prompt
+        # Without a password argument, OpenSSL would prompt for one.
+        context.load_cert_chain(certificate, key, password="")
     except OSError as error:
         raise ValueError(
-            f"--certificate {certificate}: a PEM certificate and its key, without a passphrase,"
-            f" are expected ({error.strerror})"
+            f"--certificate {certificate}: expected a PEM certificate and a key without a "
+            f"passphrase ({error.strerror})"
         ) from error
     return _Https(context, first_expiry(certificate, ""))

@@ -1,4 +1,4 @@
-"""Serves the console on a socket. The first connection loads the web libraries, if needed."""
+"""Serves the console on a socket, and loads the web libraries on the first connection."""
 
 import importlib
 import socket
@@ -19,7 +19,7 @@ DEFAULT_PORT: Final = 8180
 
 
 def load() -> None:
-    """Import the web libraries and compile the templates. **Blocks** the first time."""
+    """Import the web libraries and compile the templates. The first call blocks."""
     for module in ("app", "web_server"):
         importlib.import_module(f"{__package__}.{module}")
     from dledger_py.console.assets import load_templates
@@ -35,10 +35,11 @@ async def serve(
     host_names: Sequence[str] = (),
     https: "Callable[[], ssl.SSLContext] | None" = None,
 ) -> None:
-    """Serve until cancelled, then close *listener*. Failures are logged, not raised.
+    """Serve until cancelled, and then close *listener*. Failures are logged, not raised.
 
-    *tls* is for connections to the cluster, and *https* returns the context for the next one of a
-    browser. Browsers may use `localhost`, an IP address, or one of *host_names*.
+    *tls* applies to connections to the cluster. *https* returns the TLS context for each new
+    browser connection. Browsers may address the console as `localhost`, by IP address, or by one of
+    *host_names*.
     """
     with listener:
         listener.setblocking(False)

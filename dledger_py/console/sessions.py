@@ -1,4 +1,4 @@
-"""Who has signed in, and the tokens against forged forms. All of it is in memory only."""
+"""Login sessions and the tokens that prevent forged forms. Both are kept only in memory."""
 
 import hmac
 import secrets
@@ -10,8 +10,8 @@ import trio
 from dledger_py.client.credentials import Credentials
 from dledger_py.console.viewer import ANONYMOUS, Viewer
 
-SESSIONS_MAX: Final = 64  # each has a connection to every server
-USER_SESSIONS_MAX: Final = 8  # so that one user does not push the others out
+SESSIONS_MAX: Final = 64  # Each session has a connection to every server.
+USER_SESSIONS_MAX: Final = 8  # This prevents one user from evicting the sessions of others.
 IDLE_S_MAX: Final = 3600
 AGE_S_MAX: Final = 12 * 3600
 NOTICES_MAX: Final = 256
@@ -22,7 +22,7 @@ def new_cookie() -> str:
 
 
 class LoginSessions:
-    """Viewers by the cookie of their browser. All other browsers share the anonymous one."""
+    """Maps browser cookies to viewers. Browsers without a session share the anonymous viewer."""
 
     def __init__(self, nursery: trio.Nursery, name_servers: str, tls: ssl.SSLContext | None):
         self._nursery, self._name_servers, self._tls = nursery, name_servers, tls
@@ -36,18 +36,20 @@ class LoginSessions:
 
     def viewer_of(self, cookie: str) -> Viewer:
         now_s = trio.current_time()
-        for each, (viewer, since_s) in list(self._signed_in.items()):
+        for session_cookie, (viewer, since_s) in list(self._signed_in.items()):
             if now_s - viewer.seen_s > IDLE_S_MAX or now_s - since_s > AGE_S_MAX:
-                self.end(each)
+                self.end(session_cookie)
         viewer = self._signed_in[cookie][0] if cookie in self._signed_in else self.anonymous
         viewer.seen_s = now_s
         return viewer
 
     def begin(self, viewer: Viewer) -> str:
-        """Returns the cookie of the new session. At a limit, the oldest session ends."""
-        own = [each for each, (other, _) in self._signed_in.items() if other.user == viewer.user]
-        if len(own) >= USER_SESSIONS_MAX:
-            self.end(own[0])
+        """Start a session and return its cookie. If a limit is reached, end the oldest session."""
+        user_cookies = [
+            key for key, (other, _) in self._signed_in.items() if other.user == viewer.user
+        ]
+        if len(user_cookies) >= USER_SESSIONS_MAX:
+            self.end(user_cookies[0])
         elif len(self._signed_in) >= SESSIONS_MAX:
             self.end(next(iter(self._signed_in)))
         cookie, viewer.seen_s = new_cookie(), trio.current_time()
@@ -60,11 +62,11 @@ class LoginSessions:
             self._signed_in.pop(cookie)[0].close()
 
     def token_of(self, cookie: str) -> str:
-        """What the forms of this browser have to carry."""
+        """Return the token that this browser's forms must contain."""
         return hmac.new(self._key, cookie.encode(), "sha256").hexdigest()
 
     def leave_notice(self, cookie: str, text: str) -> None:
-        """Keep a sentence for the next page of this browser."""
+        """Store a message to show on this browser's next page."""
         self._notices[cookie] = text
         if len(self._notices) > NOTICES_MAX:
             del self._notices[next(iter(self._notices))]

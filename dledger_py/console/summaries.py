@@ -1,4 +1,4 @@
-"""The names of topics and consumer groups, and the figures of one row for each."""
+"""Lists topics and consumer groups, and collects the statistics for their table rows."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -14,7 +14,7 @@ from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable
 from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.statistics import GroupList
 
-# No request lists all names that RocketMQ reserves.
+# No request returns all the names that RocketMQ reserves.
 SYSTEM_TOPIC_PREFIXES: Final = ("rmq_sys_", "RMQ_SYS_")
 SYSTEM_TOPICS: Final = frozenset(
     {
@@ -43,7 +43,7 @@ SYSTEM_GROUPS: Final = frozenset(
 
 @frozen
 class Missing:
-    """A row whose figures could not be read."""
+    """A row whose statistics could not be read."""
 
     name: str
     failure: str
@@ -55,7 +55,7 @@ class Missing:
 
 @frozen
 class TopicSummary:
-    """A topic over all broker groups."""
+    """The statistics of a topic across all broker groups."""
 
     name: str
     queues: tuple[QueueState, ...] = ()
@@ -63,30 +63,30 @@ class TopicSummary:
 
     @property
     def messages(self) -> int:
-        return sum(each.max_offset - each.min_offset for each in self.queues)
+        return sum(queue.max_offset - queue.min_offset for queue in self.queues)
 
     @property
     def newest_ms(self) -> int:
-        return max((each.last_update_ms for each in self.queues), default=0)
+        return max((queue.last_update_ms for queue in self.queues), default=0)
 
 
 @frozen
 class GroupSummary:
-    """A consumer group over all broker groups."""
+    """The statistics of a consumer group across all broker groups."""
 
     name: str
     progress: GroupProgress
     dead_letters: TopicSummary | None
-    """None if the user may not see them."""
+    """The dead-letter topic, or None if the user is not permitted to see it."""
 
     @property
     def topics(self) -> list[str]:
-        found = {each.topic for each in self.progress.queues}
-        return sorted(each for each in found if not each.startswith("%RETRY%"))
+        found = {queue.topic for queue in self.progress.queues}
+        return sorted(topic for topic in found if not topic.startswith("%RETRY%"))
 
 
 async def topic_names(admin: Admin) -> dict[str, list[str]]:
-    """By kind."""
+    """Return the topic names, grouped by kind."""
     info = await admin.cluster_info()
     reserved = {*SYSTEM_TOPICS, *(info.lost_groups or ())}
     for cluster, brokers in info.cluster_addr_table.items():
@@ -105,7 +105,7 @@ async def topic_names(admin: Admin) -> dict[str, list[str]]:
 
 
 async def group_names(admin: Admin) -> dict[str, list[str]]:
-    """By kind."""
+    """Return the consumer group names, grouped by kind."""
     names: set[str] = set()
     for address in map(speaker_of, (await admin.cluster_routes()).broker_addr_table.values()):
         reply = await admin.ask(address, GetAllGroups())
@@ -126,14 +126,14 @@ async def groups_of_topic(admin: Admin, topic: str) -> list[str]:
 
 
 async def of_topic(admin: Admin, topic: str) -> TopicSummary:
-    """**Raises** NoRoute."""
+    """Return the summary of a topic. **Raises** NoRoute if the topic does not exist."""
     queues, per_s = await admin.topic_status_and_rate(topic)
-    ordered = sorted(queues, key=lambda each: (each.broker_name, each.queue_id))
+    ordered = sorted(queues, key=lambda queue: (queue.broker_name, queue.queue_id))
     return TopicSummary(topic, tuple(ordered), per_s)
 
 
 async def of_group(admin: Admin, group: str, topic: str | None = None) -> GroupSummary:
-    """Empty for a group that has never consumed."""
+    """Return the summary of a consumer group, which is empty if it has never consumed."""
     try:
         progress = await admin.consumer_progress(group, topic=topic)
     except UnknownName:

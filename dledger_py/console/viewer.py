@@ -1,8 +1,9 @@
-"""The cluster as one user may see it.
+"""One user's view of the cluster.
 
 Invariants:
-- Each request is signed with this user's keys. Viewers share no connection, answer or sample.
-- A page shows samples only after the cluster has answered the same question again.
+- Each request is signed with this user's keys. Viewers do not share connections, responses or
+  samples.
+- A page shows samples only after the cluster has accepted the same request again.
 """
 
 import secrets
@@ -28,18 +29,21 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 T = TypeVar("T")
 
-SURVEY_TIMEOUT_S: Final = 1.0  # a page waits so long, once, for a server that hangs
+SURVEY_TIMEOUT_S: Final = 1.0  # A page waits this long, and only once, for an unresponsive server.
 SURVEY_REUSED_S: Final = 1.0
 READ_TIMEOUT_S: Final = 5.0
 CHANGE_TIMEOUT_S: Final = 15.0
 
 ANONYMOUS: Final = Credentials("console-guest", secrets.token_urlsafe())
-"""The keys of people who have not signed in; no cluster knows them. Without keys, the client would
-take those of the environment, and lend them to every visitor."""
+"""The credentials for users who have not signed in. No cluster knows them.
+
+Without explicit credentials, the client would read them from the environment, and every visitor
+would act with those.
+"""
 
 
 class Viewer:
-    """One user's connections, recent answers and samples. Its tasks run in *nursery*."""
+    """One user's connections, cached responses and samples. Its tasks run in *nursery*."""
 
     def __init__(
         self,
@@ -63,8 +67,8 @@ class Viewer:
         self.admin = Admin(name_servers, CHANGE_TIMEOUT_S, **self._security)
         self.history = History()
         self.seen_s = -inf
-        """When the user last asked for a page."""
-        self._answers: dict[str, tuple[float, Hashable, object]] = {}
+        """The time of the user's last page request."""
+        self._responses: dict[str, tuple[float, Hashable, object]] = {}
         self._known: tuple[NameServerState, ...] = ()
         self._sampling = trio.CancelScope()
         nursery.start_soon(self._sample)
@@ -76,10 +80,13 @@ class Viewer:
         return connect(self.admin.name_servers, timeout_s=CHANGE_TIMEOUT_S, **self._security)
 
     async def is_admitted(self) -> bool:
-        """Whether a name server and a broker accept the keys. **Raises** ClientError."""
+        """Check whether a name server and a broker accept the user's keys.
+
+        **Raises** ClientError if that cannot be determined.
+        """
         try:
             groups = (await self.reader.cluster_routes()).broker_addr_table.values()
-            for address in (each for group in groups for each in group.broker_addrs.values()):
+            for address in (member for group in groups for member in group.broker_addrs.values()):
                 try:
                     await self.impatient_reader.ask(address, GetFeatureLevel())
                     break
@@ -93,38 +100,43 @@ class Viewer:
     async def recent(
         self, name: str, age_s_max: float, ask: Callable[[], Awaitable[T]], version: Hashable = None
     ) -> T:
-        """The last answer with this name and *version* if it is young enough, or a new one."""
-        at_s, known_version, answer = self._answers.get(name, (-inf, None, None))
+        """Return the cached response for this name and *version*, or fetch one if it is too old."""
+        at_s, known_version, response = self._responses.get(name, (-inf, None, None))
         if trio.current_time() - at_s > age_s_max or known_version != version:
-            self._answers.pop(name, None)
-            answer = await ask()
-            self._answers[name] = trio.current_time(), version, answer
-        return cast(T, answer)
+            self._responses.pop(name, None)
+            response = await ask()
+            self._responses[name] = trio.current_time(), version, response
+        return cast(T, response)
 
     def forget_answers(self) -> None:
-        self._answers.clear()
+        self._responses.clear()
 
     async def survey(self) -> ClusterStatus:
-        """**Raises** AccessDenied; servers that do not answer are part of the result."""
+        """Return the cluster status, in which unresponsive servers are reported as findings.
+
+        **Raises** AccessDenied if the user is not permitted to see it.
+        """
         return await self.recent("survey", SURVEY_REUSED_S, self._survey)
 
     async def _survey(self) -> ClusterStatus:
         name_servers = await self.impatient_reader.name_server_states()
-        if any(each.info for each in name_servers):
+        if any(server.info for server in name_servers):
             self._known = name_servers
-            answering_first = sorted(name_servers, key=lambda each: each.info is None)
-            self.admin = evolve(self.admin, name_servers=[each.address for each in answering_first])
-        else:  # the members are asked where they were last
-            for each in name_servers:
-                if isinstance(each.error, AccessDenied):
-                    raise each.error
+            responsive_first = sorted(name_servers, key=lambda server: server.info is None)
+            self.admin = evolve(
+                self.admin, name_servers=[server.address for server in responsive_first]
+            )
+        else:  # Query the members at their last known addresses.
+            for state in name_servers:
+                if isinstance(state.error, AccessDenied):
+                    raise state.error
         members = await self.impatient_reader.members_known_to(self._known) if self._known else ()
         stable = await self.impatient_reader.stable_address_states(self._known, members)
         survey = ClusterStatus.of(judge(name_servers, members, stable=stable), members)
-        if any(each.failure is None for each in members):
+        if any(member.failure is None for member in members):
             now_s = trio.current_time()
-            self.history.stored.add(now_s, sum(each.stored_per_s for each in survey.groups))
-            self.history.delivered.add(now_s, sum(each.delivered_per_s for each in survey.groups))
+            self.history.stored.add(now_s, sum(group.stored_per_s for group in survey.groups))
+            self.history.delivered.add(now_s, sum(group.delivered_per_s for group in survey.groups))
         return survey
 
     async def _sample(self) -> None:
@@ -136,7 +148,9 @@ class Viewer:
         await self._pool.close()
 
     async def _sample_once(self) -> None:
-        if "survey" in self._answers:  # else it was refused
+        if (
+            "survey" in self._responses
+        ):  # If there is no cached status, the last request was denied.
             with suppress(ClientError):
                 await self.recent("survey", SAMPLE_S / 2, self._survey)
         for group, lags in list(self.history.lags.items()):
@@ -145,6 +159,6 @@ class Viewer:
             except AccessDenied:
                 self.history.lags.pop(group, None)
             except ClientError:
-                continue  # a gap in the chart
+                continue  # This leaves a gap in the chart.
             else:
                 lags.add(trio.current_time(), progress)

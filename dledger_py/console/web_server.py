@@ -1,6 +1,7 @@
-"""Accepts the connections of browsers within the process's budget, and has Hypercorn serve each.
+"""Accepts browser connections within the process's connection budget, and passes them to Hypercorn.
 
-Hypercorn's own accept loop has no limit, and ends with the error of any one connection.
+Hypercorn's accept loop is not used, because it has no limit and stops when any connection raises an
+error.
 """
 
 import logging
@@ -24,29 +25,34 @@ from dledger_py.runtime.system import TCP_USER_TIMEOUT
 log = structlog.get_logger()
 
 UNREAD_MS_MAX: Final = 10_000
-"""Hypercorn's writes cannot be cancelled: the kernel drops a browser that stops reading."""
+"""How long data may remain unread before the kernel drops a browser's connection.
 
-ACCEPT_PAUSE_S: Final = 0.1  # while no descriptor is free
+This is needed because Hypercorn's writes cannot be cancelled.
+"""
+
+ACCEPT_PAUSE_S: Final = 0.1  # The pause while no file descriptor is available.
 
 
 class _Settings(Config):
     include_server_header = False
-    keep_alive_timeout = 15  # longer than the slowest refresh
-    ssl_handshake_timeout = 10  # as at the other ports
-    errorlog = logging.getLogger("dledger_py.console")  # a given logger is not reconfigured
+    keep_alive_timeout = 15  # This is longer than the slowest refresh interval.
+    ssl_handshake_timeout = 10  # The other ports use the same timeout.
+    # Hypercorn does not reconfigure a logger that is passed to it.
+    errorlog = logging.getLogger("dledger_py.console")
 
 
 class _Connection(TCPServer):
     async def _read_data(self) -> None:
         await super()._read_data()
-        # Otherwise Hypercorn keeps a connection that the browser has closed until it times out.
+        # Without this, Hypercorn would keep a connection that the browser has closed until it times
+        # out.
         await self.context.terminated.set()
 
 
 async def serve_app(
     app: Starlette, listener: socket.socket, https: Callable[[], ssl.SSLContext] | None
 ) -> None:
-    """Serve until cancelled; *listener* stays open. *https* returns the current certificate."""
+    """Serve until cancelled, and leave *listener* open. *https* returns the current TLS context."""
     if TCP_USER_TIMEOUT is not None:
         listener.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, UNREAD_MS_MAX)
     budget = connection_budget()
@@ -71,7 +77,7 @@ async def _serve(
     slot: ConnectionSlot,
     https: ssl.SSLContext | None,
 ) -> None:
-    async def answer(scope: Any, receive: Any, send: Any) -> None:
+    async def handle(scope: Any, receive: Any, send: Any) -> None:
         slot.used = True
         await app(scope, receive, send)
 
@@ -79,9 +85,10 @@ async def _serve(
         stream: Any = trio.SocketStream(accepted)
         if https is not None:
             stream = trio.SSLStream(stream, https, server_side=True, https_compatible=True)
-        await _Connection(ASGIWrapper(answer), _Settings(), WorkerContext(None), {}, stream).run()
+        await _Connection(ASGIWrapper(handle), _Settings(), WorkerContext(None), {}, stream).run()
     except Exception:
-        if slot.used:  # otherwise the budget has closed the socket, or the peer is not a browser
+        # If the slot is unused, the budget closed the socket or the peer is not a browser.
+        if slot.used:
             log.exception("console.connection_failed", peer=slot.peer)
     finally:
         accepted.close()

@@ -1,1 +1,1 @@
-"""The pages: each is a function from a `PageRequest` to a response, listed in `console.app`."""
+"""The page handlers, which map a `PageRequest` to a response. `console.app` lists them."""

@@ -1,4 +1,4 @@
-"""The overview, and the view of consensus."""
+"""The overview page and the consensus page."""
 
 import time
 from collections.abc import Sequence
@@ -49,58 +49,60 @@ async def consensus(visit: PageRequest) -> Response:
 
 
 def standing_warnings(events: Sequence[Event], survey: ClusterStatus) -> list[Event]:
-    """What the members have reported and `Health` does not know."""
-    leaders = {each.name: (each.health.leader, each.health.term) for each in survey.groups}
+    """Return the current warnings that members have reported and that `Health` does not cover."""
+    leaders = {group.name: (group.health.leader, group.health.term) for group in survey.groups}
     yesterday_ms = (time.time() - 86400) * 1000
     last = {}
-    for each in events:
-        is_current = leaders.get(each.broker_name) == (each.node, each.term)
-        if (each.key.startswith("consumer.") and is_current) or (
-            each.key in SHOWN_FOR_A_DAY and each.at_ms > yesterday_ms
+    for event in events:
+        is_current = leaders.get(event.broker_name) == (event.node, event.term)
+        if (event.key.startswith("consumer.") and is_current) or (
+            event.key in SHOWN_FOR_A_DAY and event.at_ms > yesterday_ms
         ):
-            area = each.key.partition(".")[0]
-            last[each.broker_name, each.node, area, each.subject] = each
-    return [each for each in last.values() if each.key != "consumer.resumed"]
+            area = event.key.partition(".")[0]
+            last[event.broker_name, event.node, area, event.subject] = event
+    return [warning for warning in last.values() if warning.key != "consumer.resumed"]
 
 
 def _section(
     group: BrokerGroupStatus, events: Sequence[Event], span_s: int | None
 ) -> dict[str, object]:
-    own = [
-        each
-        for each in events
-        if each.broker_name == group.name and each.key.startswith(("leader.", "member."))
+    group_events = [
+        event
+        for event in events
+        if event.broker_name == group.name and event.key.startswith(("leader.", "member."))
     ]
-    times_ms = [time.time() * 1000, *(each.at_ms for each in own)]
+    times_ms = [time.time() * 1000, *(event.at_ms for event in group_events)]
     end_ms = max(times_ms)
     begin_ms = end_ms - span_s * 1000 if span_s else min(times_ms)
-    down = [each.node for each in group.members if each.failure]
-    periods = charts.periods(own, group.health.leader, down, begin_ms, end_ms)
-    nodes = [*(each.node for each in group.members), *(each.node for each in periods)]
+    down = [member.node for member in group.members if member.failure]
+    periods = charts.periods(group_events, group.health.leader, down, begin_ms, end_ms)
+    nodes = [*(member.node for member in group.members), *(period.node for period in periods)]
     states = group.states
-    newest = max((each.last_index or 0 for each in states), default=0)
-    lags = [newest - each.applied_index for each in states if each.applied_index is not None]
+    newest = max((state.last_index or 0 for state in states), default=0)
+    lags = [newest - state.applied_index for state in states if state.applied_index is not None]
     return {
         "group": group,
         "members": list(zip(group.members, states, strict=True)),
         "newest": newest,
         "scale": max([LAG_ENTRIES_MAX, *lags]),
         "periods_by_node": {
-            node: [each for each in periods if each.node == node] for node in nodes if node
+            node: [period for period in periods if period.node == node] for node in nodes if node
         },
         "begin_ms": begin_ms,
         "end_ms": end_ms,
-        "events": [each for each in own if each.at_ms >= begin_ms],
+        "events": [event for event in group_events if event.at_ms >= begin_ms],
     }
 
 
 async def _events(visit: PageRequest, survey: ClusterStatus) -> Sequence[Event]:
-    """Asked for again as soon as a leader or a member has changed."""
+    """Return the recent events. The cache is invalidated when a leader or a member changes."""
     viewer = visit.viewer
-    version = tuple((each.leader, each.term, each.voters_ready) for each in survey.health.groups)
+    version = tuple(
+        (group.leader, group.term, group.voters_ready) for group in survey.health.groups
+    )
     try:
         return await viewer.recent(
             "events", EVENTS_REUSED_S, viewer.impatient_reader.events, version
         )
     except ClientError:
-        return ()  # the survey has the reason
+        return ()  # The cluster status already shows the reason.

@@ -1,4 +1,4 @@
-"""The page that says why there is no other."""
+"""The error page."""
 
 from typing import Final
 
@@ -22,10 +22,10 @@ from dledger_py.remoting.wire.codes import ResponseCode
 _TITLES: Final = {
     403: "Not permitted",
     404: "Not found",
-    409: "The cluster refused",
-    500: "The console has failed",
+    409: "The cluster rejected the request",
+    500: "Internal console error",
     503: "The cluster is not available",
-    504: "The outcome is not known",
+    504: "The outcome is unknown",
 }
 
 
@@ -43,11 +43,12 @@ def explain(visit: PageRequest, error: Exception) -> Response:
 
 
 def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
-    """The HTTP status, and what to tell the person."""
+    """Return the HTTP status and the message to show to the user."""
     notes = getattr(error, "__notes__", ())
-    if isinstance(error, Refused) and isinstance(error.__cause__, AccessDenied):  # of a send
+    # A send wraps the denial in another error.
+    if isinstance(error, Refused) and isinstance(error.__cause__, AccessDenied):
         error = error.__cause__
-    text = "It took too long." if isinstance(error, trio.TooSlowError) else reason(error)
+    text = "The request timed out." if isinstance(error, trio.TooSlowError) else reason(error)
     text = " ".join([text, *notes])
     is_change = visit.request.method == "POST"
     match error:
@@ -59,10 +60,10 @@ def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
             return 403, text
         case NoRoute() | UnknownName() if not is_change:
             if visit.survey and visit.survey.absent:
-                return 503, "It may be on a broker group that is down."
+                return 503, "The requested item may be in a broker group that is down."
             return 404, text
         case Indefinite() | trio.TooSlowError() if is_change:
-            return 504, f"{text} The change may have been made: check before you repeat it."
+            return 504, (f"{text} The change may have been applied, so check before you repeat it.")
         case Indefinite() | trio.TooSlowError() | Unreachable():
             return 503, text
         case ResponseError(code=ResponseCode.SERVICE_NOT_AVAILABLE):

@@ -1,4 +1,4 @@
-"""Consumer groups: their lag, their consumers, and what those subscribe to."""
+"""The pages that show consumer groups, with their lag, consumers and subscriptions."""
 
 import trio
 from starlette.responses import Response
@@ -23,7 +23,7 @@ async def group(visit: PageRequest) -> Response:
     except UnknownName:
         connected = ConsumerConnections()
         if not summary.progress.queues:
-            await groups.settings(reader, name)  # raises if there is no such group
+            await groups.settings(reader, name)  # This raises if the group does not exist.
     lags = visit.viewer.history.watch(name)
     lags.add(trio.current_time(), summary.progress)
     return visit.show(
@@ -33,6 +33,6 @@ async def group(visit: PageRequest) -> Response:
         consumers=visit.slice(connected.connection_set, "consumers"),
         topics=visit.slice(summary.topics, "topics"),
         queues=visit.slice(largest_first(summary.progress)),
-        largest=max((each.lag for each in summary.progress.queues), default=0),
+        largest=max((queue.lag for queue in summary.progress.queues), default=0),
         lags=lags,
     )

@@ -1,4 +1,4 @@
-"""Hands leadership over, adds and removes members. Each change says first what it will do."""
+"""The pages that transfer leadership and add or remove members. Each change has a preview."""
 
 import re
 from contextlib import suppress
@@ -21,28 +21,28 @@ REGISTRATION_S: Final = 3.0
 async def preview_transfer(visit: PageRequest) -> Response:
     group = await _group(visit)
     member, leader = group.state_of(visit.text("node")), group.health.leader
-    obstacle = _without_leader(group)
+    obstacle = _leader_problem(group)
     if member.node == leader:
-        obstacle = f"{leader} leads already."
+        obstacle = f"{leader} is already the leader."
     elif member.failure:
-        obstacle = f"{member.node} is down, so it cannot lead."
+        obstacle = f"{member.node} is down, so it cannot become the leader."
     elif member.membership != "voter":
-        obstacle = f"{member.node} is not a voter, so it cannot lead."
+        obstacle = f"{member.node} is not a voter, so it cannot become the leader."
     warning = ""
     if (member.lag or 0) > LAG_ENTRIES_MAX:
         warning = f"{member.node} is {member.lag:,} entries behind, and may not catch up in time."
     return visit.show(
         "confirm",
-        title=f"Hand leadership of {group.name} to {member.node}",
+        title=f"Transfer leadership of {group.name} to {member.node}",
         effects=[
-            f"{leader} sends {member.node} the entries that it lacks, and becomes a follower.",
+            f"{leader} sends {member.node} any missing entries and becomes a follower.",
             f"{member.node} is elected for term {(group.health.term or 0) + 1}.",
-            "Sends pause for the election. No acknowledged message is lost.",
+            "Sends pause during the election. No acknowledged message is lost.",
             "If the group has a preferred leader, leadership returns to that member later.",
         ],
         obstacle=obstacle,
         warning=warning,
-        button="Hand over",
+        button="Transfer leadership",
         fields=[("broker", group.name), ("node", member.node)],
         back="/consensus",
     )
@@ -52,7 +52,7 @@ async def transfer(visit: PageRequest) -> Response:
     broker, node = visit.text("broker"), visit.text("node")
     with visit.changing("transfer_leader", broker_name=broker, node=node):
         await visit.viewer.admin.transfer_leader(node, broker_name=broker)
-    return await _done(visit, f"Leadership of {broker} was handed to {node}.")
+    return await _redirect_when_ready(visit, f"Leadership of {broker} was transferred to {node}.")
 
 
 async def preview_addition(visit: PageRequest) -> Response:
@@ -60,21 +60,23 @@ async def preview_addition(visit: PageRequest) -> Response:
     node, address = visit.text("node", ""), visit.text("address", "")
     if not node:
         return visit.show("add_member", group=group, problem="")
-    if problem := _unusable(group, node, address):
+    if problem := _new_member_problem(group, node, address):
         return visit.show("add_member", 400, group=group, problem=problem)
     learner, voters = visit.text("learner", ""), group.health.voters
-    effects = [f"{group.health.leader} connects to {node} at {address}, and sends it the log."]
+    effects = [f"{group.health.leader} connects to {node} at {address} and sends it the log."]
     if learner:
         effects.append(f"{node} stays a learner: it does not vote, and the majority is unchanged.")
     else:
-        effects += [f"{node} becomes a voter once it has caught up.", _quorum(voters + 1)]
+        effects += [f"{node} becomes a voter once it has caught up.", _describe_quorum(voters + 1)]
     is_even = not learner and voters % 2 == 1
     return visit.show(
         "confirm",
         title=f"Add {node} to {group.name}",
         effects=effects,
-        obstacle=_without_leader(group),
-        warning="Only an odd number of voters lets one more of them fail." if is_even else "",
+        obstacle=_leader_problem(group),
+        warning="An even number of voters tolerates no more failures than the odd number below it."
+        if is_even
+        else "",
         button=f"Add {node}",
         fields=[("broker", group.name), ("node", node), ("address", address), ("learner", learner)],
         back="/consensus",
@@ -83,30 +85,40 @@ async def preview_addition(visit: PageRequest) -> Response:
 
 async def add(visit: PageRequest) -> Response:
     broker, node, address = visit.text("broker"), visit.text("node"), visit.text("address")
-    stays = bool(visit.text("learner", ""))
+    stays_learner = bool(visit.text("learner", ""))
     with visit.changing("add_member", broker_name=broker, node=node, address=address):
-        await visit.viewer.admin.add_member(node, address, broker_name=broker, stays_learner=stays)
-    return await _done(visit, f"{node} was added to {broker} as a learner.")
+        await visit.viewer.admin.add_member(
+            node, address, broker_name=broker, stays_learner=stays_learner
+        )
+    return await _redirect_when_ready(visit, f"{node} was added to {broker} as a learner.")
 
 
 async def preview_removal(visit: PageRequest) -> Response:
     group = await _group(visit)
     member = group.state_of(visit.text("node"))
-    staying = [each for each in group.states if _votes(each) and each.node != member.node]
-    running, majority = sum(each.failure is None for each in staying), len(staying) // 2 + 1
-    obstacle, warning = _without_leader(group), ""
+    staying = [state for state in group.states if _is_voter(state) and state.node != member.node]
+    running, majority = sum(state.failure is None for state in staying), len(staying) // 2 + 1
+    obstacle, warning = _leader_problem(group), ""
     if not staying:
         obstacle = f"{member.node} is the only voter, so it cannot be removed."
     elif running < majority:
-        obstacle = f"Only {running} of the remaining voters would run; a majority is {majority}."
-    elif running == majority and _votes(member):
-        warning = f"Afterwards, {group.name} stops taking messages if one more voter fails."
+        obstacle = (
+            f"Only {running} of the remaining voters would be running, but a majority is "
+            f"{majority}."
+        )
+    elif running == majority and _is_voter(member):
+        warning = f"Afterwards, {group.name} will stop accepting messages if one more voter fails."
     effects = [
-        f"{member.node} gets no more entries. You can then stop it and delete its data folder.",
-        _quorum(len(staying)),
+        f"{member.node} stops receiving entries. You can then stop it and delete its data "
+        "directory.",
+        _describe_quorum(len(staying)),
     ]
     if member.node == group.health.leader:
-        effects.insert(0, f"{member.node} hands leadership over. Sends pause for the election.")
+        effects.insert(
+            0,
+            f"{member.node} transfers leadership to another member. Sends pause during the "
+            "election.",
+        )
     return visit.show(
         "confirm",
         title=f"Remove {member.node} from {group.name}",
@@ -124,15 +136,15 @@ async def remove(visit: PageRequest) -> Response:
     broker, node = visit.text("broker"), visit.text("node")
     with visit.changing("remove_member", broker_name=broker, node=node):
         await visit.viewer.admin.remove_member(node, broker_name=broker)
-    return await _done(visit, f"{node} was removed from {broker}.")
+    return await _redirect_when_ready(visit, f"{node} was removed from {broker}.")
 
 
 async def _group(visit: PageRequest) -> BrokerGroupStatus:
     return (await visit.viewer.survey()).group(visit.text("broker"))
 
 
-async def _done(visit: PageRequest, notice: str) -> Response:
-    """Waits a moment for a new leader to register, or the next page would report an outage."""
+async def _redirect_when_ready(visit: PageRequest, notice: str) -> Response:
+    """Wait briefly for a new leader to register, so that the next page shows no outage."""
     with trio.move_on_after(REGISTRATION_S), suppress(ClientError):
         while True:
             await trio.sleep(0.1)
@@ -142,11 +154,11 @@ async def _done(visit: PageRequest, notice: str) -> Response:
     return visit.go_to(link("/consensus", broker=visit.text("broker")), notice)
 
 
-def _unusable(group: BrokerGroupStatus, node: str, address: str) -> str:
+def _new_member_problem(group: BrokerGroupStatus, node: str, address: str) -> str:
     if not re.fullmatch(r"[a-z][0-9]{1,6}", node):
-        return "The name is a letter and a number, such as n3."
-    if any(each.node == node and each.membership for each in group.members):
-        return f"{node} is a member already."
+        return "The name must be a letter followed by a number, such as n3."
+    if any(member.node == node and member.membership for member in group.members):
+        return f"{node} is already a member."
     try:
         parse_address(address)
     except ValueError as error:
@@ -154,19 +166,19 @@ def _unusable(group: BrokerGroupStatus, node: str, address: str) -> str:
     return ""
 
 
-def _without_leader(group: BrokerGroupStatus) -> str:
+def _leader_problem(group: BrokerGroupStatus) -> str:
     if group.health.is_seen_from_outside:
-        return f"The console cannot reach the members of {group.name}, only its stable address."
+        return f"The console can reach only the stable address of {group.name}, not its members."
     return "" if group.leader else f"{group.name} has no leader, and only a leader can do this."
 
 
-def _votes(member: RaftState) -> bool:
+def _is_voter(member: RaftState) -> bool:
     return member.membership not in ("", "learner")
 
 
-def _quorum(voters: int) -> str:
+def _describe_quorum(voters: int) -> str:
     majority = voters // 2 + 1
     return (
-        f"The group then has {counted(voters, 'voter')}. Each write needs {majority},"
-        f" so {voters - majority or 'none'} may fail."
+        f"The group will have {counted(voters, 'voter')}. Each write needs {majority}, so "
+        f"{voters - majority or 'none'} may fail."
     )

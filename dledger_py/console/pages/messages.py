@@ -1,4 +1,4 @@
-"""Finds messages by id or key, and shows one."""
+"""The pages that find messages by id or key and show a single message."""
 
 from typing import Final
 
@@ -16,27 +16,27 @@ FOUND_MAX: Final = 32
 
 
 async def search(visit: PageRequest) -> Response:
-    reader, topic, wanted = visit.viewer.reader, visit.text("topic", ""), visit.text("q", "")
+    reader, topic, query = visit.viewer.reader, visit.text("topic", ""), visit.text("q", "")
     found, problem = None, ""
-    if one := await queue_browser.by_offset_id(reader, wanted):
-        return visit.go_to(queue_link("/message", one.queue, offset=one.queue_offset))
-    if wanted and not topic:
-        problem = "Give the topic, too. Only an offset message id is found without it."
-    elif wanted:
+    if match := await queue_browser.by_offset_id(reader, query):
+        return visit.go_to(queue_link("/message", match.queue, offset=match.queue_offset))
+    if query and not topic:
+        problem = "Enter a topic as well. Only an offset message id can be found without a topic."
+    elif query:
         try:
-            found = await _by_key_or_id(reader, topic, wanted)
+            found = await _by_key_or_id(reader, topic, query)
         except NoRoute as error:
             problem = reason(error)
     listed = [
-        {"queue": each.queue, "offset": each.queue_offset, "message": each}
-        for each in (found.messages if found else ())
+        {"queue": result.queue, "offset": result.queue_offset, "message": result}
+        for result in (found.messages if found else ())
     ]
     return visit.show("messages", found=found, listed=listed, problem=problem)
 
 
 async def message(visit: PageRequest) -> Response:
     view = visit.choice("view", bodies.VIEWS)
-    found = await _wanted(visit)
+    found = await _requested_message(visit)
     return visit.show(
         "message",
         message=found,
@@ -46,28 +46,28 @@ async def message(visit: PageRequest) -> Response:
 
 
 async def download(visit: PageRequest) -> Response:
-    found = await _wanted(visit)
+    found = await _requested_message(visit)
     return Response(
-        await trio.to_thread.run_sync(_whole_body, found),
+        await trio.to_thread.run_sync(_complete_body, found),
         media_type="application/octet-stream",
         headers={"Content-Disposition": f'attachment; filename="{found.offset_message_id}.bin"'},
     )
 
 
-async def _by_key_or_id(admin: Admin, topic: str, wanted: str) -> messages.KeyedMessages:
-    found = await messages.search(admin, topic, wanted, most=FOUND_MAX)
+async def _by_key_or_id(admin: Admin, topic: str, query: str) -> messages.KeyedMessages:
+    found = await messages.search(admin, topic, query, most=FOUND_MAX)
     if found.messages:
         return found
-    return await messages.search(admin, topic, wanted, unique=True, most=FOUND_MAX)
+    return await messages.search(admin, topic, query, unique=True, most=FOUND_MAX)
 
 
-async def _wanted(visit: PageRequest) -> Message:
+async def _requested_message(visit: PageRequest) -> Message:
     return await queue_browser.message_at(
         visit.viewer.reader, visit.queue(), visit.number("offset")
     )
 
 
-def _whole_body(found: Message) -> bytes:
+def _complete_body(found: Message) -> bytes:
     try:
         return found.body
     except UnsupportedCompression:

@@ -1,4 +1,4 @@
-"""The filter, the tabs and the paging that the lists of topics and of groups share."""
+"""The filter, tabs and pagination that the topic list and the consumer group list share."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -18,14 +18,14 @@ async def show_list(
     names_of: Callable[[Admin], Awaitable[dict[str, list[str]]]],
     rows_of: Callable[[Admin, Sequence[str]], Awaitable[Sequence[object]]],
 ) -> Response:
-    """Figures are asked only for the rows of one page."""
+    """Render a list page. Statistics are fetched only for the rows on the current page."""
     reader = visit.viewer.reader
     try:
         names = await visit.viewer.recent(template, NAMES_REUSED_S, partial(names_of, reader))
     except AccessDenied:
         return visit.show("by_name")
-    wanted = visit.text("q", "").lower()
-    kinds = {kind: [n for n in listed if wanted in n.lower()] for kind, listed in names.items()}
+    query = visit.text("q", "").lower()
+    kinds = {kind: [n for n in listed if query in n.lower()] for kind, listed in names.items()}
     kind = visit.choice("kind", list(kinds))
     page = visit.slice(kinds[kind])
     rows = await rows_of(reader, page.rows)

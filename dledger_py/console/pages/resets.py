@@ -1,4 +1,4 @@
-"""Resets the offsets of a consumer group in a topic, after a preview."""
+"""The pages that preview and reset a consumer group's offsets in a topic."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -14,7 +14,7 @@ from dledger_py.console.page_request import PageRequest
 
 async def preview(visit: PageRequest) -> Response:
     reader, group, topic = visit.viewer.reader, visit.text("group"), visit.text("topic")
-    await groups.settings(reader, group)  # raises if there is no such group
+    await groups.settings(reader, group)  # This raises if the group does not exist.
     moves: tuple[OffsetMove, ...] = ()
     problem = ""
     if "to" in visit.fields:
@@ -41,7 +41,10 @@ async def reset(visit: PageRequest) -> Response:
             moved = await groups.reset(visit.viewer.admin, group, topic, at_ms=at_ms)
         except ClientError as error:
             if not isinstance(error, AccessDenied):
-                error.add_note("If the topic is on several broker groups, some may have reset it.")
+                error.add_note(
+                    "If the topic spans several broker groups, some of them may have reset "
+                    "their offsets."
+                )
             raise
     notice = f"The offsets were reset in {counted(len(moved), 'queue')} of {topic}."
     return visit.go_to(link("/group", name=group), notice)
@@ -54,5 +57,5 @@ def _target_ms(visit: PageRequest) -> int:
     try:
         time = datetime.fromisoformat(visit.text("time", ""))
     except ValueError:
-        raise Rejected("Give a date and a time, such as 2026-03-01 14:30.") from None
+        raise Rejected("Enter a date and a time, such as 2026-03-01 14:30.") from None
     return max(0, round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000))

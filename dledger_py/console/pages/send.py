@@ -1,4 +1,4 @@
-"""Sends a test message, and sends dead letters again."""
+"""The pages that send a test message and resend dead letters."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -15,7 +15,8 @@ from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.errors import describe
 
 BODY_BYTES_MAX: Final = 64 * 1024
-RESENT_MAX: Final = 500  # one after the other, within the time of one request
+# Dead letters are resent sequentially, and must finish within one request timeout.
+RESENT_MAX: Final = 500
 
 
 async def form(visit: PageRequest) -> Response:
@@ -23,7 +24,7 @@ async def form(visit: PageRequest) -> Response:
 
 
 async def send(visit: PageRequest) -> Response:
-    """After a failure, the form comes back with what was typed."""
+    """Send a test message. After a failure, show the form again with the user's input."""
     try:
         topic, tag, keys = visit.text("topic"), visit.text("tag", ""), visit.text("keys", "")
         body, properties = _body(visit), _properties(visit)
@@ -42,32 +43,34 @@ async def send(visit: PageRequest) -> Response:
         stored = await queue_browser.message_at(visit.viewer.reader, queue, receipt.queue_offset)
     except ClientError:
         stored = None
-    if stored is None or stored.message_id != receipt.message_id:  # delayed, or not for this user
+    # The message is delayed, or this user may not read it.
+    if stored is None or stored.message_id != receipt.message_id:
         return visit.go_to(link("/topic/send", topic=topic), notice)
     return visit.go_to(queue_link("/message", queue, offset=receipt.queue_offset), notice)
 
 
 async def preview_resending(visit: PageRequest) -> Response:
-    queue, group, offsets = _letters(visit)
+    queue, group, offsets = _selected_dead_letters(visit)
     names = ("topic", "broker", "queue", "offset", "first", "count")
     return visit.show(
         "confirm",
-        title=f"Send {counted(len(offsets), 'dead letter')} to {group} again",
+        title=f"Resend {counted(len(offsets), 'dead letter')} to {group}",
         effects=[
-            f"A copy of each goes to the retry topic of {group}. No other group gets it.",
-            "The copy has a new message id, and its retries count from zero.",
-            "Dead letters stay in their list: sending one twice delivers it twice.",
+            f"A copy of each message is sent to the retry topic of {group}. No other consumer "
+            "group receives it.",
+            "The copy has a new message id, and its retry count starts at zero.",
+            "The dead letters remain in the list. If you resend one twice, it is delivered twice.",
         ],
         obstacle="",
         warning="",
-        button="Send again",
-        fields=[each for each in visit.fields.multi_items() if each[0] in names],
+        button="Resend",
+        fields=[field for field in visit.fields.multi_items() if field[0] in names],
         back=queue_link("/topic/queue", queue),
     )
 
 
 async def resend(visit: PageRequest) -> Response:
-    queue, group, offsets = _letters(visit)
+    queue, group, offsets = _selected_dead_letters(visit)
     sent: list[int] = []
     with visit.changing("resend_dead_letters", group=group, broker_name=queue.broker, sent=sent):
         async with visit.viewer.open_client() as client:
@@ -76,18 +79,22 @@ async def resend(visit: PageRequest) -> Response:
                     letter = await queue_browser.message_at(visit.viewer.reader, queue, offset)
                     await send_again(client, letter, group, None)
                 except (ClientError, ValueError) as error:
-                    stop = error if isinstance(error, ClientError) else Refused(str(error))
-                    stop.add_note(f"Stopped at offset {offset}, with {len(sent)} sent before it.")
-                    raise stop from error.__cause__
+                    failure = error if isinstance(error, ClientError) else Refused(str(error))
+                    failure.add_note(
+                        f"Stopped at offset {offset}, after {len(sent)} had been sent."
+                    )
+                    raise failure from error.__cause__
                 sent.append(offset)
-    notice = f"Sent {counted(len(sent), 'dead letter')} again."
+    notice = f"Resent {counted(len(sent), 'dead letter')}."
     return visit.go_to(link("/group", name=group), notice)
 
 
 def _body(visit: PageRequest) -> bytes:
-    body = visit.fields.get("body", "").replace("\r\n", "\n").encode()  # browsers send CR LF
+    body = visit.fields.get("body", "").replace("\r\n", "\n").encode()  # Browsers send CR LF.
     if not 0 < len(body) <= BODY_BYTES_MAX:
-        raise Rejected(f"The body has {len(body):,} bytes: 1 to {BODY_BYTES_MAX:,} are allowed.")
+        raise Rejected(
+            f"The body has {len(body):,} bytes, but it must have 1 to {BODY_BYTES_MAX:,}."
+        )
     return body
 
 
@@ -96,16 +103,16 @@ def _properties(visit: PageRequest) -> dict[str, str]:
     for line in filter(str.strip, visit.fields.get("properties", "").splitlines()):
         name, separator, value = line.partition("=")
         if not separator:
-            raise Rejected(f"Property “{line[:40]}”: name=value is expected.")
+            raise Rejected(f"The property “{line[:40]}” must have the form name=value.")
         properties[name.strip()] = value.strip()
     return properties
 
 
-def _letters(visit: PageRequest) -> tuple[Queue, str, Sequence[int]]:
-    """The queue, its consumer group, and the offsets that were chosen."""
+def _selected_dead_letters(visit: PageRequest) -> tuple[Queue, str, Sequence[int]]:
+    """Return the queue, its consumer group and the selected offsets."""
     queue, first = visit.queue(), visit.number("first", 0)
     if not queue.topic.startswith(DEAD_LETTER_PREFIX):
-        raise Rejected(f"The topic “{queue.topic}” holds no dead letters.")
+        raise Rejected(f"The topic “{queue.topic}” is not a dead-letter topic.")
     offsets = sorted(set(visit.numbers("offset"))) or range(first, first + visit.number("count", 0))
     if not 0 < len(offsets) <= RESENT_MAX:
         raise Rejected(f"Select between 1 and {RESENT_MAX} dead letters.")

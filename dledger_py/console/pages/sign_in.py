@@ -1,4 +1,4 @@
-"""Signing in and out. The cluster checks the keys."""
+"""The pages for signing in and out. The cluster, not the console, verifies the keys."""
 
 import re
 from contextlib import ExitStack
@@ -22,8 +22,11 @@ async def form(visit: PageRequest) -> Response:
 
 async def sign_in(visit: PageRequest) -> Response:
     user = visit.text("user")
-    if await visit.sessions.anonymous.is_admitted():  # any name would pass, and stand in the log
-        return visit.go_to("/", "This cluster does not enforce access control: no need to sign in.")
+    # Without access control, any user name would be accepted and would appear in the log.
+    if await visit.sessions.anonymous.is_admitted():
+        return visit.go_to(
+            "/", "This cluster does not enforce access control, so you do not need to sign in."
+        )
     viewer = visit.sessions.new_viewer(Credentials(user, visit.fields.get("secret", "")))
     with ExitStack() as on_failure:
         on_failure.callback(viewer.close)
@@ -34,8 +37,8 @@ async def sign_in(visit: PageRequest) -> Response:
     visit.sessions.end(visit.cookie)
     visit.cookie = visit.sessions.begin(viewer)
     log.info("console.signed_in", user=user, source=visit.source)
-    wanted = visit.fields.get("next", "")
-    return visit.go_to(wanted if _OWN_PAGE.fullmatch(wanted) else "/")
+    next_url = visit.fields.get("next", "")
+    return visit.go_to(next_url if _OWN_PAGE.fullmatch(next_url) else "/")
 
 
 async def sign_out(visit: PageRequest) -> Response:

@@ -1,4 +1,4 @@
-"""Topics, their queues, and the messages in a queue."""
+"""The pages that show topics, their queues and the messages in a queue."""
 
 from typing import Final
 
@@ -26,7 +26,7 @@ async def topic(visit: PageRequest) -> Response:
         "topic",
         topic=summary,
         queues=visit.slice(summary.queues),
-        fullest=max((each.max_offset - each.min_offset for each in summary.queues), default=0),
+        fullest=max((state.max_offset - state.min_offset for state in summary.queues), default=0),
         groups=groups,
         group_rows=await summaries.group_rows(reader, groups.rows, name),
         newest=await queue_browser.newest(reader, name, summary.queues, NEWEST_MESSAGES),
@@ -34,19 +34,19 @@ async def topic(visit: PageRequest) -> Response:
 
 
 async def queue(visit: PageRequest) -> Response:
-    reader, wanted = visit.viewer.reader, visit.queue()
-    states = {(q.broker_name, q.queue_id): q for q in await reader.topic_status(wanted.topic)}
-    state = states.get((wanted.broker, wanted.queue_id))
+    reader, requested = visit.viewer.reader, visit.queue()
+    states = {(q.broker_name, q.queue_id): q for q in await reader.topic_status(requested.topic)}
+    state = states.get((requested.broker, requested.queue_id))
     if state is None:
-        raise UnknownName(f"the topic has no queue {wanted.queue_id} on {wanted.broker!r}")
+        raise UnknownName(f"the topic has no queue {requested.queue_id} on {requested.broker!r}")
     first = visit.number("offset", max(0, state.max_offset - QUEUE_MESSAGES))
     first = max(state.min_offset, min(first, state.max_offset - 1))
     older, newer = max(0, first - QUEUE_MESSAGES), first + QUEUE_MESSAGES
     return visit.show(
         "queue",
-        queue=wanted,
+        queue=requested,
         state=state,
-        listed=await queue_browser.read(reader, wanted, first, QUEUE_MESSAGES),
+        listed=await queue_browser.read(reader, requested, first, QUEUE_MESSAGES),
         older=visit.here(offset=older) if first > state.min_offset else None,
         newer=visit.here(offset=newer) if newer < state.max_offset else None,
         resent_max=RESENT_MAX,

@@ -1,29 +1,29 @@
-// Fetches the page again and replaces its [data-live] parts. Pages work without this.
+// Fetches the page again and replaces its [data-live] parts. Pages also work without this script.
 const pause = document.getElementById("pause");
 const stale = document.getElementById("stale");
 let paused = false;
-let pressed = false; // replacing a link between press and release would lose the click
+let pressed = false; // Replacing a link between press and release would lose the click.
 
 pause.hidden = false;
 pause.onclick = () => (pause.textContent = (paused = !paused) ? "Resume" : "Pause");
 onpointerdown = onpointerup = onpointermove = (event) => (pressed = event.buttons > 0);
 onpointercancel = () => (pressed = false);
 
-const isHeld = () => paused || pressed || document.hidden || !getSelection().isCollapsed;
+const isSuspended = () => paused || pressed || document.hidden || !getSelection().isCollapsed;
 
 function replace(part, fresh) {
   const links = [...part.querySelectorAll("a")];
   const focused = links.indexOf(document.activeElement);
-  const scrolled = [...part.querySelectorAll(".scroll")].map((each) => each.scrollLeft);
+  const scrolled = [...part.querySelectorAll(".scroll")].map((box) => box.scrollLeft);
   part.replaceChildren(...fresh.childNodes);
-  part.querySelectorAll(".scroll").forEach((each, at) => (each.scrollLeft = scrolled[at] ?? 0));
+  part.querySelectorAll(".scroll").forEach((box, i) => (box.scrollLeft = scrolled[i] ?? 0));
   if (focused < 0) return;
-  const now = [...part.querySelectorAll("a")];
-  const same = [now[focused], ...now].find((each) => each?.href === links[focused].href);
-  (same ?? now[focused])?.focus({ preventScroll: true });
+  const newLinks = [...part.querySelectorAll("a")];
+  const same = [newLinks[focused], ...newLinks].find((link) => link?.href === links[focused].href);
+  (same ?? newLinks[focused])?.focus({ preventScroll: true });
 }
 
-// Returns why the page is out of date, or "".
+// Returns the reason why the page is out of date, or "" if it is current.
 async function refresh() {
   const signal = AbortSignal.timeout(15000);
   const response = await fetch(location.href, { headers: { "X-Refresh": "1" }, signal });
@@ -32,7 +32,7 @@ async function refresh() {
   if (parts.some((part) => !page.getElementById(part.id))) {
     if (response.status >= 500) return page.getElementById("error").textContent;
     location.reload();
-  } else if (!isHeld()) {
+  } else if (!isSuspended()) {
     for (const part of parts) {
       const fresh = page.getElementById(part.id);
       if (!part.isEqualNode(fresh)) replace(part, fresh);
@@ -42,11 +42,11 @@ async function refresh() {
 }
 
 async function tick() {
-  if (!isHeld()) {
-    const why = await refresh().catch(() => "The console does not answer.");
-    const text = `This page is out of date. ${why}`;
+  if (!isSuspended()) {
+    const reason = await refresh().catch(() => "The console is not responding.");
+    const text = `This page is out of date. ${reason}`;
     if (stale.textContent !== text) stale.textContent = text;
-    stale.hidden = !why;
+    stale.hidden = !reason;
   }
   setTimeout(tick, 1000 * document.body.dataset.refresh);
 }
