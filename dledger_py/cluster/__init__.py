@@ -1,1 +1,1 @@
-"""Servers composed: a name server and a group of brokers as child processes on this machine."""
+"""Runs a name server and brokers as child processes on this machine."""

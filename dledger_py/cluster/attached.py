@@ -1,7 +1,8 @@
-"""A cluster that another process runs: looking at it, killing its leader, stopping it.
+"""Inspects, kills members of, and stops a cluster that another process is running.
 
-The state file names its processes. No signal is sent to a process whose start time differs from the
-one in the file. Waiting blocks the thread: this module is for the command line.
+The state file lists the cluster's processes. A signal is never sent to a process whose start time
+differs from the one in the file. This module is meant for the command line, so its waits block the
+thread.
 """
 
 import signal
@@ -16,14 +17,14 @@ from dledger_py.cluster.processes import check_system
 from dledger_py.cluster.state import ClusterState, ServerState, running_state
 
 DOWN_WAIT_S = 30.0
-"""How long the keeper may take to shut down its servers."""
+"""How long the cluster's parent process may take to shut down its servers."""
 
 KILLED_WAIT_S = 10.0
 
 
 @frozen(kw_only=True)
 class ServerStatus:
-    """One server as it is now."""
+    """The current state of one server."""
 
     name: str
     address: str
@@ -41,7 +42,7 @@ class AttachedCluster:
 
     @classmethod
     def find(cls, directory: Path) -> "AttachedCluster":
-        """Raises: NotRunning if no cluster was ever started there."""
+        """Attach to the cluster in *directory*. **Raises** NotRunning if none was ever started."""
         check_system()
         return cls(directory.absolute(), running_state(directory.absolute()))
 
@@ -50,48 +51,51 @@ class AttachedCluster:
         return self.state.keeper.alive
 
     def servers(self) -> tuple[ServerStatus, ...]:
-        """The name server first, then the brokers."""
+        """Return the status of the name server, followed by that of each broker."""
         return tuple(_status(server) for server in self.state.servers)
 
     def check_running(self) -> None:
-        """Raises: NotRunning if the cluster does not run."""
+        """Raise NotRunning if the cluster is not running."""
         if not self.keeper_alive:
             raise NotRunning(
-                f"the cluster in {self.directory} does not run",
-                hint=f"start it: dledger cluster up --data {self.directory}",
+                f"the cluster in {self.directory} is not running",
+                hint=f"to start it, run: dledger cluster up --data {self.directory}",
             )
 
     def kill(self, node: str) -> int:
-        """SIGKILL a broker and wait until it is gone; its pid. Raises: NotRunning."""
+        """Kill a broker with SIGKILL, wait until it has exited, and return its pid.
+
+        **Raises** NotRunning if the broker is not running.
+        """
         process = self.state.broker(node).process
         if process is None or not process.signal(signal.SIGKILL):
-            raise NotRunning(f"{node} does not run")
+            raise NotRunning(f"{node} is not running")
         if not process.wait_ended(KILLED_WAIT_S):
-            raise ClusterError(f"{node} (pid {process.pid}) is killed but does not go away")
+            raise ClusterError(f"{node} (pid {process.pid}) was killed but has not exited")
         return process.pid
 
     def node_at(self, address: str) -> str | None:
-        """The broker that has this address in one of its groups."""
+        """Return the node that uses this address in one of its broker groups, or None."""
         return next((s.name for s in self.state.brokers if address in s.groups.values()), None)
 
     def down(self, *, wait_s: float = DOWN_WAIT_S) -> bool:
-        """Shut down all servers; False if none ran.
+        """Shut down all servers, and return False if none was running.
 
-        Raises: ClusterError if the keeper does not end in time.
+        **Raises** ClusterError if the cluster's parent process does not exit in time.
         """
-        due = time.monotonic() + wait_s
-        keeper_ran = self.state.keeper.signal(signal.SIGTERM)
-        if keeper_ran and not self.state.keeper.wait_ended(wait_s):
+        deadline = time.monotonic() + wait_s
+        parent_was_running = self.state.keeper.signal(signal.SIGTERM)
+        if parent_was_running and not self.state.keeper.wait_ended(wait_s):
             raise ClusterError(
-                f"process {self.state.keeper.pid} does not end within {wait_s:g} s",
-                hint=f"its servers end with it: kill -KILL {self.state.keeper.pid}",
+                f"process {self.state.keeper.pid} did not exit within {wait_s:g} s",
+                hint=f"to kill it and its servers, run: kill -KILL {self.state.keeper.pid}",
             )
-        # Servers end with their keeper; kill any that did not.
-        left = [server.process for server in self.state.servers if server.process is not None]
-        left_ran = [process.signal(signal.SIGKILL) for process in left]
-        for process in left:
-            process.wait_ended(max(0.0, due - time.monotonic()))
-        return keeper_ran or any(left_ran)
+        # The servers normally exit with their parent process. Kill any that did not.
+        processes = [server.process for server in self.state.servers if server.process is not None]
+        were_running = [process.signal(signal.SIGKILL) for process in processes]
+        for process in processes:
+            process.wait_ended(max(0.0, deadline - time.monotonic()))
+        return parent_was_running or any(were_running)
 
 
 def _status(server: ServerState) -> ServerStatus:

@@ -1,12 +1,12 @@
-"""Runs first in a child process: makes it end with its parent, then becomes the server.
+"""The entry point of a child process, which ties its lifetime to its parent and runs a server.
 
     python -m dledger_py.cluster.child PARENT-PID dledger_py.broker --config n0.toml
 
-No server may outlive the process that started it. Linux kills a child whose parent dies if the
-child asked for it (PR_SET_PDEATHSIG). That includes a stopped child, which could not watch a pipe.
-Asking *here*, after exec, needs no code between fork and exec, which is unsafe in a process with
-threads. The signal comes when the parent's *thread* ends, so the parent must start the child from
-the thread that runs its event loop.
+No server may outlive the process that started it. If a child sets PR_SET_PDEATHSIG, Linux kills it
+when its parent dies. This also works for a stopped child, which could not watch a pipe. Setting the
+option here, after exec, avoids running code between fork and exec, which is unsafe in a process
+with threads. The signal is sent when the parent's *thread* exits, so the parent must start the
+child from the thread that runs its event loop.
 """
 
 import ctypes
@@ -25,22 +25,22 @@ def main() -> None:
     parent, module, *arguments = sys.argv[1:]
     die_with_parent(int(parent))
     sys.argv = [module, *arguments]
-    if module not in SERVERS:  # a stand-in, which may live in the current folder
+    if module not in SERVERS:  # A test double may be in the current directory.
         sys.path.insert(0, os.getcwd())
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 def die_with_parent(parent: int) -> None:
-    """Be killed when the parent's thread ends; at once if it has ended already."""
+    """Arrange to be killed when the parent's thread exits, or exit if it already has."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         _give_up(f"prctl: {os.strerror(ctypes.get_errno())}")
     if os.getppid() != parent:
-        _give_up(f"process {parent} has ended")
+        _give_up(f"process {parent} has exited")
 
 
-def _give_up(why: str) -> NoReturn:
-    sys.exit(f"not started, because no process would stop it: {why}")
+def _give_up(reason: str) -> NoReturn:
+    sys.exit(f"the server was not started, because no process would stop it: {reason}")
 
 
 if __name__ == "__main__":

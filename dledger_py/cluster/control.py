@@ -1,13 +1,13 @@
-"""Asking the process that runs a cluster (its keeper) to start a server again.
+"""The control socket, through which other commands ask a cluster to restart a server.
 
-A server must be a child of the keeper, so only the keeper can start it; other commands use signals
-(`attached`). There is one request per connection to a socket in the cluster's directory: one line
-of JSON each way.
+A server must be a child of the cluster's parent process, so only that process can start it. All
+other commands use signals (see `attached`). The socket is in the cluster's directory. Each
+connection carries one request and one response, each a single line of JSON:
 
     {"start": "n0"}    →    {"ok": true}    or    {"error": "…", "hint": "…"}
 
-The socket is addressed through an open directory descriptor, because paths of Unix sockets may have
-only 107 bytes, and directories of tests are longer.
+The socket is addressed through an open directory descriptor, because the path of a Unix socket is
+limited to 107 bytes and test directories have longer paths.
 """
 
 import json
@@ -26,9 +26,10 @@ from dledger_py.cluster.local import LocalCluster
 SOCKET_NAME = "control.sock"
 
 LINE_MAX_BYTES = 4096
-"""Names are short; an error shows fifteen lines of a log."""
+"""The maximum size of a request, which contains only a short name."""
 
-ANSWER_MAX_BYTES = 64 * 1024
+RESPONSE_MAX_BYTES = 64 * 1024
+"""The maximum size of a response. An error includes fifteen lines of a log."""
 
 READ_TIMEOUT_S = 5.0
 """How long a client may take to send its request."""
@@ -37,9 +38,11 @@ READ_TIMEOUT_S = 5.0
 async def serve(
     cluster: LocalCluster, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Answer requests until cancelled."""
+    """Handle requests until cancelled."""
     with _address(cluster.directory) as address, trio.socket.socket(socket.AF_UNIX) as listener:
-        with suppress(FileNotFoundError):  # of a keeper that was killed; the directory is ours now
+        # A killed parent process may have left its socket behind. This process holds the
+        # directory's lock.
+        with suppress(FileNotFoundError):
             os.unlink(address)
         await listener.bind(address)
         listener.listen()
@@ -48,54 +51,56 @@ async def serve(
             async with trio.open_nursery() as nursery:
                 while True:
                     connection, _ = await listener.accept()
-                    nursery.start_soon(_answer, cluster, trio.SocketStream(connection))
+                    nursery.start_soon(_handle_connection, cluster, trio.SocketStream(connection))
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(address)
 
 
 def ask(directory: Path, request: dict[str, str], *, timeout_s: float) -> None:
-    """Ask the keeper, and wait until it is done. Blocks the thread.
+    """Send a request to the cluster's parent process, and block until it has been handled.
 
-    Raises: NotRunning if there is no keeper, ClusterError with what it says.
+    **Raises** NotRunning if that process is not running, or ClusterError if it reports an error.
     """
     try:
         with _address(directory) as address, socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout_s)
             connection.connect(address)
             connection.sendall(json.dumps(request).encode() + b"\n")
-            line = connection.makefile("rb").readline(ANSWER_MAX_BYTES)
-        answer = json.loads(line)
+            line = connection.makefile("rb").readline(RESPONSE_MAX_BYTES)
+        response = json.loads(line)
     except (FileNotFoundError, ConnectionRefusedError) as error:
         raise NotRunning(
-            f"no `dledger cluster up` runs for {directory}",
-            hint=f"start it: dledger cluster up --data {directory}",
+            f"no `dledger cluster up` process is running for {directory}",
+            hint=f"to start it, run: dledger cluster up --data {directory}",
         ) from error
     except (OSError, ValueError) as error:
-        raise ClusterError(f"the keeper of {directory} gave no answer: {error}") from error
-    if "error" in answer:
-        raise ClusterError(str(answer["error"]), hint=str(answer.get("hint", "")))
+        raise ClusterError(
+            f"the process that runs the cluster in {directory} did not respond: {error}"
+        ) from error
+    if "error" in response:
+        raise ClusterError(str(response["error"]), hint=str(response.get("hint", "")))
 
 
-async def _answer(cluster: LocalCluster, stream: trio.SocketStream) -> None:
+async def _handle_connection(cluster: LocalCluster, stream: trio.SocketStream) -> None:
     async with stream:
         with trio.move_on_after(READ_TIMEOUT_S) as deadline:
             line = await stream.receive_some(LINE_MAX_BYTES)
         if deadline.cancelled_caught:
             return
-        answer = await _do(cluster, line)
+        response = await _handle_request(cluster, line)
         with suppress(trio.BrokenResourceError):
-            await stream.send_all(json.dumps(answer).encode() + b"\n")
+            await stream.send_all(json.dumps(response).encode() + b"\n")
 
 
-async def _do(cluster: LocalCluster, line: bytes) -> dict[str, Any]:
+async def _handle_request(cluster: LocalCluster, line: bytes) -> dict[str, Any]:
     try:
         request = json.loads(line)
         await cluster.start(str(request["start"]))
     except ClusterError as error:
         return {"error": error.args[0], "hint": error.hint}
     except (ValueError, KeyError, TypeError):
-        return {"error": f"not understood: {line[:80]!r}"}
+        return {"error": f"invalid request: {line[:80]!r}"}
     return {"ok": True}
 
 

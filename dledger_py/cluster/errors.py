@@ -1,8 +1,11 @@
-"""Errors of local clusters. Each message says what to do about it."""
+"""The errors of local clusters. Their messages explain what the user can do."""
 
 
 class ClusterError(Exception):
-    """Refused or failed; `hint` is what a person can do."""
+    """An operation on a local cluster was refused or failed.
+
+    The `hint` attribute contains advice for the user, and may be empty.
+    """
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
@@ -18,16 +21,16 @@ class PortTaken(ClusterError):
 
 
 class AlreadyRunning(ClusterError):
-    """Refused: another process runs a cluster in this directory."""
+    """Refused: another process is already running a cluster in this directory."""
 
 
 class NotRunning(ClusterError):
-    """Refused: there is no such cluster, or no such process in it."""
+    """Refused: the cluster, or the requested server in it, is not running."""
 
 
 class ServerFailed(ClusterError):
-    """A server process ended, or did not serve in time."""
+    """A server process exited, or did not become ready in time."""
 
 
 class NoLeader(ClusterError):
-    """No leader was elected (or seen by the name server) in time."""
+    """No leader was elected and registered with the name server in time."""

@@ -1,13 +1,14 @@
 """The directories, ports and configuration files of a local cluster.
 
-    DIRECTORY/cluster.json      process ids and addresses (see `state`)
-    DIRECTORY/namesrv.toml      DIRECTORY/namesrv/    configuration entries
-    DIRECTORY/n0.toml           DIRECTORY/n0/         the log and what derives from it;
-                                                      with several groups, a folder of each
-    DIRECTORY/logs/n0.log       the output of the process
+    DIRECTORY/cluster.json      Process ids and addresses (see `state`).
+    DIRECTORY/namesrv.toml      The name server's configuration file.
+    DIRECTORY/namesrv/          The name server's configuration entries.
+    DIRECTORY/n0.toml           A broker's configuration file.
+    DIRECTORY/n0/               Its log and derived data; one subdirectory per group if several.
+    DIRECTORY/logs/n0.log       The output of its process.
 
-The files are written at each start and are ordinary ones: `dledger broker --config n0.toml` starts
-the same member by hand.
+The configuration files are rewritten at every startup. They are ordinary configuration files, so
+`dledger broker --config n0.toml` starts the same member manually.
 """
 
 import json
@@ -28,55 +29,62 @@ GRPC_BASE_PORT = 8081
 METRICS_BASE_PORT = 5557
 NAMESRV_METRICS_PORT = 5558
 PORT_STEP = 10
-"""Between members: room for the VIP port below and the peer port above (10909, 10911, 10912; 10919
-…).
+"""The distance between the ports of two members.
+
+It leaves room for the VIP port below and the peer port above. The first member uses 10909, 10911
+and 10912, and the second starts at 10919.
 """
 
 GROUP_STEP = 100
-"""Between groups, on each node: 10911, 11011, 11111 on the first one."""
+"""The distance between the ports of two broker groups: 10911, 11011, 11111 on the first node."""
 
 NODES_MAX = 9
-"""Raft groups are small; nine already tolerates four failures."""
+"""The maximum number of nodes. Raft groups are small, and nine members tolerate four failures."""
 
 GROUPS_MAX = 9
-"""As many as nodes: with more, nodes would lead several groups each."""
+"""The maximum number of broker groups. With more groups than nodes, a node would lead several."""
 
 NAMESRV = "namesrv"
 
 
 @frozen(kw_only=True)
 class MemberPlace:
-    """One broker: its name in its groups and its ports."""
+    """The name and the ports of one broker process."""
 
     node: str
+    """The broker's member name, which is the same in all broker groups."""
     host: str
+    """The host on which the broker listens."""
     ports: tuple[int, ...]
-    """For clients, one for each group."""
+    """The client ports, one per broker group."""
     peer_port: int
+    """The port for connections from other members."""
     grpc_port: int = 0
-    """0: the kernel chooses one at each start."""
+    """The gRPC port. If it is 0, the kernel chooses a port at every startup."""
 
     @property
     def port(self) -> int:
-        """The port for clients of the first group."""
+        """The client port in the first broker group."""
         return self.ports[0]
 
     @property
     def address(self) -> str:
-        """The address for clients of the first group."""
+        """The client address in the first broker group."""
         return self.addresses[0]
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """For clients, one for each group."""
+        """The client addresses, one per broker group."""
         return tuple(f"{self.host}:{port}" for port in self.ports)
 
     @property
     def peer_address(self) -> str:
+        r"""The address for connections from other members."""
         return f"{self.host}:{self.peer_port}"
 
     @property
     def grpc_address(self) -> str:
+        r"""The address for gRPC clients."""
         return f"{self.host}:{self.grpc_port}"
 
 
@@ -85,7 +93,7 @@ Dialled = Callable[[str, str, str], str]
 
 
 def directly(dialler: str, owner: str, address: str) -> str:
-    """Members reach each other at the addresses where they listen."""
+    """Return *address* unchanged, so that members connect to each other directly."""
     return address
 
 
@@ -99,15 +107,15 @@ class Layout:
     members: tuple[MemberPlace, ...]
     cluster_name: str
     broker_names: tuple[str, ...]
-    """The groups; each node has a member of each."""
+    """The names of the broker groups. Each node runs one member of every group."""
     flush: str
     dialled: Dialled = directly
     joined: tuple[str, ...] = ()
-    """Members that were added after the groups were founded."""
+    """The members that were added after the broker groups were created."""
     metrics: Mapping[str, str] = field(factory=dict)
-    """The addresses of the servers that export metrics."""
+    """The metrics addresses, keyed by server name."""
     stable_addresses: Mapping[str, str] = field(factory=dict)
-    """By group; empty if the cluster has none."""
+    """The stable addresses, keyed by broker group. This is empty if the cluster has none."""
 
     @property
     def namesrv_address(self) -> str:
@@ -118,7 +126,7 @@ class Layout:
             if member.node == node:
                 return member
         known = ", ".join(member.node for member in self.members)
-        raise ClusterError(f"no member {node!r}: there are {known}")
+        raise ClusterError(f"the cluster has no member {node!r} (it has {known})")
 
     def config_path(self, name: str) -> Path:
         return self.directory / f"{name}.toml"
@@ -149,23 +157,27 @@ class Layout:
         return {"listen": self.metrics[name]} if name in self.metrics else {"enabled": False}
 
     def preferred(self, broker_name: str) -> str | None:
-        """The node that should lead a group; groups take the nodes in turn, so that each leads as
-        many. None for a single group, which any node may lead."""
+        """Return the node that should lead a broker group, or None if there is only one group.
+
+        Groups are assigned to the nodes in turn, so that leadership is spread evenly.
+        """
         if len(self.broker_names) == 1:
             return None
         return self.members[self.broker_names.index(broker_name) % len(self.members)].node
 
     def group_addresses(self, broker_name: str) -> dict[str, str]:
-        """Where clients reach the members of a group."""
+        """Return the client addresses of a broker group's members, keyed by node."""
         number = self.broker_names.index(broker_name)
-        return {each.node: each.addresses[number] for each in self.members}
+        return {member.node: member.addresses[number] for member in self.members}
 
     def with_joined(self, member: MemberPlace) -> "Layout":
-        """The same layout with another member, which waits to be added to its groups."""
+        """Return this layout with another member, which waits to be added to its broker groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
 
     def broker_toml(self, member: MemberPlace) -> str:
-        ledger: dict[str, object] = {"peers": self._seen_by(member, lambda each: each.peer_address)}
+        ledger: dict[str, object] = {
+            "peers": self._addresses_seen_by(member, lambda peer: peer.peer_address)
+        }
         if member.node in self.joined:
             ledger["join"] = True
         common = {
@@ -174,7 +186,7 @@ class Layout:
             "data_dir": str(self.data_path(member.node)),
             "namesrv": [self.namesrv_address],
             "flush": self.flush,
-            **({"drain_ms": 0} if self.stable_addresses else {}),  # there is no load balancer
+            **({"drain_ms": 0} if self.stable_addresses else {}),  # There is no load balancer.
             "ledger": ledger,
             "grpc": {"listen": member.grpc_address},
             "metrics": self._metrics_of(member.node),
@@ -190,7 +202,7 @@ class Layout:
         group: dict[str, object] = {
             "broker_name": broker_name,
             "listen": member.addresses[number],
-            "members": self._seen_by(member, lambda each: each.addresses[number]),
+            "members": self._addresses_seen_by(member, lambda peer: peer.addresses[number]),
         }
         if (preferred := self.preferred(broker_name)) is not None:
             group["preferred_leader"] = preferred
@@ -198,29 +210,33 @@ class Layout:
             group["stable_address"] = self.stable_addresses[broker_name]
         return group
 
-    def _seen_by(
+    def _addresses_seen_by(
         self, member: MemberPlace, address_of: Callable[[MemberPlace], str]
     ) -> dict[str, str]:
-        """The addresses as one member uses them: its own, at which it listens, and those at which
-        it reaches the others."""
+        """Return the addresses for one member's configuration.
+
+        These are its listening address and the addresses at which it reaches the other members.
+        """
         return {
-            each.node: address_of(each)
-            if each is member
-            else self.dialled(member.node, each.node, address_of(each))
-            for each in self.members
+            peer.node: address_of(peer)
+            if peer is member
+            else self.dialled(member.node, peer.node, address_of(peer))
+            for peer in self.members
         }
 
 
 def node_names(count: int) -> tuple[str, ...]:
     if not 1 <= count <= NODES_MAX:
-        raise ClusterError(f"{count} nodes: 1 to {NODES_MAX} are possible, 3 are usual")
+        raise ClusterError(
+            f"the number of nodes must be between 1 and {NODES_MAX}, got {count}; 3 is typical"
+        )
     return tuple(f"n{number}" for number in range(count))
 
 
 def group_names(first: str, count: int) -> tuple[str, ...]:
-    """broker-a, broker-b, …; a single group keeps any name."""
+    """Return the names broker-a, broker-b and so on. A single group keeps the name *first*."""
     if not 1 <= count <= GROUPS_MAX:
-        raise ClusterError(f"{count} groups: 1 to {GROUPS_MAX} are possible")
+        raise ClusterError(f"the number of groups must be between 1 and {GROUPS_MAX}, got {count}")
     if count == 1:
         return (first,)
     stem = first.removesuffix("-a")
@@ -235,7 +251,7 @@ def reserve_fixed(
     namesrv_port: int,
     base_port: int,
 ) -> tuple[int, tuple[MemberPlace, ...]]:
-    """The well-known ports. Raises: PortTaken."""
+    """Reserve fixed ports for all servers. **Raises** PortTaken if a port is not available."""
     reservations.take(namesrv_port, what="the name server")
     members = []
     for number, node in enumerate(nodes):
@@ -258,14 +274,14 @@ def reserve_free(
     *,
     groups: int = 1,
 ) -> tuple[int, tuple[MemberPlace, ...]]:
-    """Ports chosen by the kernel; a server gets its previous ports if they are free.
+    """Reserve ports that the kernel chooses, reusing each server's previous ports if they are free.
 
-    *known* has the previous ports by name. Message ids contain addresses, so keeping the ports
-    keeps old ids valid.
+    *known* contains the previous ports, keyed by server name. Message ids contain addresses, so
+    reusing the ports keeps old ids valid.
     """
-    before = known.get(NAMESRV)
-    if before is not None and reservations.take_if_free(before.ports):
-        (namesrv_port,) = before.ports
+    previous = known.get(NAMESRV)
+    if previous is not None and reservations.take_if_free(previous.ports):
+        (namesrv_port,) = previous.ports
     else:
         namesrv_port = reservations.take_any()
     members = [
@@ -277,7 +293,7 @@ def reserve_free(
 def reserve_free_member(
     reservations: PortReservations, node: str, before: KnownPorts | None, *, groups: int = 1
 ) -> MemberPlace:
-    """The ports of one member: its previous ones, if they are free."""
+    """Reserve the ports of one member, reusing its previous ports if they are free."""
     if (
         before is not None
         and len(before.ports) == groups
@@ -293,28 +309,39 @@ def reserve_free_member(
 
 
 def fixed_grpc_ports(members: tuple[MemberPlace, ...]) -> dict[str, int]:
-    """8081, 8082, … beside the well-known ports; beside others, the port after that for peers."""
+    """Return the preferred gRPC port of each node.
+
+    With the default broker ports, these are 8081, 8082 and so on. Otherwise, each is the port after
+    the node's peer port.
+    """
     if members[0].port == BROKER_BASE_PORT:
-        return {each.node: GRPC_BASE_PORT + number for number, each in enumerate(members)}
-    return {each.node: each.peer_port + 1 for each in members}
+        return {member.node: GRPC_BASE_PORT + number for number, member in enumerate(members)}
+    return {member.node: member.peer_port + 1 for member in members}
 
 
 def reserve_grpc(
     reservations: PortReservations, member: MemberPlace, wanted: int = 0
 ) -> MemberPlace:
-    """The member with a gRPC port: the wanted one if it is free. Many programs use 8081."""
+    """Return the member with a reserved gRPC port, which is *wanted* if that port is free.
+
+    The fallback is needed because many programs use port 8081.
+    """
     return evolve(member, grpc_port=reservations.take_preferably(wanted))
 
 
 def reserve_metrics(
     reservations: PortReservations, members: tuple[MemberPlace, ...]
 ) -> dict[str, str]:
-    """Addresses by server. Beside the well-known ports: 5558, and 5557, 5567, …, where free."""
+    """Reserve the metrics addresses, and return them keyed by server name.
+
+    With the default broker ports, the name server prefers 5558, and the brokers prefer 5557, 5567
+    and so on.
+    """
     wanted = {NAMESRV: NAMESRV_METRICS_PORT}
-    wanted |= {each.node: METRICS_BASE_PORT + n * PORT_STEP for n, each in enumerate(members)}
-    usual = members[0].port == BROKER_BASE_PORT
+    wanted |= {member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)}
+    uses_defaults = members[0].port == BROKER_BASE_PORT
     return {
-        name: f"{reservations.host}:{reservations.take_preferably(port if usual else 0)}"
+        name: f"{reservations.host}:{reservations.take_preferably(port if uses_defaults else 0)}"
         for name, port in wanted.items()
     }
 
@@ -322,7 +349,7 @@ def reserve_metrics(
 def listen_at_stable_addresses(
     reservations: PortReservations, broker_names: tuple[str, ...], wanted: Mapping[str, int]
 ) -> dict[str, str]:
-    """The stable address of each group, at the wanted port if that is free."""
+    """Listen on a stable address for each broker group, using the wanted port if it is free."""
     return {
         name: f"{reservations.host}:{reservations.listen_with_vip(wanted.get(name, 0))}"
         for name in broker_names
@@ -330,12 +357,12 @@ def listen_at_stable_addresses(
 
 
 def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPlace) -> dict[str, int]:
-    """One step below the first member of each group: 10901, 11001, …"""
+    """Return each group's stable port, one step below its first member: 10901, 11001 and so on."""
     return {name: port - PORT_STEP for name, port in zip(broker_names, first.ports, strict=True)}
 
 
 def reachable_host(host: str) -> str:
-    """The address of a host name; clients must be able to connect to it."""
+    """Resolve a host name to the IPv4 address that clients will connect to."""
     try:
         return str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])
     except OSError as error:
@@ -343,17 +370,20 @@ def reachable_host(host: str) -> str:
 
 
 def _toml(document: Mapping[str, object]) -> str:
-    """Strings, lists of strings, tables and lists of them; JSON's spelling of them is TOML's."""
+    """Serialise strings, lists of strings, tables and lists of tables as TOML.
+
+    Values are encoded as JSON, which is valid TOML for these types.
+    """
     lines: list[str] = []
     tables: list[str] = []
     for key, value in document.items():
         if isinstance(value, Mapping):
             tables += ["", f"[{key}]"]
-            tables += [f"{name} = {_toml_value(each)}" for name, each in value.items()]
+            tables += [f"{name} = {_toml_value(item)}" for name, item in value.items()]
         elif isinstance(value, list) and isinstance(value[0], Mapping):
             for table in value:
                 tables += ["", f"[[{key}]]"]
-                tables += [f"{name} = {_toml_value(each)}" for name, each in table.items()]
+                tables += [f"{name} = {_toml_value(item)}" for name, item in table.items()]
         else:
             lines.append(f"{key} = {_toml_value(value)}")
     return "\n".join([*lines, *tables, ""])
@@ -361,6 +391,6 @@ def _toml(document: Mapping[str, object]) -> str:
 
 def _toml_value(value: object) -> str:
     if isinstance(value, Mapping):
-        inner = ", ".join(f"{key} = {_toml_value(each)}" for key, each in value.items())
+        inner = ", ".join(f"{key} = {_toml_value(item)}" for key, item in value.items())
         return f"{{ {inner} }}"
     return json.dumps(value, ensure_ascii=False)

@@ -1,4 +1,4 @@
-"""Asking a name server who is there: all that a cluster knows of its servers' protocol."""
+"""Queries a name server for registered members. A local cluster sends no other request."""
 
 from collections.abc import Mapping
 
@@ -6,14 +6,22 @@ from dledger_py.client.errors import ClientError, TlsFailed
 from dledger_py.cluster.security import SecurityFiles
 
 ASK_TIMEOUT_S = 1.0
-"""A name server on this machine answers within a millisecond; this is for one that is paused."""
+"""The request timeout, which matters only for a paused name server.
+
+A running name server on this machine responds within a millisecond.
+"""
 
 
 async def addresses_by_group(
     namesrv_address: str, security: SecurityFiles | None = None
 ) -> Mapping[str, Mapping[int, str]]:
-    """Each group's addresses by broker id, 0 being the leader; empty if the name server does not
-    answer. **Raises** TlsFailed, InvalidSetting."""
+    """Return each broker group's addresses by broker id, where id 0 is the leader.
+
+    The result is empty if the name server does not respond.
+
+    **Raises** TlsFailed if the TLS handshake fails, or InvalidSetting if the security files are
+    invalid.
+    """
     admin = (security or SecurityFiles()).admin(namesrv_address, ASK_TIMEOUT_S)
     try:
         groups = (await admin.cluster_info()).broker_addr_table

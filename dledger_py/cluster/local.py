@@ -1,5 +1,4 @@
-"""LocalCluster: a name server and brokers on this machine, as child processes, in one or more Raft
-groups.
+"""`LocalCluster` runs a name server and brokers as child processes on this machine.
 
     async with LocalCluster(directory, nodes=3).running() as cluster:
         leader = await cluster.wait_leader()
@@ -7,16 +6,18 @@ groups.
         await cluster.wait_leader(other_than=leader)
         await cluster.start(leader)
 
-With `groups=3` each node has a member of each group, and each group is led by another node while
-all nodes run. A node is one process: it is started, killed and paused as a whole.
+With `groups=3`, each node runs one member of each of three broker groups. While all nodes are
+running, each group has a different node as its leader. A node is a single process, so its members
+are started, killed and paused together.
 
 Invariants:
-- No process outlives the block, nor this process if it is killed.
-- One cluster per directory runs at a time; the kernel drops its lock with the process.
-- Ports stay reserved while a server is down, so that it returns at the same address.
-- Every wait has a deadline, and its error shows the end of the log that explains it.
+- No server outlives the `async with` block, or this process if it is killed.
+- Only one cluster runs in a directory at a time. The kernel releases the directory's lock when the
+  process exits.
+- Ports stay reserved while a server is down, so that it restarts at the same address.
+- Every wait has a deadline, and the resulting error includes the end of the relevant log.
 
-The data stays in the directory, and the next cluster there uses it.
+The data remains in the directory, and the next cluster in that directory uses it.
 """
 
 import fcntl
@@ -68,33 +69,42 @@ from dledger_py.cluster.state import (
 )
 
 LEADER_POLL_S = 0.05
-"""How often the name server is asked while a group has no leader: an election takes some hundred
-milliseconds."""
+"""How often to poll the name server while a broker group has no leader.
+
+An election takes a few hundred milliseconds.
+"""
 
 
 @frozen(kw_only=True)
 class FixedPorts:
-    """The well-known ports, or others in the same pattern. If one is taken, the error names the
-    process that has it."""
+    """Selects RocketMQ's default ports, or other fixed ports with the same spacing.
+
+    If a port is in use, the error names the process that is using it.
+    """
 
     namesrv: int = NAMESRV_PORT
+    """The port of the name server."""
     brokers: int = BROKER_BASE_PORT
+    """The client port of the first broker. Each further node adds 10, and each group adds 100."""
 
 
 @frozen(kw_only=True)
 class FreePorts:
-    """Ports chosen by the kernel, so that any number of clusters can run at a time."""
+    """Selects ports that the kernel chooses, so that any number of clusters can run at once."""
 
 
 @frozen(kw_only=True)
 class Member:
-    """One broker at this moment."""
+    """A snapshot of the state of one broker process."""
 
     node: str
+    """The node name, such as `n0`."""
     address: str
-    """For clients; in the first group."""
+    """The client address in the first broker group."""
     pid: int | None
+    """The process id, or None if the broker is down."""
     state: Literal["running", "paused", "down"]
+    """Whether the process is running, paused by SIGSTOP, or down."""
 
 
 def _absolute(path: str | Path) -> Path:
@@ -103,42 +113,61 @@ def _absolute(path: str | Path) -> Path:
 
 @define(eq=False)
 class LocalCluster:
-    """The settings of a cluster, and its handle while it runs."""
+    """A cluster of server processes on this machine. It requires Linux and Trio.
+
+    Creating an instance only stores the settings. Use `async with cluster.running()` to start the
+    servers, and use the other methods inside that block.
+    """
 
     directory: Path = field(converter=_absolute)
+    """The directory for data, configuration files and logs. It is created if necessary."""
     nodes: int = field(default=3, kw_only=True)
+    """The number of broker processes, from 1 to 9. They are named `n0`, `n1` and so on."""
     ports: FixedPorts | FreePorts = field(factory=FreePorts, kw_only=True)
+    """How ports are chosen. The default is `FreePorts()`."""
     host: str = field(default="127.0.0.1", kw_only=True)
+    """The host on which the servers listen, and to which clients connect."""
     cluster_name: str = field(default="DefaultCluster", kw_only=True)
+    """The name of the cluster."""
     broker_name: str = field(default="broker-a", kw_only=True)
-    """The group, or the first of several: the others are called broker-b, broker-c, …"""
+    """The name of the first broker group. Further groups are called broker-b, broker-c and so on.
+    """
     groups: int = field(default=1, kw_only=True)
+    """The number of broker groups, from 1 to 9. Each node runs one member of every group."""
     flush: Literal["sync", "async"] = field(default="sync", kw_only=True)
+    """Whether a majority must have a message on disk (`sync`) or in memory (`async`) to ack it."""
     settings: Mapping[str, str] = field(factory=dict, kw_only=True)
-    """Further settings of every broker, as `--set` takes them."""
+    """Additional settings for every broker, with the keys and values that `--set` accepts."""
     namesrv_settings: Mapping[str, str] | None = field(default=None, kw_only=True)
-    """Those of the name server; by default the brokers' `access.*` and `tls.*`."""
+    """The name server's settings. The default is the brokers' `access.*` and `tls.*` settings."""
     stable_address: bool = field(default=False, kw_only=True)
-    """Whether clients get one address for each group, at which its current leader accepts
-    connections; `layout.stable_addresses` has them."""
+    """Whether clients receive one address per broker group, which the current leader serves.
+
+    The addresses are available in `layout.stable_addresses`.
+    """
     metrics: bool = field(default=False, kw_only=True)
-    """Whether the servers export metrics, on loopback; `layout.metrics` has the addresses."""
+    """Whether the servers export metrics on loopback addresses, which `layout.metrics` lists."""
     ready_timeout_s: float = field(default=300.0, kw_only=True)
-    """How long a broker may take to serve: it reads and checks its whole log first. If it cannot,
-    it ends at once."""
+    """How long a broker may take to become ready, in seconds.
+
+    A broker first reads and verifies its entire log. If that fails, it exits immediately.
+    """
     grace_s: float = field(default=10.0, kw_only=True)
-    """How long a server may take to shut down before it is killed."""
+    """How many seconds a server may take to shut down before it is killed."""
     modules: Mapping[str, str] = field(
         factory=lambda: {"namesrv": "dledger_py.namesrv", "broker": "dledger_py.broker"},
         kw_only=True,
     )
-    """The modules that are run by `python -m`; tests run stand-ins."""
+    """The server modules that are run with `python -m`. Tests substitute their own modules."""
     dialled: Dialled = field(default=directly, kw_only=True)
-    """The addresses by which members reach each other; a proxy between them gives its own."""
+    """Maps (source node, target node, address) to the address that the source connects to.
+
+    Use this to put a proxy between the members. By default, they connect directly.
+    """
     on_exit: Callable[[str, int | None], None] = field(
         default=lambda name, code: None, kw_only=True
     )
-    """Called when a server ended by itself."""
+    """A callback that receives the name and exit code of a server that exits unexpectedly."""
     _layout: Layout | None = field(default=None, init=False)
     _reservations: PortReservations | None = field(default=None, init=False)
     _servers: dict[str, ServerProcess] = field(factory=dict, init=False)
@@ -146,87 +175,99 @@ class LocalCluster:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator["LocalCluster"]:
-        """Start all servers, wait until they serve, and stop them at the end of the block.
+        """Start all servers, wait until they are ready, and stop them when the block exits.
 
-        Raises: PortTaken, AlreadyRunning, ServerFailed; no process is left running then.
+        **Raises** PortTaken if a port is in use, AlreadyRunning if another cluster is using the
+        directory, or ServerFailed if a server does not start. No process is left running after an
+        error.
         """
         check_system()
         with self._lock(), self._reserved_ports() as layout:
             self._check_same_members(layout)
             self._layout = layout
             layout.write_files()
-            self._servers = self._make_servers(layout)
+            self._servers = self._create_servers(layout)
             async with self._watching():
                 await self._start_all()
                 yield self
 
-    # -- looking at it -----------------------------------------------------------------------------
+    # -- inspection --------------------------------------------------------------------------------
 
     @property
     def layout(self) -> Layout:
-        assert self._layout is not None, "running() decides names and ports"
+        """The names, ports and files of the cluster. They are available after startup."""
+        assert self._layout is not None, "the layout is not available before running() is entered"
         return self._layout
 
     @property
     def namesrv_address(self) -> str:
-        """The address for clients."""
+        """The name server address, which clients connect to."""
         return self.layout.namesrv_address
 
     @property
     def grpc_endpoints(self) -> str:
-        """The brokers' gRPC addresses as RocketMQ 5 clients take them: `host:port;host:port`."""
-        return ";".join(place.grpc_address for place in self.layout.members)
+        """The brokers' gRPC addresses in the form that RocketMQ 5 clients use: `host:port;…`."""
+        return ";".join(member.grpc_address for member in self.layout.members)
 
     @property
     def members(self) -> Mapping[str, Member]:
-        """The brokers by node."""
-        return {place.node: self._member(place) for place in self.layout.members}
+        """The current state of each broker process, keyed by node name."""
+        return {member.node: self._member(member) for member in self.layout.members}
 
     def admin(self) -> Admin:
-        """An Admin that may do everything: it uses the key and the certificate of the servers."""
+        """Return an `Admin` with all permissions, which uses the servers' key and certificate."""
         return self._security().admin(self.namesrv_address, TIMEOUT_S)
 
     async def leaders(self) -> Mapping[str, str | None]:
-        """For each group the node that the name server shows as its leader, if that node runs."""
+        """Return the leader of each broker group according to the name server.
+
+        The value is None if a group has no leader or its leader is not running.
+        """
         security = SecurityFiles.of(self._namesrv_settings())
-        shown = await addresses_by_group(self.namesrv_address, security)
+        routes = await addresses_by_group(self.namesrv_address, security)
         members = self.members
         leaders: dict[str, str | None] = dict.fromkeys(self.layout.broker_names)
         for group in leaders:
-            address = shown.get(group, {}).get(0)
-            for node, its_address in self.layout.group_addresses(group).items():
-                if its_address == address and members[node].state == "running":
+            address = routes.get(group, {}).get(0)
+            for node, node_address in self.layout.group_addresses(group).items():
+                if node_address == address and members[node].state == "running":
                     leaders[group] = node
         return leaders
 
     async def leader(self, *, group: str | None = None) -> str | None:
-        """The leader of *group*, by default of the first one."""
+        """Return the leader of *group*, or None. The default is the first broker group."""
         return (await self.leaders())[self._group(group)]
 
     async def wait_leaders(
         self, *, timeout_s: float = 30.0, other_than: str | None = None
     ) -> Mapping[str, str]:
-        """Wait until each group has a leader; with *other_than*, until this node leads none.
-        Returns the leaders.
+        """Wait until every broker group has a leader, and return the leaders by group.
 
-        Raises: NoLeader after *timeout_s*.
+        If *other_than* is given, also wait until that node does not lead any group.
+
+        **Raises** NoLeader if *timeout_s* expires first.
         """
         return await self._wait_leaders(self.layout.broker_names, timeout_s, other_than)
 
     async def wait_leader(
         self, *, timeout_s: float = 30.0, other_than: str | None = None, group: str | None = None
     ) -> str:
-        """Wait until *group* has a leader; with *other_than*, until another node leads it. Returns
-        the leader.
+        """Wait until *group* has a leader, and return the leader's node name.
 
-        Raises: NoLeader after *timeout_s*.
+        The default is the first broker group. If *other_than* is given, wait until a different node
+        is the leader.
+
+        **Raises** NoLeader if *timeout_s* expires first.
         """
         group = self._group(group)
         return (await self._wait_leaders((group,), timeout_s, other_than))[group]
 
     async def wait_preferred(self, *, timeout_s: float = 30.0) -> bool:
-        """Wait until each group is led by its preferred node; False after *timeout_s*. A single
-        group has no preferred node, so that is True at once."""
+        """Wait until every broker group is led by its preferred node.
+
+        Return False if *timeout_s* expires first. A single group has no preferred node, so in that
+        case the method returns True immediately.
+        """
         names = self.layout.broker_names
         preferred = {group: self.layout.preferred(group) for group in names}
         with trio.move_on_after(timeout_s):
@@ -251,29 +292,37 @@ class LocalCluster:
                 await trio.sleep(LEADER_POLL_S)
         raise self._no_leader(timeout_s, other_than)
 
-    # -- changing it -------------------------------------------------------------------------------
+    # -- control -----------------------------------------------------------------------------------
 
     async def add_broker(self, node: str) -> MemberPlace:
-        """Start another broker, on ports chosen by the kernel. It serves once it is added to its
-        group, by `Admin.add_member`.
+        """Start an additional broker on ports that the kernel chooses, and return its ports.
 
-        The next cluster in this directory needs `nodes` to include it. Raises: ServerFailed;
-        ClusterError if the node exists already.
+        The broker serves clients once `Admin.add_member` has added it to its broker group. The next
+        cluster in this directory must count it in `nodes`.
+
+        **Raises** ServerFailed if the broker does not start, or ClusterError if the node already
+        exists.
         """
-        assert self._reservations is not None, "only while running"
+        assert self._reservations is not None, "the cluster must be running"
         if node in self._servers:
-            raise ClusterError(f"there is a {node} already")
-        place = reserve_free_member(self._reservations, node, None, groups=self.groups)
-        place = reserve_grpc(self._reservations, place)
-        layout = self._layout = self.layout.with_joined(place)
-        layout.config_path(node).write_text(layout.broker_toml(place))
-        self._servers[node] = self._make_servers(layout)[node]
+            raise ClusterError(f"node {node} already exists")
+        member = reserve_free_member(self._reservations, node, None, groups=self.groups)
+        member = reserve_grpc(self._reservations, member)
+        layout = self._layout = self.layout.with_joined(member)
+        layout.config_path(node).write_text(layout.broker_toml(member))
+        self._servers[node] = self._create_servers(layout)[node]
         await self.start(node)
-        return place
+        return member
 
     async def start(self, name: str) -> None:
-        """Start a server that is down (a node, or "namesrv"), and wait until it serves."""
-        assert self._nursery is not None, "only while running"
+        """Start a server that is down, and wait until it is ready.
+
+        *name* is a node name or `"namesrv"`.
+
+        **Raises** ServerFailed if the server does not start, or ClusterError if it is unknown or
+        already running.
+        """
+        assert self._nursery is not None, "the cluster must be running"
         server = self._server(name)
         try:
             await server.start(self._nursery, timeout_s=self.ready_timeout_s)
@@ -281,47 +330,53 @@ class LocalCluster:
             self._write_state()
 
     async def stop(self, name: str) -> None:
-        """Shut down a server."""
+        """Shut down a server gracefully, and kill it if it has not exited after `grace_s`."""
         await self._server(name).stop(grace_s=self.grace_s)
         self._write_state()
 
     async def kill(self, name: str) -> None:
-        """SIGKILL a server."""
+        """Kill a server with SIGKILL, and wait until it has exited."""
         await self._server(name).kill()
         self._write_state()
 
     async def kill_leader(self, *, group: str | None = None) -> str:
-        """SIGKILL the node that leads *group*, by default the first one, once it has a leader.
-        Returns the node."""
+        """Wait until *group* has a leader, kill that node with SIGKILL, and return its name.
+
+        The default is the first broker group.
+        """
         leader = await self.wait_leader(group=group)
         await self.kill(leader)
         return leader
 
     def pause(self, name: str) -> None:
-        """SIGSTOP a server: it does not answer, but its connections stay open."""
+        """Pause a server with SIGSTOP. It stops responding, but its connections stay open."""
         self._server(name).pause()
 
     def resume(self, name: str) -> None:
-        """SIGCONT a server that was paused."""
+        """Resume a paused server with SIGCONT."""
         self._server(name).resume()
 
     # -- start and stop ----------------------------------------------------------------------------
 
     @asynccontextmanager
     async def _watching(self) -> AsyncIterator[None]:
-        """Run the tasks that watch servers. Exceptions of the block are not wrapped in a group."""
+        """Run the tasks that monitor the servers.
+
+        Exceptions from the block are not wrapped in an exception group.
+        """
         manager = trio.open_nursery()
         self._nursery = await manager.__aenter__()
         try:
             yield
         finally:
-            with trio.CancelScope(shield=True):  # bounded: grace_s, then SIGKILL
+            # This is bounded, because servers are killed after `grace_s`.
+            with trio.CancelScope(shield=True):
                 await self._stop_all()
             self._nursery = None
             await manager.__aexit__(None, None, None)
 
     async def _start_all(self) -> None:
-        """Start all servers in parallel: brokers try again until the name server is there."""
+        """Start all servers in parallel. The brokers retry until the name server is available."""
         failures: list[ClusterError] = []
 
         async def start(name: str) -> None:
@@ -334,30 +389,30 @@ class LocalCluster:
             for name in self._servers:
                 starting.start_soon(start, name)
         if failures:
-            raise failures[0]  # in most cases all fail for one reason
+            raise failures[0]  # The servers usually all fail for the same reason.
 
     async def _stop_all(self) -> None:
         """Stop all brokers in parallel, then the name server, so that brokers can unregister."""
         async with trio.open_nursery() as stopping:
-            for place in self.layout.members:
-                stopping.start_soon(self.stop, place.node)
+            for member in self.layout.members:
+                stopping.start_soon(self.stop, member.node)
         await self.stop(NAMESRV)
 
-    def _make_servers(self, layout: Layout) -> dict[str, ServerProcess]:
-        assert self._reservations is not None, "only while running"
+    def _create_servers(self, layout: Layout) -> dict[str, ServerProcess]:
+        assert self._reservations is not None, "the cluster must be running"
         options = _options(self.settings)
         plans = {NAMESRV: (self.modules["namesrv"], _options(self._namesrv_settings()))}
-        plans.update({place.node: (self.modules["broker"], options) for place in layout.members})
+        plans.update({member.node: (self.modules["broker"], options) for member in layout.members})
         return {
             name: ServerProcess(
                 name=name,
                 module=module,
-                arguments=["--config", str(layout.config_path(name)), *more],
+                arguments=["--config", str(layout.config_path(name)), *extra_arguments],
                 log_path=layout.log_path(name),
                 on_exit=self._exited,
                 listeners=() if name == NAMESRV else self._reservations.listeners,
             )
-            for name, (module, more) in plans.items()
+            for name, (module, extra_arguments) in plans.items()
         }
 
     def _exited(self, server: ServerProcess, expected: bool) -> None:
@@ -388,10 +443,11 @@ class LocalCluster:
                     namesrv_port, members = reserve_free(
                         reservations, nodes, known, groups=self.groups
                     )
-                    grpc_ports = {name: each.grpc_port for name, each in known.items()}
+                    grpc_ports = {name: previous.grpc_port for name, previous in known.items()}
                     stable_ports = known_stable_ports(self.directory)
             members = tuple(
-                reserve_grpc(reservations, each, grpc_ports.get(each.node, 0)) for each in members
+                reserve_grpc(reservations, member, grpc_ports.get(member.node, 0))
+                for member in members
             )
             stable_groups = broker_names if self.stable_address else ()
             yield Layout(
@@ -414,9 +470,11 @@ class LocalCluster:
 
     @contextmanager
     def _lock(self) -> Iterator[None]:
-        """Lock the directory. It is created if necessary, and removed again if nothing was stored
-        in it."""
-        made = not self.directory.exists()
+        """Lock the directory, creating it if necessary.
+
+        A directory that was created here is removed again if nothing was stored in it.
+        """
+        created = not self.directory.exists()
         self.directory.mkdir(parents=True, exist_ok=True)
         path = self.directory / LOCK_FILE
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -425,50 +483,55 @@ class LocalCluster:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 raise self._already_running() from error
-            if not _is_at(path, fd):  # its owner has removed it meanwhile
+            if not _is_same_file(
+                path, fd
+            ):  # The previous holder removed the lock file in the meantime.
                 raise self._already_running()
             try:
                 yield
             finally:
                 if [LOCK_FILE] == os.listdir(self.directory):
                     path.unlink()
-                    if made:
+                    if created:
                         self.directory.rmdir()
         finally:
             os.close(fd)
 
     def _check_same_members(self, layout: Layout) -> None:
-        """A group of another size would count other majorities over the same logs, and lose
-        messages."""
+        """Check that the directory's data belongs to the same nodes and broker groups.
+
+        A group of a different size would compute different majorities over the same logs, and could
+        lose messages.
+        """
         try:
-            before = read_state(self.directory)
+            previous = read_state(self.directory)
         except NotRunning:
             return
-        known = [server.name for server in before.brokers]
+        known = [server.name for server in previous.brokers]
         if known != [member.node for member in layout.members]:
             raise ClusterError(
                 f"the data in {self.directory} belongs to {len(known)} brokers "
                 f"({', '.join(known)}), not {len(layout.members)}",
-                hint="start as many, or choose another directory.",
+                hint="start the same number of brokers, or choose another directory.",
             )
-        if before.broker_names != layout.broker_names:
+        if previous.broker_names != layout.broker_names:
             raise ClusterError(
-                f"the data in {self.directory} belongs to {_groups(before.broker_names)}, not to "
-                f"{_groups(layout.broker_names)}",
-                hint="start the same ones, or choose another directory.",
+                f"the data in {self.directory} belongs to {_groups(previous.broker_names)}, not "
+                f"to {_groups(layout.broker_names)}",
+                hint="start the same broker groups, or choose another directory.",
             )
 
     def _already_running(self) -> AlreadyRunning:
         try:
-            who = f"process {read_state(self.directory).keeper.pid}"
+            owner = f"process {read_state(self.directory).keeper.pid}"
         except ClusterError:
-            who = "another process"
+            owner = "another process"
         return AlreadyRunning(
-            f"{who} runs a cluster in {self.directory}",
-            hint=f"look at it: dledger cluster status --data {self.directory}",
+            f"{owner} is already running a cluster in {self.directory}",
+            hint=f"for details, run: dledger cluster status --data {self.directory}",
         )
 
-    # -- small parts -------------------------------------------------------------------------------
+    # -- helpers -----------------------------------------------------------------------------------
 
     def _namesrv_settings(self) -> Mapping[str, str]:
         given = self.namesrv_settings
@@ -480,20 +543,23 @@ class LocalCluster:
     def _group(self, name: str | None) -> str:
         known = self.layout.broker_names
         if name is not None and name not in known:
-            raise ClusterError(f"no group {name!r}: there are {', '.join(known)}")
+            raise ClusterError(
+                f"the cluster has no broker group {name!r} (it has {', '.join(known)})"
+            )
         return known[0] if name is None else name
 
     def _server(self, name: str) -> ServerProcess:
         if name != NAMESRV:
-            self.layout.member(name)  # raises an error that lists the members
+            # For an unknown name, this raises an error that lists the members.
+            self.layout.member(name)
         return self._servers[name]
 
-    def _member(self, place: MemberPlace) -> Member:
-        server = self._servers[place.node]
+    def _member(self, member: MemberPlace) -> Member:
+        server = self._servers[member.node]
         if not server.running:
-            return Member(node=place.node, address=place.address, pid=None, state="down")
+            return Member(node=member.node, address=member.address, pid=None, state="down")
         state: Literal["running", "paused"] = "paused" if server.paused else "running"
-        return Member(node=place.node, address=place.address, pid=server.pid, state=state)
+        return Member(node=member.node, address=member.address, pid=server.pid, state=state)
 
     def _write_state(self) -> None:
         keeper = ProcessId.of(os.getpid())
@@ -535,13 +601,13 @@ class LocalCluster:
         )
 
     def _no_leader(self, timeout_s: float, other_than: str | None) -> NoLeader:
-        what = "no leader" if other_than is None else f"no leader other than {other_than}"
+        problem = "no leader" if other_than is None else f"no leader other than {other_than}"
         states = ", ".join(f"{m.node} {m.state}" for m in self.members.values())
         tails = "\n".join(
-            f"the end of {self._servers[m.node].log_path}:\n{self._servers[m.node].tail()}"
+            f"last lines of {self._servers[m.node].log_path}:\n{self._servers[m.node].tail()}"
             for m in self.members.values()
         )
-        return NoLeader(f"{what} within {timeout_s:g} s ({states})", hint=tails)
+        return NoLeader(f"{problem} within {timeout_s:g} s ({states})", hint=tails)
 
 
 def _options(settings: Mapping[str, str]) -> list[str]:
@@ -552,7 +618,7 @@ def _groups(names: tuple[str, ...]) -> str:
     return f"group {names[0]}" if len(names) == 1 else f"groups {', '.join(names)}"
 
 
-def _is_at(path: Path, fd: int) -> bool:
+def _is_same_file(path: Path, fd: int) -> bool:
     try:
         return os.path.samestat(path.stat(), os.fstat(fd))
     except FileNotFoundError:

@@ -1,14 +1,15 @@
-"""Reserves ports, so that they stay free while a server restarts.
+"""Reserves ports, so that they stay available while a server restarts.
 
-A port is reserved by a bound socket that never listens. With SO_REUSEADDR on both sides the server
-can still bind and listen on it, while the kernel neither gives the port to processes that ask for
-port 0 nor uses it for outgoing connections. SO_REUSEPORT would do the same, but would also let two
-servers listen on one port and share its connections, which must be an error.
+A port is reserved by a bound socket that never listens. If both sockets set SO_REUSEADDR, the
+server can still bind to the port and listen on it. Meanwhile, the kernel neither assigns the port
+to processes that bind to port 0 nor uses it for outgoing connections. SO_REUSEPORT would have the
+same effect, but it would also let two servers listen on one port and share its connections, which
+must be an error.
 
-SO_REUSEADDR at the bind would also let two reservations share a port while no process listens
-there. So a port that this module chooses is bound without it first, which fails if any process has
-the port, and gets the option afterwards. A port that the user chose has the option from the start:
-connections of the previous run may still be in TIME_WAIT there.
+Setting SO_REUSEADDR before binding would also let two reservations share a port while no process is
+listening on it. A port that this module chooses is therefore bound without the option, which fails
+if any process is using the port, and the option is set afterwards. A port that the user chose is
+bound with the option, because connections from the previous run may still be in TIME_WAIT.
 """
 
 import errno
@@ -22,43 +23,45 @@ from dledger_py.remoting.listeners import BACKLOG
 from dledger_py.runtime.owner_lookup import holder_of
 
 VIP_BELOW = 2
-"""RocketMQ clients with the "VIP channel" connect to the broker's port minus two."""
+"""RocketMQ clients that use the "VIP channel" connect to the broker's port minus two."""
 
 PORT_MAX = 65_535
 
-OTHERS = "choose other ports (--ports free; or --namesrv-port and --base-port)."
+OTHER_PORTS_HINT = "choose other ports (--ports free; or --namesrv-port and --base-port)."
 
 ATTEMPTS_MAX = 50
-"""How often to ask the kernel for a port whose lower neighbour is free as well."""
+"""The maximum number of attempts to find a free port whose VIP port is also free."""
 
 
 @define
 class PortReservations:
-    """The ports that one cluster has reserved. Not thread-safe."""
+    """The ports that one cluster has reserved. This class is not thread-safe."""
 
     host: str = "127.0.0.1"
     listeners: list[socket.socket] = field(factory=list, init=False)
-    """The reserved sockets that listen, for the brokers to inherit."""
+    """The reserved sockets that are listening, which the brokers inherit."""
     _sockets: dict[int, socket.socket] = field(factory=dict, init=False)
 
     def take(self, port: int, *, what: str) -> int:
-        """Reserve *port*.
+        """Reserve *port*. *what* describes its purpose in error messages.
 
-        Raises: PortTaken if another process listens there (the message names it, if it is visible),
-        if there is no such port, or if this cluster has it already.
+        **Raises** PortTaken if the port is out of range, is already reserved by this cluster, or is
+        in use by another process. The message names that process if it is visible.
         """
         if not 1 <= port <= PORT_MAX:
             raise PortTaken(
-                f"port {port} for {what} does not exist: they go from 1 to {PORT_MAX}", hint=OTHERS
+                f"port {port} for {what} is out of range; ports must be between 1 and {PORT_MAX}",
+                hint=OTHER_PORTS_HINT,
             )
         if port in self._sockets:
             raise PortTaken(
-                f"port {port} for {what} is that of another server of this cluster", hint=OTHERS
+                f"port {port} for {what} is already assigned to another server in this cluster",
+                hint=OTHER_PORTS_HINT,
             )
         try:
             self._sockets[port] = self._bound(port)
         except OSError as error:
-            raise _explained(self.host, port, what, error) from error
+            raise _port_error(self.host, port, what, error) from error
         return port
 
     def take_any(self) -> int:
@@ -69,14 +72,14 @@ class PortReservations:
         return port
 
     def take_preferably(self, port: int) -> int:
-        """Reserve *port*; if it is 0 or not free, one that the kernel chooses."""
+        """Reserve *port*, or a port that the kernel chooses if *port* is 0 or in use."""
         try:
             return self.take(port, what="")
         except PortTaken:
             return self.take_any()
 
     def take_any_with_vip(self) -> int:
-        """Reserve a port the kernel chooses, and the one two below it; return the upper."""
+        """Reserve a port that the kernel chooses and its VIP port, and return the former."""
         for _ in range(ATTEMPTS_MAX):
             port = self.take_any()
             try:
@@ -86,26 +89,29 @@ class PortReservations:
                 continue
             return port
         raise PortTaken(
-            f"no pair of free ports on {self.host} in {ATTEMPTS_MAX} attempts",
-            hint="are nearly all ports in use? Give fixed ones instead.",
+            f"found no pair of free ports on {self.host} in {ATTEMPTS_MAX} attempts",
+            hint="nearly all ports may be in use; specify fixed ports instead.",
         )
 
     def take_if_free(self, ports: Iterable[int]) -> bool:
-        """Reserve all of these, or none."""
+        """Reserve either all of these ports or none, and return whether they were reserved."""
         taken: list[int] = []
         for port in ports:
             try:
                 self._sockets[port] = self._bound(port)
             except OSError:
-                for each in taken:
-                    self.release(each)
+                for reserved in taken:
+                    self.release(reserved)
                 return False
             taken.append(port)
         return True
 
     def listen_with_vip(self, wanted: int) -> int:
-        """Listen at a port and at the one two below it: at *wanted* if both are free, or else at
-        ports that the kernel chooses. Returns the upper port; `listeners` has the sockets."""
+        """Listen on a port and on its VIP port, and return the former.
+
+        Use *wanted* if both ports are free, and otherwise ports that the kernel chooses. The
+        sockets are added to `listeners`.
+        """
         pair = (wanted, wanted - VIP_BELOW)
         usable = VIP_BELOW < wanted <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
         port = wanted if usable and self.take_if_free(pair) else self.take_any_with_vip()
@@ -133,13 +139,15 @@ class PortReservations:
         return bound
 
 
-def _explained(host: str, port: int, what: str, error: OSError) -> PortTaken:
+def _port_error(host: str, port: int, purpose: str, error: OSError) -> PortTaken:
     if error.errno == errno.EADDRINUSE:
-        who = holder_of(port) or "another process (it cannot be seen from here)"
+        holder = holder_of(port) or "another process that is not visible to this user"
         return PortTaken(
-            f"port {port} for {what} is taken by {who}",
-            hint=f"stop that process, or {OTHERS}",
+            f"port {port} for {purpose} is in use by {holder}",
+            hint=f"stop that process, or {OTHER_PORTS_HINT}",
         )
     if error.errno == errno.EACCES:
-        return PortTaken(f"port {port} for {what} needs privileges", hint="choose one above 1023.")
-    return PortTaken(f"port {port} for {what} on {host} cannot be used: {error.strerror}")
+        return PortTaken(
+            f"port {port} for {purpose} requires privileges", hint="choose one above 1023."
+        )
+    return PortTaken(f"port {port} for {purpose} on {host} cannot be used: {error.strerror}")

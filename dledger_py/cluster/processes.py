@@ -1,8 +1,9 @@
-"""Processes, named so that no signal reaches another one.
+"""Identifies processes in a way that prevents signals from reaching the wrong one.
 
-A process is named by its id *and* its start time: ids are reused, and `dledger cluster down` must
-not kill an unrelated process. Signals go through a pidfd that was opened before the start time is
-compared, so the process that is compared is the one that gets the signal.
+A process is identified by its id *and* its start time, because ids are reused and
+`dledger cluster down` must not kill an unrelated process. Signals are sent through a pidfd that is
+opened before the start time is compared, so the process that was checked is the one that receives
+the signal.
 """
 
 import os
@@ -17,7 +18,7 @@ from dledger_py.runtime import system
 
 
 def check_system() -> None:
-    """**Raises** ClusterError where servers cannot be supervised as processes."""
+    """Raise ClusterError if this system cannot supervise servers as separate processes."""
     hint = "`dledger dev --nodes 3` runs the same servers in one process."
     if not system.IS_LINUX:
         raise ClusterError("a cluster of separate processes needs Linux", hint=hint)
@@ -25,15 +26,15 @@ def check_system() -> None:
         os.close(system.open_pidfd(os.getpid()))
     except OSError as error:
         raise ClusterError(
-            "a cluster of separate processes needs the system call pidfd_open (Linux 5.3 or"
-            f" newer), which this kernel or container does not offer: {error.strerror}",
+            "a cluster of separate processes needs the system call pidfd_open (Linux 5.3 or "
+            f"newer), which this kernel or container does not provide: {error.strerror}",
             hint=hint,
         ) from error
 
 
 @frozen(kw_only=True)
 class ProcessId:
-    """One process; no other process ever has the same three values."""
+    """The identity of a process. No other process ever has the same three values."""
 
     pid: int
     start_ticks: int
@@ -41,7 +42,7 @@ class ProcessId:
 
     @classmethod
     def of(cls, pid: int) -> "ProcessId | None":
-        """The process that has this id now, or None."""
+        """Return the process that currently has this id, or None if there is none."""
         state, ticks = _state_and_start(pid)
         if state in "ZX":
             return None
@@ -49,16 +50,16 @@ class ProcessId:
 
     @property
     def alive(self) -> bool:
-        """Whether it runs (or is stopped); one that has ended but was not waited for does not."""
+        """Whether the process is running or paused. A zombie process is not alive."""
         return ProcessId.of(self.pid) == self
 
     @property
     def paused(self) -> bool:
-        """Whether it is stopped by a signal (SIGSTOP)."""
+        """Whether the process is stopped by a signal (SIGSTOP)."""
         return self.alive and _state_and_start(self.pid)[0] == "T"
 
     def signal(self, number: signal.Signals) -> bool:
-        """Send a signal; False if the process has ended."""
+        """Send a signal, and return False if the process has already exited."""
         fd = self._open()
         if fd is None:
             return False
@@ -71,7 +72,7 @@ class ProcessId:
         return True
 
     def wait_ended(self, timeout_s: float) -> bool:
-        """Wait until it has ended; False if it has not in time. Blocks the thread."""
+        """Block until the process exits, and return False if *timeout_s* expires first."""
         fd = self._open()
         if fd is None:
             return True
@@ -94,12 +95,13 @@ class ProcessId:
 
 
 def _state_and_start(pid: int) -> tuple[str, int]:
-    """The kernel's letter for the state of the process (X: it is gone), and its start time."""
+    """Return the kernel's state letter (X if the process does not exist) and its start time."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return "X", 0
-    # The name in brackets may contain blanks and brackets: fields count after the last one.
+    # The name in parentheses may contain spaces and parentheses, so fields are counted from the
+    # last closing parenthesis.
     state, *fields = stat.rpartition(")")[2].split()
     return state, int(fields[18])
 

@@ -1,12 +1,12 @@
-"""One server process: starting it, waiting until it serves, watching and stopping it.
+"""Starts, monitors and stops one server process.
 
 Invariants:
-- A server has started when it serves. The child then writes one JSON line to an inherited pipe (its
-  number is in DLEDGER_READY_FD), so ports are not polled. If the pipe ends without a line, the
-  start has failed.
-- A server never outlives this process (`child`), and Ctrl-C does not reach it: it has a process
-  group of its own.
-- Every wait has a deadline, and errors show the end of the process's log.
+- A server counts as started when it is ready to serve. It then writes one line of JSON to an
+  inherited pipe, whose descriptor is in DLEDGER_READY_FD, so no port needs to be polled. If the
+  pipe closes without a line, startup has failed.
+- A server never outlives this process (see `child`). It runs in a separate process group, so it
+  does not receive Ctrl-C.
+- Every wait has a deadline, and errors include the end of the process's log.
 """
 
 import os
@@ -29,30 +29,34 @@ from dledger_py.runtime.inherited_listeners import LISTENER_FDS
 READY_FD = "DLEDGER_READY_FD"
 
 READY_LINE_MAX_BYTES = 4096
-"""A server's line holds its addresses: some 200 bytes."""
+"""The maximum size of a server's ready line, which lists its addresses in about 200 bytes."""
 
 TAIL_LINES = 15
 TAIL_BYTES = 8192
-"""How much of a log an error shows."""
+"""The maximum amount of a log that an error includes."""
 
 KILL_WAIT_S = 10.0
-"""How long a killed process may take to be gone: longer only if it hangs in the kernel (a dead
-disk).
+"""How long a killed process may take to exit.
+
+It takes longer only if it is stuck in the kernel, for example on a failed disk.
 """
 
 
 @define(eq=False)
 class ServerProcess:
-    """A server process, running or not. One task at a time starts and stops it."""
+    """A server process, which may or may not be running.
+
+    Only one task at a time may start or stop it.
+    """
 
     name: str
     module: str
     arguments: Sequence[str]
     log_path: Path
     on_exit: Callable[["ServerProcess", bool], None] = lambda server, expected: None
-    """Called when it ended; True if we ended it, or it never served."""
+    """Called when the process exits. The flag is True if it was stopped or never became ready."""
     listeners: Sequence[socket.socket] = ()
-    """Listening sockets that it inherits."""
+    """The listening sockets that the process inherits."""
     _popen: "subprocess.Popen[bytes] | None" = field(default=None, init=False)
     _ended: trio.Event = field(factory=trio.Event, init=False)
     _expected: bool = field(default=False, init=False)
@@ -65,13 +69,13 @@ class ServerProcess:
         return self._popen is not None
 
     async def start(self, nursery: trio.Nursery, *, timeout_s: float) -> None:
-        """Start it and wait until it serves; `nursery` gets the task that watches for its end.
+        """Start the server and wait until it is ready. A task in `nursery` watches for its exit.
 
-        Raises:
-            ServerFailed: it ended, or did not serve in time (it is killed then).
+        **Raises** ServerFailed if the server exits or does not become ready in time. In the latter
+        case, it is killed.
         """
         if self.running:
-            raise ClusterError(f"{self.name} runs already (pid {self.pid})")
+            raise ClusterError(f"{self.name} is already running (pid {self.pid})")
         read_end, write_end = os.pipe()
         async with trio.lowlevel.FdStream(read_end) as pipe:
             try:
@@ -80,7 +84,7 @@ class ServerProcess:
                 os.close(write_end)
             self._popen = popen
             self._ended = trio.Event()
-            self._expected = True  # until it serves, its end is what `start` reports
+            self._expected = True  # Until the server is ready, `start` reports its exit.
             self.paused = False
             self.exit_code = None
             self.process = ProcessId.of(popen.pid)
@@ -89,7 +93,7 @@ class ServerProcess:
             self._expected = False
 
     async def stop(self, *, grace_s: float) -> None:
-        """Ask it to end, and kill it if it has not after `grace_s`. Nothing if it does not run."""
+        """Ask the server to exit, and kill it after `grace_s`. Do nothing if it is not running."""
         if not self.running:
             return
         self._expected = True
@@ -101,16 +105,16 @@ class ServerProcess:
         await self.kill()
 
     async def kill(self) -> None:
-        """SIGKILL: as if the machine had lost power, except that its page cache survives."""
+        """Send SIGKILL. This resembles a power failure, except that the page cache survives."""
         self._expected = True
         self._signal(signal.SIGKILL)
         with trio.move_on_after(KILL_WAIT_S):
             await self._ended.wait()
             return
-        raise ServerFailed(f"{self.name} (pid {self.pid}) is killed but does not go away")
+        raise ServerFailed(f"{self.name} (pid {self.pid}) was killed but has not exited")
 
     def pause(self) -> None:
-        """SIGSTOP: the process stays alive, and does not answer."""
+        """Pause the server with SIGSTOP. The process stays alive but does not respond."""
         self._signal(signal.SIGSTOP)
         self.paused = True
 
@@ -123,27 +127,29 @@ class ServerProcess:
         return self._running().pid
 
     def tail(self) -> str:
-        """The end of its log."""
+        """Return the last lines of the server's log."""
         return log_tail(self.log_path)
 
     def _running(self) -> "subprocess.Popen[bytes]":
         if self._popen is None:
-            raise NotRunning(f"{self.name} does not run")
+            raise NotRunning(f"{self.name} is not running")
         return self._popen
 
     def _signal(self, number: signal.Signals) -> None:
-        self._running().send_signal(number)  # Popen never signals a process it has waited for
+        self._running().send_signal(number)  # Popen never signals a process that it has reaped.
 
     def _spawn(self, ready_fd: int) -> "subprocess.Popen[bytes]":
-        # From this thread, not a worker's: the child dies with the thread that started it.
+        # This must not run in a worker thread, because the child dies with the thread that started
+        # it.
         self.log_path.parent.mkdir(parents=True, exist_ok=True)
-        # -P: what lies in the current folder, a `broker.py` or `trio.py` of a user's, is not ours.
-        first = [sys.executable, "-P", "-m", child.__name__, str(os.getpid()), self.module]
+        # -P prevents a user's `broker.py` or `trio.py` in the current directory from being
+        # imported.
+        command = [sys.executable, "-P", "-m", child.__name__, str(os.getpid()), self.module]
         descriptors = [listener.fileno() for listener in self.listeners]
         inherited = {READY_FD: str(ready_fd), LISTENER_FDS: ",".join(map(str, descriptors))}
         with self.log_path.open("ab") as log:
             return subprocess.Popen(
-                [*first, *self.arguments],
+                [*command, *self.arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -162,21 +168,21 @@ class ServerProcess:
                 line += received
         if b"\n" in line:
             return
-        with trio.move_on_after(1):  # the pipe may end a moment before the process does
+        with trio.move_on_after(1):  # The pipe may close shortly before the process exits.
             await self._ended.wait()
         if self.running:
             await self.kill()
-            raise self._failed(f"{self.name} did not serve within {timeout_s:g} s")
-        raise self._failed(f"{self.name} ended with {describe_exit(self.exit_code)}")
+            raise self._failed(f"{self.name} did not become ready within {timeout_s:g} s")
+        raise self._failed(f"{self.name} exited with {describe_exit(self.exit_code)}")
 
-    def _failed(self, what: str) -> ServerFailed:
-        return ServerFailed(what, hint=f"the end of {self.log_path}:\n{self.tail()}")
+    def _failed(self, message: str) -> ServerFailed:
+        return ServerFailed(message, hint=f"last lines of {self.log_path}:\n{self.tail()}")
 
     async def _watch(self, popen: "subprocess.Popen[bytes]", pidfd: int) -> None:
         try:
             with trio.CancelScope(
                 shield=True
-            ):  # ends with the process, which `running` makes sure of
+            ):  # The wait ends when the process exits, which `LocalCluster.running` guarantees.
                 await trio.lowlevel.wait_readable(pidfd)
         finally:
             os.close(pidfd)
@@ -189,14 +195,14 @@ class ServerProcess:
 
 
 def log_tail(path: Path) -> str:
-    """The last lines of a log file."""
+    """Return the last lines of a log file."""
     try:
         with path.open("rb") as log:
             log.seek(max(0, path.stat().st_size - TAIL_BYTES))
             lines = log.read().decode(errors="replace").splitlines()
     except OSError as error:
         return f"(no log: {error})"
-    return "\n".join(f"  {line}" for line in lines[-TAIL_LINES:]) or "  (it is empty)"
+    return "\n".join(f"  {line}" for line in lines[-TAIL_LINES:]) or "  (the log is empty)"
 
 
 def describe_exit(code: int | None) -> str:

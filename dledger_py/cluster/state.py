@@ -1,10 +1,10 @@
-"""The state file: what another process needs to look at a cluster, or to stop all or a part of it.
+"""The state file, which lets another process inspect a cluster or stop its servers.
 
-The process that runs the cluster writes the file, and replaces it as a whole at each change.
-Readers do not trust a process id without its start time (`processes`).
+The process that runs the cluster replaces the entire file after every change. Readers trust a
+process id only together with its start time (see `processes`).
 
-If a directory is a copy, its state file belongs to the original: the processes and ports in it are
-not those of the copy.
+If a directory is a copy, its state file describes the original. The processes and ports in the file
+do not belong to the copy.
 """
 
 import fcntl
@@ -28,36 +28,36 @@ _VERSION = 1
 
 @frozen(kw_only=True)
 class ServerState:
-    """One server as it was when the file was written."""
+    """The state of one server when the file was written."""
 
     name: str
     address: str
-    """For clients; a broker's in its first group."""
+    """The client address. For a broker, this is its address in the first broker group."""
     peer_address: str | None
     log_path: str
     process: ProcessId | None
-    """None: it was not running."""
+    """The server's process, or None if it was not running."""
     groups: Mapping[str, str] = Factory(dict)
-    """A broker's address in each of its groups."""
+    """A broker's client address in each broker group."""
     grpc_address: str | None = None
 
 
 @frozen(kw_only=True)
 class ClusterState:
-    """The whole cluster; `keeper` is the process that runs it."""
+    """The state of the entire cluster. `keeper` is the cluster's parent process."""
 
     keeper: ProcessId
     cluster_name: str
     broker_name: str
-    """The first group."""
+    """The name of the first broker group."""
     servers: tuple[ServerState, ...]
     security: SecurityFiles = Factory(SecurityFiles)
     stable_addresses: Mapping[str, str] = Factory(dict)
-    """By group; empty if the cluster has none."""
+    """The stable addresses, keyed by broker group. This is empty if the cluster has none."""
 
     @property
     def broker_names(self) -> tuple[str, ...]:
-        """The groups; each broker is a process with a member of each."""
+        """The names of the broker groups. Each broker process runs one member of every group."""
         return tuple(self.brokers[0].groups) if self.brokers else ()
 
     @property
@@ -73,13 +73,13 @@ class ClusterState:
             if server.name == node:
                 return server
         known = ", ".join(server.name for server in self.brokers)
-        raise ClusterError(f"no member {node!r}: there are {known}")
+        raise ClusterError(f"the cluster has no member {node!r} (it has {known})")
 
 
 def write_state(directory: Path, state: ClusterState) -> None:
-    """Replace the state file; a reader sees the old one or the new one.
+    """Replace the state file atomically.
 
-    No fsync: after a power failure none of the processes it names is alive.
+    The file is not fsynced, because none of its processes survives a power failure.
     """
     document = {"version": _VERSION, **asdict(state)}
     new = directory / f"{STATE_FILE}.new"
@@ -88,12 +88,17 @@ def write_state(directory: Path, state: ClusterState) -> None:
 
 
 def read_state(directory: Path) -> ClusterState:
-    """Raises: NotRunning without such a file, ClusterError for one that is not ours."""
+    """Read the state file.
+
+    **Raises** NotRunning if the file does not exist, or ClusterError if it is invalid.
+    """
     path = directory / STATE_FILE
     try:
         document = json.loads(read_text(path))
         if document.get("version") != _VERSION:
-            raise ValueError(f"version {document.get('version')!r}, not {_VERSION}")
+            raise ValueError(
+                f"its version is {document.get('version')!r}, but {_VERSION} is required"
+            )
         return ClusterState(
             keeper=_process(document["keeper"]),
             cluster_name=document["cluster_name"],
@@ -101,22 +106,25 @@ def read_state(directory: Path) -> ClusterState:
             security=SecurityFiles(**document.get("security", {})),
             stable_addresses=dict(document.get("stable_addresses", {})),
             servers=tuple(
-                _server(each, None if number == 0 else document["broker_name"])
-                for number, each in enumerate(document["servers"])
+                _server(server, None if number == 0 else document["broker_name"])
+                for number, server in enumerate(document["servers"])
             ),
         )
     except FileNotFoundError as error:
         raise NotRunning(
             f"no cluster was started in {directory}",
-            hint=f"start one: dledger cluster up --data {directory}",
+            hint=f"to start one, run: dledger cluster up --data {directory}",
         ) from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ClusterError(f"{path} cannot be read: {error}") from error
 
 
 def running_state(directory: Path) -> ClusterState:
-    """As `read_state`, with the processes that run this very directory: none if it was copied from
-    that of a cluster that runs. Raises: as `read_state`."""
+    """Read the state like `read_state`, keeping only the processes that use this directory.
+
+    If the directory is a copy of a running cluster's directory, the result contains no running
+    process.
+    """
     state = read_state(directory)
     if not state.keeper.alive or _is_locked(directory):
         return state
@@ -125,7 +133,7 @@ def running_state(directory: Path) -> ClusterState:
 
 
 def _is_locked(directory: Path) -> bool:
-    """Whether a process runs a cluster in this directory: it holds the lock."""
+    """Check whether a process holds the lock, and is therefore running a cluster here."""
     try:
         fd = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -140,24 +148,24 @@ def _is_locked(directory: Path) -> bool:
 
 
 def _is_copy(directory: Path, state: ClusterState) -> bool:
-    """Whether the state file was written for another directory, which is still there."""
+    """Check whether the state file was written for another directory that still exists."""
     original = Path(state.namesrv.log_path).parent.parent
     return (original / STATE_FILE).exists() and not original.samefile(directory)
 
 
 @frozen(kw_only=True)
 class KnownPorts:
-    """What a server listened on before."""
+    """The ports on which a server listened in an earlier run."""
 
     ports: tuple[int, ...]
-    """For clients; a broker has one for each group."""
+    """The client ports. A broker has one per broker group."""
     peer_port: int
-    """0 if it has none."""
+    """The peer port, or 0 if the server has none."""
     grpc_port: int = 0
 
 
 def known_ports(directory: Path) -> dict[str, KnownPorts]:
-    """The ports of an earlier start, by server."""
+    """Return the ports from the previous run, keyed by server name."""
     state = _earlier_state(directory)
     return {
         server.name: KnownPorts(
@@ -170,14 +178,17 @@ def known_ports(directory: Path) -> dict[str, KnownPorts]:
 
 
 def known_stable_ports(directory: Path) -> dict[str, int]:
-    """The ports of the stable addresses of an earlier start, by group."""
+    """Return the stable address ports from the previous run, keyed by broker group."""
     state = _earlier_state(directory)
     addresses = state.stable_addresses if state else {}
     return {group: _port(address) for group, address in addresses.items()}
 
 
 def _earlier_state(directory: Path) -> ClusterState | None:
-    """None if there was no start, or if the directory is a copy: the original needs its ports."""
+    """Return the state of the previous run, or None if there was none.
+
+    Also return None if the directory is a copy, because the original needs its ports.
+    """
     try:
         state = read_state(directory)
         return None if _is_copy(directory, state) else state
@@ -186,7 +197,7 @@ def _earlier_state(directory: Path) -> ClusterState | None:
 
 
 def _server(document: Mapping[str, Any], only_group: str | None) -> ServerState:
-    """`only_group` is what a broker is in if the file does not tell: there was one group."""
+    """Parse one server. A file that lists no groups has a single group, named `only_group`."""
     groups = {} if only_group is None else {only_group: document["address"]}
     process = document["process"]
     return ServerState(
