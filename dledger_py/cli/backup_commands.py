@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
+from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, USAGE, fail
 from dledger_py.cli.output import columns, print_json, print_table, program, say
 from dledger_py.cli.progress import shown_progress
@@ -43,8 +44,8 @@ _json = click.option(
 @click.option(
     "--patience",
     "patience_s",
-    type=click.FloatRange(0),
-    default=PATIENCE_S,
+    type=Duration(),
+    default=f"{PATIENCE_S:g}s",
     show_default=True,
     help="How long to wait for a running member to learn that its last entries are committed.",
 )

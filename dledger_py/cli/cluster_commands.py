@@ -13,6 +13,7 @@ import click
 from attrs import frozen
 
 from dledger_py.cli.connection import DATA
+from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.output import columns, print_json, print_table, program, say
 
@@ -241,8 +242,8 @@ def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -
 @click.option(
     "--wait",
     "wait_s",
-    type=float,
-    default=15.0,
+    type=Duration(),
+    default="15s",
     show_default=True,
     help="How long to wait for a new leader.",
 )

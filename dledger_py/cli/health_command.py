@@ -9,6 +9,7 @@ from click.core import ParameterSource
 
 from dledger_py.cli.admin_group import common
 from dledger_py.cli.connection import security_options
+from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED
 from dledger_py.cli.output import print_json, printable, say
 
@@ -27,10 +28,9 @@ POLL_S = 0.5
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(min=0),
+    type=Duration(),
     default=0.0,
-    metavar="SECONDS",
-    help="Repeat the check until it succeeds or this much time has passed.",
+    help="Repeat the check until it succeeds or this duration, such as 30s or 5m, has passed.",
 )
 @click.option(
     "-b",

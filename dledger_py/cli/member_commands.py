@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.admin_group import BROKER_ADDRESS, admin, ask, common, one_place
+from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import FAILED, UNCERTAIN, fail
 from dledger_py.cli.output import Field, columns, print_json, print_records, print_table, say
 from dledger_py.cli.progress import shown_progress
@@ -54,10 +55,9 @@ RAFT_MEMBER = (
 _wait = click.option(
     "--wait",
     "wait_s",
-    type=click.IntRange(1, 7 * 24 * 3600),
-    metavar="SECONDS",
-    help="Show progress and wait up to this long for catching up to finish. The exit code is 4 "
-    "if it does not finish in time.",
+    type=Duration(min_s=1, max_days=7),
+    help="Show progress and wait up to this duration, such as 10m, for members to catch up. The"
+    " exit code is 4 if they do not catch up in time.",
 )
 
 
@@ -97,7 +97,9 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bo
 @common
 @click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
 @_wait
-def raft_status(name_servers: str, as_json: bool, cluster: str | None, wait_s: int | None) -> None:
+def raft_status(
+    name_servers: str, as_json: bool, cluster: str | None, wait_s: float | None
+) -> None:
     """Show each member's Raft state (not in mqadmin).
 
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
@@ -166,7 +168,7 @@ def add_member(
     address: str,
     learner: bool,
     broker_name: str | None,
-    wait_s: int | None,
+    wait_s: float | None,
 ) -> None:
     """Add a member to a broker group (not in mqadmin).
 
@@ -216,7 +218,7 @@ def replace_member(
     address: str | None,
     force: bool,
     broker_name: str | None,
-    wait_s: int | None,
+    wait_s: float | None,
 ) -> None:
     """Replace a member that lost its data (not in mqadmin).
 
@@ -238,7 +240,7 @@ def replace_member(
 
 
 def _wait_for_catch_up(
-    name_servers: str, as_json: bool, wait_s: int | None, **selection: Any
+    name_servers: str, as_json: bool, wait_s: float | None, **selection: Any
 ) -> None:
     if wait_s is None:
         return
@@ -249,7 +251,7 @@ def _wait_for_catch_up(
             name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **selection)
         ):
             fail(
-                f"catching up did not finish within {wait_s} s; run raftStatus to see each "
+                f"catching up did not finish within {wait_s:g} s; run raftStatus to see each "
                 "member's progress",
                 UNCERTAIN,
             )

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 
 from dledger_py.cli.connection import name_servers_option, run_client
+from dledger_py.cli.durations import Duration
 from dledger_py.cli.output import hint, print_json, say
 
 if TYPE_CHECKING:
@@ -19,6 +20,9 @@ T = TypeVar("T")
 
 IN_FLIGHT_MAX: Final = 64
 """The maximum number of unacknowledged lines. A higher limit does not increase throughput."""
+
+DELAY_DAYS_MAX: Final = 36_500
+"""Keeps the delivery time within the range of `datetime`. The broker applies its own limit."""
 
 READ_BYTES: Final = 64 << 10
 """The number of bytes per read, which matches the size of a pipe buffer."""
@@ -39,9 +43,8 @@ READ_BYTES: Final = 64 << 10
 )
 @click.option(
     "--delay",
-    type=click.FloatRange(0),
-    metavar="SECONDS",
-    help="Delay delivery by this duration, such as 30s, 5m or 1h30m.",
+    type=Duration(max_days=DELAY_DAYS_MAX),
+    help="Delay delivery by this duration, such as 30s, 5m or 1h30m. A plain number means seconds.",
 )
 @click.option(
     "--property",
