@@ -126,9 +126,8 @@ async def apply(
         await admin.set_entries(account.entries, cluster=cluster)
         kept = {(imported.default, imported.resource) for imported in account.entries}
         stale = [entry for entry in before[name] if (entry.default, entry.resource) not in kept]
-        for obsolete in sorted(
-            stale, key=lambda entry: not entry.allows
-        ):  # Denials are removed last.
+        # Denials are removed last.
+        for obsolete in sorted(stale, key=lambda entry: not entry.allows):
             await admin.revoke(name, [obsolete.resource], default=obsolete.default, cluster=cluster)
 
 
