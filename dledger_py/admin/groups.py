@@ -98,7 +98,23 @@ async def update(
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
-    """Create or update a consumer group, and return the addresses of the brokers.
+    """Call `create_or_update`, and return only the addresses of the brokers."""
+    return tuple(
+        await create_or_update(
+            admin, group, changes, cluster=cluster, broker_address=broker_address
+        )
+    )
+
+
+async def create_or_update(
+    admin: Admin,
+    group: str,
+    changes: Mapping[str, Any],
+    *,
+    cluster: str | None = None,
+    broker_address: str | None = None,
+) -> dict[str, bool]:
+    """Create or update a consumer group, and return whether it was created, by broker address.
 
     The change is sent to one broker, or to every broker group of a cluster. *changes* contains
     fields of `GroupConfig`. Other fields keep their values, or get RocketMQ's defaults if the
@@ -106,12 +122,13 @@ async def update(
     """
     addresses = await admin.masters(cluster, broker_address)
 
-    async def update_at(address: str) -> None:
-        config = await _settings_at(admin, address, group) or GroupConfig(group_name=group)
+    async def update_at(address: str) -> bool:
+        existing = await _settings_at(admin, address, group)
+        config = existing or GroupConfig(group_name=group)
         await admin.ask(address, CreateGroup(), encode_body(evolve(config, **changes)))
+        return existing is None
 
-    await side_by_side(addresses, update_at)
-    return addresses
+    return dict(zip(addresses, await side_by_side(addresses, update_at), strict=True))
 
 
 async def delete(

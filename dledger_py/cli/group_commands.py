@@ -140,17 +140,18 @@ def update_group(
 
     from dledger_py.admin import groups
 
-    _report_change(
-        ask(
-            name_servers,
-            lambda admin: groups.update(
-                admin, group, changes, cluster=cluster, broker_address=broker
-            ),
+    created_at = ask(
+        name_servers,
+        lambda admin: groups.create_or_update(
+            admin, group, changes, cluster=cluster, broker_address=broker
         ),
-        as_json,
-        {"group": group},
-        "create subscription group to {}",
     )
+    if as_json:
+        print_json({"group": group, "brokers": list(created_at)})
+        return
+    for address, created in created_at.items():
+        change = "create subscription group to" if created else "update subscription group on"
+        say(f"{change} {address} success.")
 
 
 @admin.command("deleteSubGroup")
@@ -186,7 +187,11 @@ def delete_group(
             admin, group, clean=clean, cluster=cluster, broker_address=broker
         ),
     )
-    _report_change(addresses, as_json, {"group": group}, "delete subscription group from {}")
+    if as_json:
+        print_json({"group": group, "brokers": list(addresses)})
+    else:
+        for address in addresses:
+            say(f"delete subscription group from {address} success.")
     if not addresses:
         fail(
             f"consumer group {group!r} does not exist in {cluster or broker or 'the cluster'}; "
@@ -565,13 +570,3 @@ def _print_clients(clients: "tuple[ClientConnection, ...]") -> None:
             for client in clients
         ],
     )
-
-
-def _report_change(
-    addresses: tuple[str, ...], as_json: bool, document: dict[str, str], text: str
-) -> None:
-    if as_json:
-        print_json(document | {"brokers": list(addresses)})
-        return
-    for address in addresses:
-        say(f"{text.format(address)} success.")

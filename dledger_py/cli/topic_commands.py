@@ -158,8 +158,12 @@ def update_topic(
     Unlike in mqadmin, settings that you do not specify keep their current values.
     """
     one_place(broker, cluster)
+    existing: set[str] = set()
 
     async def request(admin: "Admin") -> "tuple[tuple[str, ...], tuple[UnreadQueues, ...]]":
+        for address in await admin.masters(cluster, broker):
+            if await admin.topic_config(address, topic) is not None:
+                existing.add(address)
         addresses = await admin.update_topic(
             topic,
             cluster=cluster,
@@ -178,7 +182,8 @@ def update_topic(
         print_json({"topic": topic, "brokers": list(addresses)})
         return
     for address in addresses:
-        say(f"create topic to {address} success.")
+        change = "update topic on" if address in existing else "create topic to"
+        say(f"{change} {address} success.")
 
 
 @admin.command("deleteTopic")

@@ -221,6 +221,17 @@ def test_topic_status(dledger: Any, fake: FakeCluster) -> None:
     assert second.startswith("broker-a 1 0 11 ")
 
 
+def test_update_topic_reports_an_update_of_an_existing_topic(
+    dledger: Any, fake: FakeCluster
+) -> None:
+    ended = dledger("admin", "updateTopic", "-n", fake.name_server, "-t", "Orders", "-p", "4")
+
+    assert (0, [f"update topic on {fake.broker_address} success."]) == (
+        ended.code,
+        lines(ended.out),
+    )
+
+
 def test_update_topic(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger(
         *("admin", "updateTopic", "-n", fake.name_server, "-c", "DefaultCluster", "-t", "New"),

@@ -34,7 +34,7 @@ CHANGES: dict[str, tuple[list[object], str]] = {
                 group_name="billing", retry_queue_nums=7, retry_max_times=3, consume_enable=False
             )
         ],
-        "create subscription group to BROKER success.",
+        "update subscription group on BROKER success.",
     ),
     f"updateSubGroup -b BROKER -g fresh -p {POLICY}": (
         [GroupConfig(group_name="fresh", group_retry_policy={"type": "EXPONENTIAL"})],
