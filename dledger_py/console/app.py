@@ -111,7 +111,7 @@ class _Dispatcher:
         # The name includes the port, because browsers share cookies between ports.
         name = f"dledger-console-{request.scope['server'][1]}"
         cookie = request.cookies.get(name, "")[:64] or new_cookie()
-        visit = PageRequest(
+        ctx = PageRequest(
             request=request,
             fields=request.query_params,
             cookie=cookie,
@@ -121,35 +121,35 @@ class _Dispatcher:
         )
         try:
             with trio.fail_after(REQUEST_TIMEOUT_S):
-                response = await self._open(page, visit)
+                response = await self._open(page, ctx)
         except (Rejected, ClientError, trio.TooSlowError) as error:
-            response = errors.explain(visit, error)
+            response = errors.explain(ctx, error)
         except Exception:
             log.exception("console.page_failed", path=request.scope["path"])
-            response = errors.explain(visit, Rejected("See the console's log for details.", 500))
-        if visit.cookie != request.cookies.get(name):
+            response = errors.explain(ctx, Rejected("See the console's log for details.", 500))
+        if ctx.cookie != request.cookies.get(name):
             # Behind a proxy, only the origin of the sign-in form shows that the browser uses TLS.
             secure = request.headers.get("origin", request.scope["scheme"]).startswith("https")
-            response.set_cookie(name, visit.cookie, httponly=True, samesite="lax", secure=secure)
+            response.set_cookie(name, ctx.cookie, httponly=True, samesite="lax", secure=secure)
         response.headers.update(HEADERS)
         return response
 
-    async def _open(self, page: Page, visit: PageRequest) -> Response:
-        if visit.request.method == "POST":
-            visit.fields = await read_form(visit.request, self.sessions.token_of(visit.cookie))
+    async def _open(self, page: Page, ctx: PageRequest) -> Response:
+        if ctx.request.method == "POST":
+            ctx.fields = await read_form(ctx.request, self.sessions.token_of(ctx.cookie))
         async with self.limiter:
             if page not in _PUBLIC:
-                await self._load_status(visit)
-            return await page(visit)
+                await self._load_status(ctx)
+            return await page(ctx)
 
-    async def _load_status(self, visit: PageRequest) -> None:
+    async def _load_status(self, ctx: PageRequest) -> None:
         """Detect unresponsive servers, and end the session if its keys are no longer valid."""
-        if not visit.is_refresh:
-            visit.viewer.forget_answers()
+        if not ctx.is_refresh:
+            ctx.viewer.forget_answers()
         try:
-            visit.survey = await visit.viewer.survey()
+            ctx.cluster_status = await ctx.viewer.cluster_status()
         except AccessDenied:
-            if visit.viewer.user is None or not await visit.viewer.is_admitted():
-                self.sessions.end(visit.cookie)
-                visit.viewer = self.sessions.anonymous
+            if ctx.viewer.user is None or not await ctx.viewer.is_admitted():
+                self.sessions.end(ctx.cookie)
+                ctx.viewer = self.sessions.anonymous
                 raise

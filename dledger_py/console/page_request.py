@@ -53,7 +53,7 @@ class PageRequest:
     sessions: LoginSessions
     viewer: Viewer
     templates: Environment
-    survey: ClusterStatus | None = None
+    cluster_status: ClusterStatus | None = None
     """The cluster status, or None if the user is not permitted to see the cluster's servers."""
 
     @property
@@ -112,8 +112,8 @@ class PageRequest:
 
     def show(self, template: str, status: int = 200, **values: object) -> Response:
         html = self.templates.get_template(f"{template}.html").render(
-            visit=self,
-            survey=self.survey,
+            ctx=self,
+            cluster_status=self.cluster_status,
             token=self.sessions.token_of(self.cookie),
             notice="" if self.is_refresh else self.sessions.take_notice(self.cookie),
             now_ms=time.time() * 1000,

@@ -29,8 +29,8 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 T = TypeVar("T")
 
-SURVEY_TIMEOUT_S: Final = 1.0  # A page waits this long, and only once, for an unresponsive server.
-SURVEY_REUSED_S: Final = 1.0
+STATUS_TIMEOUT_S: Final = 1.0  # A page waits this long, and only once, for an unresponsive server.
+STATUS_CACHE_S: Final = 1.0
 READ_TIMEOUT_S: Final = 5.0
 CHANGE_TIMEOUT_S: Final = 15.0
 
@@ -63,7 +63,7 @@ class Viewer:
         self.reader = Reader(
             name_servers, READ_TIMEOUT_S, connections=connections, **self._security
         )
-        self.impatient_reader = evolve(self.reader, timeout_s=SURVEY_TIMEOUT_S)
+        self.impatient_reader = evolve(self.reader, timeout_s=STATUS_TIMEOUT_S)
         self.admin = Admin(name_servers, CHANGE_TIMEOUT_S, **self._security)
         self.history = History()
         self.seen_s = -inf
@@ -111,14 +111,14 @@ class Viewer:
     def forget_answers(self) -> None:
         self._responses.clear()
 
-    async def survey(self) -> ClusterStatus:
+    async def cluster_status(self) -> ClusterStatus:
         """Return the cluster status, in which unresponsive servers are reported as findings.
 
         **Raises** AccessDenied if the user is not permitted to see it.
         """
-        return await self.recent("survey", SURVEY_REUSED_S, self._survey)
+        return await self.recent("cluster_status", STATUS_CACHE_S, self._query_status)
 
-    async def _survey(self) -> ClusterStatus:
+    async def _query_status(self) -> ClusterStatus:
         name_servers = await self.impatient_reader.name_server_states()
         if any(server.info for server in name_servers):
             self._known = name_servers
@@ -132,12 +132,16 @@ class Viewer:
                     raise state.error
         members = await self.impatient_reader.members_known_to(self._known) if self._known else ()
         stable = await self.impatient_reader.stable_address_states(self._known, members)
-        survey = ClusterStatus.of(judge(name_servers, members, stable=stable), members)
+        cluster_status = ClusterStatus.of(judge(name_servers, members, stable=stable), members)
         if any(member.failure is None for member in members):
             now_s = trio.current_time()
-            self.history.stored.add(now_s, sum(group.stored_per_s for group in survey.groups))
-            self.history.delivered.add(now_s, sum(group.delivered_per_s for group in survey.groups))
-        return survey
+            self.history.stored.add(
+                now_s, sum(group.stored_per_s for group in cluster_status.groups)
+            )
+            self.history.delivered.add(
+                now_s, sum(group.delivered_per_s for group in cluster_status.groups)
+            )
+        return cluster_status
 
     async def _sample(self) -> None:
         with self._sampling:
@@ -149,10 +153,10 @@ class Viewer:
 
     async def _sample_once(self) -> None:
         if (
-            "survey" in self._responses
+            "cluster_status" in self._responses
         ):  # If there is no cached status, the last request was denied.
             with suppress(ClientError):
-                await self.recent("survey", SAMPLE_S / 2, self._survey)
+                await self.recent("cluster_status", SAMPLE_S / 2, self._query_status)
         for group, lags in list(self.history.lags.items()):
             try:
                 progress = await self.reader.consumer_progress(group)

@@ -13,33 +13,33 @@ from dledger_py.console import charts
 from dledger_py.console.cluster_status import BrokerGroupStatus, ClusterStatus
 from dledger_py.console.page_request import PageRequest
 
-EVENTS_REUSED_S: Final = 5.0
+EVENTS_CACHE_S: Final = 5.0
 SHOWN_FOR_A_DAY: Final = ("tls.certificate_expiring", "retention.deleted_unread")
 SPANS_S: Final = {"all": None, "day": 86400, "hour": 3600, "5 minutes": 300}
 
 
-async def overview(visit: PageRequest) -> Response:
-    if visit.survey is None:
-        return visit.show("by_name")
-    events = await _events(visit, visit.survey)
-    return visit.show(
+async def overview(ctx: PageRequest) -> Response:
+    if ctx.cluster_status is None:
+        return ctx.show("by_name")
+    events = await _events(ctx, ctx.cluster_status)
+    return ctx.show(
         "overview",
-        history=visit.viewer.history,
+        history=ctx.viewer.history,
         events=events,
-        warnings=standing_warnings(events, visit.survey),
+        warnings=standing_warnings(events, ctx.cluster_status),
     )
 
 
-async def consensus(visit: PageRequest) -> Response:
-    survey = await visit.viewer.survey()
-    span = visit.choice("span", list(SPANS_S))
-    only = visit.text("broker", "")
-    events = await _events(visit, survey)
-    return visit.show(
+async def consensus(ctx: PageRequest) -> Response:
+    cluster_status = await ctx.viewer.cluster_status()
+    span = ctx.choice("span", list(SPANS_S))
+    only = ctx.text("broker", "")
+    events = await _events(ctx, cluster_status)
+    return ctx.show(
         "consensus",
         sections=[
             _section(group, events, SPANS_S[span])
-            for group in ([survey.group(only)] if only else survey.groups)
+            for group in ([cluster_status.group(only)] if only else cluster_status.groups)
         ],
         spans=SPANS_S,
         span=span,
@@ -48,9 +48,11 @@ async def consensus(visit: PageRequest) -> Response:
     )
 
 
-def standing_warnings(events: Sequence[Event], survey: ClusterStatus) -> list[Event]:
+def standing_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> list[Event]:
     """Return the current warnings that members have reported and that `Health` does not cover."""
-    leaders = {group.name: (group.health.leader, group.health.term) for group in survey.groups}
+    leaders = {
+        group.name: (group.health.leader, group.health.term) for group in cluster_status.groups
+    }
     yesterday_ms = (time.time() - 86400) * 1000
     last = {}
     for event in events:
@@ -94,15 +96,15 @@ def _section(
     }
 
 
-async def _events(visit: PageRequest, survey: ClusterStatus) -> Sequence[Event]:
+async def _events(ctx: PageRequest, cluster_status: ClusterStatus) -> Sequence[Event]:
     """Return the recent events. The cache is invalidated when a leader or a member changes."""
-    viewer = visit.viewer
+    viewer = ctx.viewer
     version = tuple(
-        (group.leader, group.term, group.voters_ready) for group in survey.health.groups
+        (group.leader, group.term, group.voters_ready) for group in cluster_status.health.groups
     )
     try:
         return await viewer.recent(
-            "events", EVENTS_REUSED_S, viewer.impatient_reader.events, version
+            "events", EVENTS_CACHE_S, viewer.impatient_reader.events, version
         )
     except ClientError:
         return ()  # The cluster status already shows the reason.

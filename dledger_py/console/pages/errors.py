@@ -29,20 +29,20 @@ _TITLES: Final = {
 }
 
 
-async def unknown(visit: PageRequest) -> Response:
+async def unknown(ctx: PageRequest) -> Response:
     raise Rejected("The console has no page at this address.", 404)
 
 
-def explain(visit: PageRequest, error: Exception) -> Response:
-    if isinstance(error, AccessDenied) and visit.viewer.user is None:
-        wanted = visit.here() if visit.request.method == "GET" else None
-        return visit.go_to(link("/sign-in", next=wanted))
-    status, text = describe(visit, error)
+def explain(ctx: PageRequest, error: Exception) -> Response:
+    if isinstance(error, AccessDenied) and ctx.viewer.user is None:
+        wanted = ctx.here() if ctx.request.method == "GET" else None
+        return ctx.go_to(link("/sign-in", next=wanted))
+    status, text = describe(ctx, error)
     title = _TITLES.get(status, "Invalid request")
-    return visit.show("error", status, title=title, text=text, may_pass=status == 503)
+    return ctx.show("error", status, title=title, text=text, may_pass=status == 503)
 
 
-def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
+def describe(ctx: PageRequest, error: Exception) -> tuple[int, str]:
     """Return the HTTP status and the message to show to the user."""
     notes = getattr(error, "__notes__", ())
     # A send wraps the denial in another error.
@@ -50,7 +50,7 @@ def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
         error = error.__cause__
     text = "The request timed out." if isinstance(error, trio.TooSlowError) else reason(error)
     text = " ".join([text, *notes])
-    is_change = visit.request.method == "POST"
+    is_change = ctx.request.method == "POST"
     match error:
         case Rejected():
             return error.status, text
@@ -59,7 +59,7 @@ def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
         case AccessDenied():
             return 403, text
         case NoRoute() | UnknownName() if not is_change:
-            if visit.survey and visit.survey.absent:
+            if ctx.cluster_status and ctx.cluster_status.absent:
                 return 503, "The requested item may be in a broker group that is down."
             return 404, text
         case Indefinite() | trio.TooSlowError() if is_change:

@@ -11,12 +11,12 @@ from dledger_py.console.pages.names import show_list
 from dledger_py.remoting.commands.statistics import ConsumerConnections
 
 
-async def listing(visit: PageRequest) -> Response:
-    return await show_list(visit, "groups", summaries.group_names, summaries.group_rows)
+async def listing(ctx: PageRequest) -> Response:
+    return await show_list(ctx, "groups", summaries.group_names, summaries.group_rows)
 
 
-async def group(visit: PageRequest) -> Response:
-    reader, name = visit.viewer.reader, visit.text("name")
+async def group(ctx: PageRequest) -> Response:
+    reader, name = ctx.viewer.reader, ctx.text("name")
     summary = await summaries.of_group(reader, name)
     try:
         connected = await groups.consumers(reader, name)
@@ -24,15 +24,15 @@ async def group(visit: PageRequest) -> Response:
         connected = ConsumerConnections()
         if not summary.progress.queues:
             await groups.settings(reader, name)  # This raises if the group does not exist.
-    lags = visit.viewer.history.watch(name)
+    lags = ctx.viewer.history.watch(name)
     lags.add(trio.current_time(), summary.progress)
-    return visit.show(
+    return ctx.show(
         "group",
         group=summary,
         connected=connected,
-        consumers=visit.slice(connected.connection_set, "consumers"),
-        topics=visit.slice(summary.topics, "topics"),
-        queues=visit.slice(largest_first(summary.progress)),
+        consumers=ctx.slice(connected.connection_set, "consumers"),
+        topics=ctx.slice(summary.topics, "topics"),
+        queues=ctx.slice(largest_first(summary.progress)),
         largest=max((queue.lag for queue in summary.progress.queues), default=0),
         lags=lags,
     )

@@ -18,9 +18,9 @@ from dledger_py.console.page_request import PageRequest
 REGISTRATION_S: Final = 3.0
 
 
-async def preview_transfer(visit: PageRequest) -> Response:
-    group = await _group(visit)
-    member, leader = group.state_of(visit.text("node")), group.health.leader
+async def preview_transfer(ctx: PageRequest) -> Response:
+    group = await _group(ctx)
+    member, leader = group.state_of(ctx.text("node")), group.health.leader
     obstacle = _leader_problem(group)
     if member.node == leader:
         obstacle = f"{leader} is already the leader."
@@ -31,7 +31,7 @@ async def preview_transfer(visit: PageRequest) -> Response:
     warning = ""
     if (member.lag or 0) > LAG_ENTRIES_MAX:
         warning = f"{member.node} is {member.lag:,} entries behind, and may not catch up in time."
-    return visit.show(
+    return ctx.show(
         "confirm",
         title=f"Transfer leadership of {group.name} to {member.node}",
         effects=[
@@ -48,28 +48,28 @@ async def preview_transfer(visit: PageRequest) -> Response:
     )
 
 
-async def transfer(visit: PageRequest) -> Response:
-    broker, node = visit.text("broker"), visit.text("node")
-    with visit.changing("transfer_leader", broker_name=broker, node=node):
-        await visit.viewer.admin.transfer_leader(node, broker_name=broker)
-    return await _redirect_when_ready(visit, f"Leadership of {broker} was transferred to {node}.")
+async def transfer(ctx: PageRequest) -> Response:
+    broker, node = ctx.text("broker"), ctx.text("node")
+    with ctx.changing("transfer_leader", broker_name=broker, node=node):
+        await ctx.viewer.admin.transfer_leader(node, broker_name=broker)
+    return await _redirect_when_ready(ctx, f"Leadership of {broker} was transferred to {node}.")
 
 
-async def preview_addition(visit: PageRequest) -> Response:
-    group = await _group(visit)
-    node, address = visit.text("node", ""), visit.text("address", "")
+async def preview_addition(ctx: PageRequest) -> Response:
+    group = await _group(ctx)
+    node, address = ctx.text("node", ""), ctx.text("address", "")
     if not node:
-        return visit.show("add_member", group=group, problem="")
+        return ctx.show("add_member", group=group, problem="")
     if problem := _new_member_problem(group, node, address):
-        return visit.show("add_member", 400, group=group, problem=problem)
-    learner, voters = visit.text("learner", ""), group.health.voters
+        return ctx.show("add_member", 400, group=group, problem=problem)
+    learner, voters = ctx.text("learner", ""), group.health.voters
     effects = [f"{group.health.leader} connects to {node} at {address} and sends it the log."]
     if learner:
         effects.append(f"{node} stays a learner: it does not vote, and the majority is unchanged.")
     else:
         effects += [f"{node} becomes a voter once it has caught up.", _describe_quorum(voters + 1)]
     is_even = not learner and voters % 2 == 1
-    return visit.show(
+    return ctx.show(
         "confirm",
         title=f"Add {node} to {group.name}",
         effects=effects,
@@ -83,19 +83,19 @@ async def preview_addition(visit: PageRequest) -> Response:
     )
 
 
-async def add(visit: PageRequest) -> Response:
-    broker, node, address = visit.text("broker"), visit.text("node"), visit.text("address")
-    stays_learner = bool(visit.text("learner", ""))
-    with visit.changing("add_member", broker_name=broker, node=node, address=address):
-        await visit.viewer.admin.add_member(
+async def add(ctx: PageRequest) -> Response:
+    broker, node, address = ctx.text("broker"), ctx.text("node"), ctx.text("address")
+    stays_learner = bool(ctx.text("learner", ""))
+    with ctx.changing("add_member", broker_name=broker, node=node, address=address):
+        await ctx.viewer.admin.add_member(
             node, address, broker_name=broker, stays_learner=stays_learner
         )
-    return await _redirect_when_ready(visit, f"{node} was added to {broker} as a learner.")
+    return await _redirect_when_ready(ctx, f"{node} was added to {broker} as a learner.")
 
 
-async def preview_removal(visit: PageRequest) -> Response:
-    group = await _group(visit)
-    member = group.state_of(visit.text("node"))
+async def preview_removal(ctx: PageRequest) -> Response:
+    group = await _group(ctx)
+    member = group.state_of(ctx.text("node"))
     staying = [state for state in group.states if _is_voter(state) and state.node != member.node]
     running, majority = sum(state.failure is None for state in staying), len(staying) // 2 + 1
     obstacle, warning = _leader_problem(group), ""
@@ -119,7 +119,7 @@ async def preview_removal(visit: PageRequest) -> Response:
             f"{member.node} transfers leadership to another member. Sends pause during the "
             "election.",
         )
-    return visit.show(
+    return ctx.show(
         "confirm",
         title=f"Remove {member.node} from {group.name}",
         effects=effects,
@@ -132,26 +132,26 @@ async def preview_removal(visit: PageRequest) -> Response:
     )
 
 
-async def remove(visit: PageRequest) -> Response:
-    broker, node = visit.text("broker"), visit.text("node")
-    with visit.changing("remove_member", broker_name=broker, node=node):
-        await visit.viewer.admin.remove_member(node, broker_name=broker)
-    return await _redirect_when_ready(visit, f"{node} was removed from {broker}.")
+async def remove(ctx: PageRequest) -> Response:
+    broker, node = ctx.text("broker"), ctx.text("node")
+    with ctx.changing("remove_member", broker_name=broker, node=node):
+        await ctx.viewer.admin.remove_member(node, broker_name=broker)
+    return await _redirect_when_ready(ctx, f"{node} was removed from {broker}.")
 
 
-async def _group(visit: PageRequest) -> BrokerGroupStatus:
-    return (await visit.viewer.survey()).group(visit.text("broker"))
+async def _group(ctx: PageRequest) -> BrokerGroupStatus:
+    return (await ctx.viewer.cluster_status()).group(ctx.text("broker"))
 
 
-async def _redirect_when_ready(visit: PageRequest, notice: str) -> Response:
+async def _redirect_when_ready(ctx: PageRequest, notice: str) -> Response:
     """Wait briefly for a new leader to register, so that the next page shows no outage."""
     with trio.move_on_after(REGISTRATION_S), suppress(ClientError):
         while True:
             await trio.sleep(0.1)
-            visit.viewer.forget_answers()
-            if (await _group(visit)).severity is not Severity.UNAVAILABLE:
+            ctx.viewer.forget_answers()
+            if (await _group(ctx)).severity is not Severity.UNAVAILABLE:
                 break
-    return visit.go_to(link("/consensus", broker=visit.text("broker")), notice)
+    return ctx.go_to(link("/consensus", broker=ctx.text("broker")), notice)
 
 
 def _new_member_problem(group: BrokerGroupStatus, node: str, address: str) -> str:

@@ -15,11 +15,11 @@ from dledger_py.console.page_request import PageRequest
 FOUND_MAX: Final = 32
 
 
-async def search(visit: PageRequest) -> Response:
-    reader, topic, query = visit.viewer.reader, visit.text("topic", ""), visit.text("q", "")
+async def search(ctx: PageRequest) -> Response:
+    reader, topic, query = ctx.viewer.reader, ctx.text("topic", ""), ctx.text("q", "")
     found, problem = None, ""
     if match := await queue_browser.by_offset_id(reader, query):
-        return visit.go_to(queue_link("/message", match.queue, offset=match.queue_offset))
+        return ctx.go_to(queue_link("/message", match.queue, offset=match.queue_offset))
     if query and not topic:
         problem = "Enter a topic as well. Only an offset message id can be found without a topic."
     elif query:
@@ -31,22 +31,22 @@ async def search(visit: PageRequest) -> Response:
         {"queue": result.queue, "offset": result.queue_offset, "message": result}
         for result in (found.messages if found else ())
     ]
-    return visit.show("messages", found=found, listed=listed, problem=problem)
+    return ctx.show("messages", found=found, listed=listed, problem=problem)
 
 
-async def message(visit: PageRequest) -> Response:
-    view = visit.choice("view", bodies.VIEWS)
-    found = await _requested_message(visit)
-    return visit.show(
+async def message(ctx: PageRequest) -> Response:
+    view = ctx.choice("view", bodies.VIEWS)
+    found = await _requested_message(ctx)
+    return ctx.show(
         "message",
         message=found,
         body=bodies.shown(found, view),
-        lifecycle=await lifecycle.follow(visit.viewer.reader, found),
+        lifecycle=await lifecycle.follow(ctx.viewer.reader, found),
     )
 
 
-async def download(visit: PageRequest) -> Response:
-    found = await _requested_message(visit)
+async def download(ctx: PageRequest) -> Response:
+    found = await _requested_message(ctx)
     return Response(
         await trio.to_thread.run_sync(_complete_body, found),
         media_type="application/octet-stream",
@@ -61,10 +61,8 @@ async def _by_key_or_id(admin: Admin, topic: str, query: str) -> messages.KeyedM
     return await messages.search(admin, topic, query, unique=True, most=FOUND_MAX)
 
 
-async def _requested_message(visit: PageRequest) -> Message:
-    return await queue_browser.message_at(
-        visit.viewer.reader, visit.queue(), visit.number("offset")
-    )
+async def _requested_message(ctx: PageRequest) -> Message:
+    return await queue_browser.message_at(ctx.viewer.reader, ctx.queue(), ctx.number("offset"))
 
 
 def _complete_body(found: Message) -> bytes:

@@ -9,24 +9,24 @@ from dledger_py.admin import Admin
 from dledger_py.client.errors import AccessDenied
 from dledger_py.console.page_request import PageRequest
 
-NAMES_REUSED_S = 15.0
+NAMES_CACHE_S = 15.0
 
 
 async def show_list(
-    visit: PageRequest,
+    ctx: PageRequest,
     template: str,
     names_of: Callable[[Admin], Awaitable[dict[str, list[str]]]],
     rows_of: Callable[[Admin, Sequence[str]], Awaitable[Sequence[object]]],
 ) -> Response:
     """Render a list page. Statistics are fetched only for the rows on the current page."""
-    reader = visit.viewer.reader
+    reader = ctx.viewer.reader
     try:
-        names = await visit.viewer.recent(template, NAMES_REUSED_S, partial(names_of, reader))
+        names = await ctx.viewer.recent(template, NAMES_CACHE_S, partial(names_of, reader))
     except AccessDenied:
-        return visit.show("by_name")
-    query = visit.text("q", "").lower()
+        return ctx.show("by_name")
+    query = ctx.text("q", "").lower()
     kinds = {kind: [n for n in listed if query in n.lower()] for kind, listed in names.items()}
-    kind = visit.choice("kind", list(kinds))
-    page = visit.slice(kinds[kind])
+    kind = ctx.choice("kind", list(kinds))
+    page = ctx.slice(kinds[kind])
     rows = await rows_of(reader, page.rows)
-    return visit.show(template, kinds=kinds, kind=kind, page=page, rows=rows)
+    return ctx.show(template, kinds=kinds, kind=kind, page=page, rows=rows)

@@ -12,33 +12,33 @@ from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
 
 
-async def preview(visit: PageRequest) -> Response:
-    reader, group, topic = visit.viewer.reader, visit.text("group"), visit.text("topic")
+async def preview(ctx: PageRequest) -> Response:
+    reader, group, topic = ctx.viewer.reader, ctx.text("group"), ctx.text("topic")
     await groups.settings(reader, group)  # This raises if the group does not exist.
     moves: tuple[OffsetMove, ...] = ()
     problem = ""
-    if "to" in visit.fields:
+    if "to" in ctx.fields:
         try:
-            moves = await preview_reset(reader, group, topic, _target_ms(visit))
+            moves = await preview_reset(reader, group, topic, _target_ms(ctx))
         except Rejected as error:
             problem = str(error)
-    return visit.show(
+    return ctx.show(
         "reset",
         400 if problem else 200,
         group=group,
         topic=topic,
         moves=moves,
-        page=visit.slice(moves),
+        page=ctx.slice(moves),
         problem=problem,
         an_hour_ago=f"{datetime.now(UTC) - timedelta(hours=1):%Y-%m-%dT%H:%M}",
     )
 
 
-async def reset(visit: PageRequest) -> Response:
-    group, topic, at_ms = visit.text("group"), visit.text("topic"), _target_ms(visit)
-    with visit.changing("reset_offsets", group=group, topic=topic, at_ms=at_ms):
+async def reset(ctx: PageRequest) -> Response:
+    group, topic, at_ms = ctx.text("group"), ctx.text("topic"), _target_ms(ctx)
+    with ctx.changing("reset_offsets", group=group, topic=topic, at_ms=at_ms):
         try:
-            moved = await groups.reset(visit.viewer.admin, group, topic, at_ms=at_ms)
+            moved = await groups.reset(ctx.viewer.admin, group, topic, at_ms=at_ms)
         except ClientError as error:
             if not isinstance(error, AccessDenied):
                 error.add_note(
@@ -47,15 +47,15 @@ async def reset(visit: PageRequest) -> Response:
                 )
             raise
     notice = f"The offsets were reset in {counted(len(moved), 'queue')} of {topic}."
-    return visit.go_to(link("/group", name=group), notice)
+    return ctx.go_to(link("/group", name=group), notice)
 
 
-def _target_ms(visit: PageRequest) -> int:
-    target = visit.choice("to", ("time", "oldest", "end"))
+def _target_ms(ctx: PageRequest) -> int:
+    target = ctx.choice("to", ("time", "oldest", "end"))
     if target != "time":
         return 0 if target == "oldest" else groups.THE_END_MS
     try:
-        time = datetime.fromisoformat(visit.text("time", ""))
+        time = datetime.fromisoformat(ctx.text("time", ""))
     except ValueError:
         raise Rejected("Enter a date and a time, such as 2026-03-01 14:30.") from None
     return max(0, round(time.replace(tzinfo=time.tzinfo or UTC).timestamp() * 1000))

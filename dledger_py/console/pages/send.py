@@ -19,40 +19,40 @@ BODY_BYTES_MAX: Final = 64 * 1024
 RESENT_MAX: Final = 500
 
 
-async def form(visit: PageRequest) -> Response:
-    return visit.show("send", problem="")
+async def form(ctx: PageRequest) -> Response:
+    return ctx.show("send", problem="")
 
 
-async def send(visit: PageRequest) -> Response:
+async def send(ctx: PageRequest) -> Response:
     """Send a test message. After a failure, show the form again with the user's input."""
     try:
-        topic, tag, keys = visit.text("topic"), visit.text("tag", ""), visit.text("keys", "")
-        body, properties = _body(visit), _properties(visit)
-        with visit.changing("send_message", topic=topic, size_bytes=len(body)) as facts:
-            async with visit.viewer.open_client() as client:
+        topic, tag, keys = ctx.text("topic"), ctx.text("tag", ""), ctx.text("keys", "")
+        body, properties = _body(ctx), _properties(ctx)
+        with ctx.changing("send_message", topic=topic, size_bytes=len(body)) as facts:
+            async with ctx.viewer.open_client() as client:
                 receipt = await client.send(
                     topic, body, tag=tag or None, keys=keys.split(), properties=properties
                 )
             facts["message_id"] = receipt.message_id
     except (Rejected, ClientError, ValueError) as error:
-        status, problem = describe(visit, error)
-        return visit.show("send", status, problem=problem)
+        status, problem = describe(ctx, error)
+        return ctx.show("send", status, problem=problem)
     notice = f"The message was stored with the id {receipt.message_id}."
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     try:
-        stored = await queue_browser.message_at(visit.viewer.reader, queue, receipt.queue_offset)
+        stored = await queue_browser.message_at(ctx.viewer.reader, queue, receipt.queue_offset)
     except ClientError:
         stored = None
     # The message is delayed, or this user may not read it.
     if stored is None or stored.message_id != receipt.message_id:
-        return visit.go_to(link("/topic/send", topic=topic), notice)
-    return visit.go_to(queue_link("/message", queue, offset=receipt.queue_offset), notice)
+        return ctx.go_to(link("/topic/send", topic=topic), notice)
+    return ctx.go_to(queue_link("/message", queue, offset=receipt.queue_offset), notice)
 
 
-async def preview_resending(visit: PageRequest) -> Response:
-    queue, group, offsets = _selected_dead_letters(visit)
+async def preview_resending(ctx: PageRequest) -> Response:
+    queue, group, offsets = _selected_dead_letters(ctx)
     names = ("topic", "broker", "queue", "offset", "first", "count")
-    return visit.show(
+    return ctx.show(
         "confirm",
         title=f"Resend {counted(len(offsets), 'dead letter')} to {group}",
         effects=[
@@ -64,19 +64,19 @@ async def preview_resending(visit: PageRequest) -> Response:
         obstacle="",
         warning="",
         button="Resend",
-        fields=[field for field in visit.fields.multi_items() if field[0] in names],
+        fields=[field for field in ctx.fields.multi_items() if field[0] in names],
         back=queue_link("/topic/queue", queue),
     )
 
 
-async def resend(visit: PageRequest) -> Response:
-    queue, group, offsets = _selected_dead_letters(visit)
+async def resend(ctx: PageRequest) -> Response:
+    queue, group, offsets = _selected_dead_letters(ctx)
     sent: list[int] = []
-    with visit.changing("resend_dead_letters", group=group, broker_name=queue.broker, sent=sent):
-        async with visit.viewer.open_client() as client:
+    with ctx.changing("resend_dead_letters", group=group, broker_name=queue.broker, sent=sent):
+        async with ctx.viewer.open_client() as client:
             for offset in offsets:
                 try:
-                    letter = await queue_browser.message_at(visit.viewer.reader, queue, offset)
+                    letter = await queue_browser.message_at(ctx.viewer.reader, queue, offset)
                     await send_again(client, letter, group, None)
                 except (ClientError, ValueError) as error:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
@@ -86,11 +86,11 @@ async def resend(visit: PageRequest) -> Response:
                     raise failure from error.__cause__
                 sent.append(offset)
     notice = f"Resent {counted(len(sent), 'dead letter')}."
-    return visit.go_to(link("/group", name=group), notice)
+    return ctx.go_to(link("/group", name=group), notice)
 
 
-def _body(visit: PageRequest) -> bytes:
-    body = visit.fields.get("body", "").replace("\r\n", "\n").encode()  # Browsers send CR LF.
+def _body(ctx: PageRequest) -> bytes:
+    body = ctx.fields.get("body", "").replace("\r\n", "\n").encode()  # Browsers send CR LF.
     if not 0 < len(body) <= BODY_BYTES_MAX:
         raise Rejected(
             f"The body has {len(body):,} bytes, but it must have 1 to {BODY_BYTES_MAX:,}."
@@ -98,9 +98,9 @@ def _body(visit: PageRequest) -> bytes:
     return body
 
 
-def _properties(visit: PageRequest) -> dict[str, str]:
+def _properties(ctx: PageRequest) -> dict[str, str]:
     properties = {}
-    for line in filter(str.strip, visit.fields.get("properties", "").splitlines()):
+    for line in filter(str.strip, ctx.fields.get("properties", "").splitlines()):
         name, separator, value = line.partition("=")
         if not separator:
             raise Rejected(f"The property “{line[:40]}” must have the form name=value.")
@@ -108,12 +108,12 @@ def _properties(visit: PageRequest) -> dict[str, str]:
     return properties
 
 
-def _selected_dead_letters(visit: PageRequest) -> tuple[Queue, str, Sequence[int]]:
+def _selected_dead_letters(ctx: PageRequest) -> tuple[Queue, str, Sequence[int]]:
     """Return the queue, its consumer group and the selected offsets."""
-    queue, first = visit.queue(), visit.number("first", 0)
+    queue, first = ctx.queue(), ctx.number("first", 0)
     if not queue.topic.startswith(DEAD_LETTER_PREFIX):
         raise Rejected(f"The topic “{queue.topic}” is not a dead-letter topic.")
-    offsets = sorted(set(visit.numbers("offset"))) or range(first, first + visit.number("count", 0))
+    offsets = sorted(set(ctx.numbers("offset"))) or range(first, first + ctx.number("count", 0))
     if not 0 < len(offsets) <= RESENT_MAX:
         raise Rejected(f"Select between 1 and {RESENT_MAX} dead letters.")
     return queue, queue.topic.removeprefix(DEAD_LETTER_PREFIX), offsets

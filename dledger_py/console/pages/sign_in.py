@@ -16,33 +16,33 @@ log = structlog.get_logger()
 _OWN_PAGE: Final = re.compile(r"(/[a-z]+)+(\?[!-~]*)?")
 
 
-async def form(visit: PageRequest) -> Response:
-    return visit.show("sign_in", problem="")
+async def form(ctx: PageRequest) -> Response:
+    return ctx.show("sign_in", problem="")
 
 
-async def sign_in(visit: PageRequest) -> Response:
-    user = visit.text("user")
+async def sign_in(ctx: PageRequest) -> Response:
+    user = ctx.text("user")
     # Without access control, any user name would be accepted and would appear in the log.
-    if await visit.sessions.anonymous.is_admitted():
-        return visit.go_to(
+    if await ctx.sessions.anonymous.is_admitted():
+        return ctx.go_to(
             "/", "This cluster does not enforce access control, so you do not need to sign in."
         )
-    viewer = visit.sessions.new_viewer(Credentials(user, visit.fields.get("secret", "")))
+    viewer = ctx.sessions.new_viewer(Credentials(user, ctx.fields.get("secret", "")))
     with ExitStack() as on_failure:
         on_failure.callback(viewer.close)
         if not await viewer.is_admitted():
-            log.warning("console.sign_in_refused", user=user[:128], source=visit.source)
-            return visit.show("sign_in", 403, problem="The cluster does not accept these keys.")
+            log.warning("console.sign_in_refused", user=user[:128], source=ctx.source)
+            return ctx.show("sign_in", 403, problem="The cluster does not accept these keys.")
         on_failure.pop_all()
-    visit.sessions.end(visit.cookie)
-    visit.cookie = visit.sessions.begin(viewer)
-    log.info("console.signed_in", user=user, source=visit.source)
-    next_url = visit.fields.get("next", "")
-    return visit.go_to(next_url if _OWN_PAGE.fullmatch(next_url) else "/")
+    ctx.sessions.end(ctx.cookie)
+    ctx.cookie = ctx.sessions.begin(viewer)
+    log.info("console.signed_in", user=user, source=ctx.source)
+    next_url = ctx.fields.get("next", "")
+    return ctx.go_to(next_url if _OWN_PAGE.fullmatch(next_url) else "/")
 
 
-async def sign_out(visit: PageRequest) -> Response:
-    log.info("console.signed_out", user=visit.viewer.user, source=visit.source)
-    visit.sessions.end(visit.cookie)
-    visit.cookie = new_cookie()
-    return visit.go_to("/sign-in", "You are signed out.")
+async def sign_out(ctx: PageRequest) -> Response:
+    log.info("console.signed_out", user=ctx.viewer.user, source=ctx.source)
+    ctx.sessions.end(ctx.cookie)
+    ctx.cookie = new_cookie()
+    return ctx.go_to("/sign-in", "You are signed out.")

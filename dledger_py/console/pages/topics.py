@@ -14,18 +14,18 @@ NEWEST_MESSAGES: Final = 8
 QUEUE_MESSAGES: Final = 20
 
 
-async def listing(visit: PageRequest) -> Response:
-    return await show_list(visit, "topics", summaries.topic_names, summaries.topic_rows)
+async def listing(ctx: PageRequest) -> Response:
+    return await show_list(ctx, "topics", summaries.topic_names, summaries.topic_rows)
 
 
-async def topic(visit: PageRequest) -> Response:
-    reader, name = visit.viewer.reader, visit.text("name")
+async def topic(ctx: PageRequest) -> Response:
+    reader, name = ctx.viewer.reader, ctx.text("name")
     summary = await summaries.of_topic(reader, name)
-    groups = visit.slice(await summaries.groups_of_topic(reader, name), "groups")
-    return visit.show(
+    groups = ctx.slice(await summaries.groups_of_topic(reader, name), "groups")
+    return ctx.show(
         "topic",
         topic=summary,
-        queues=visit.slice(summary.queues),
+        queues=ctx.slice(summary.queues),
         fullest=max((state.max_offset - state.min_offset for state in summary.queues), default=0),
         groups=groups,
         group_rows=await summaries.group_rows(reader, groups.rows, name),
@@ -33,21 +33,21 @@ async def topic(visit: PageRequest) -> Response:
     )
 
 
-async def queue(visit: PageRequest) -> Response:
-    reader, requested = visit.viewer.reader, visit.queue()
+async def queue(ctx: PageRequest) -> Response:
+    reader, requested = ctx.viewer.reader, ctx.queue()
     states = {(q.broker_name, q.queue_id): q for q in await reader.topic_status(requested.topic)}
     state = states.get((requested.broker, requested.queue_id))
     if state is None:
         raise UnknownName(f"the topic has no queue {requested.queue_id} on {requested.broker!r}")
-    first = visit.number("offset", max(0, state.max_offset - QUEUE_MESSAGES))
+    first = ctx.number("offset", max(0, state.max_offset - QUEUE_MESSAGES))
     first = max(state.min_offset, min(first, state.max_offset - 1))
     older, newer = max(0, first - QUEUE_MESSAGES), first + QUEUE_MESSAGES
-    return visit.show(
+    return ctx.show(
         "queue",
         queue=requested,
         state=state,
         listed=await queue_browser.read(reader, requested, first, QUEUE_MESSAGES),
-        older=visit.here(offset=older) if first > state.min_offset else None,
-        newer=visit.here(offset=newer) if newer < state.max_offset else None,
+        older=ctx.here(offset=older) if first > state.min_offset else None,
+        newer=ctx.here(offset=newer) if newer < state.max_offset else None,
         resent_max=RESENT_MAX,
     )
