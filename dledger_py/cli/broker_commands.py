@@ -138,7 +138,7 @@ def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     "--json.",
 )
 def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> None:
-    """Check an expired transaction again (not in mqadmin).
+    """Recheck an expired transaction (not in mqadmin).
 
     The broker asks the producer for the state of the transaction. If you run the command twice, it
     creates two half messages, and the producer may commit both.

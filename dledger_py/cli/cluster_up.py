@@ -170,7 +170,7 @@ def run(
         settings=dict(setting.split("=", 1) for setting in settings),
         metrics=not any(setting.startswith("metrics.") for setting in settings),
         on_exit=lambda name, code: say(
-            f"{name} exited with {describe_exit(code)}; to restart it, run: {program()} cluster "
+            f"{name} terminated with {describe_exit(code)}; restart it with: {program()} cluster "
             f"start {name} --data {directory}",
             style="bold red",
         ),

@@ -134,7 +134,9 @@ def _start(begin: str | None, *, stored: bool) -> datetime | None:
     try:
         moment_ms: int = MOMENT.convert(begin, None, None)
     except click.BadParameter as error:
-        raise click.BadParameter(f"{error.message}, or 'first'", param_hint="--from") from error
+        raise click.BadParameter(
+            f"{error.message} ('first' is also accepted)", param_hint="--from"
+        ) from error
     return datetime.fromtimestamp(moment_ms / 1000, UTC)
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 @GROUP
 @click.option("--body", is_flag=True, help="Print complete message bodies.")
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
-    """List a consumer group's dead letters, oldest first."""
+    """List a group's dead letters, oldest first."""
     from dledger_py.admin import dead_letters as letters
 
     async def read(client: "Client") -> "list[Message]":

@@ -193,10 +193,8 @@ def delete_group(
         for address in addresses:
             say(f"delete subscription group from {address} success.")
     if not addresses:
-        fail(
-            f"consumer group {group!r} does not exist in {cluster or broker or 'the cluster'}; "
-            "nothing was deleted"
-        )
+        scope = f"on {broker}" if broker else f"in {cluster or 'the cluster'}"
+        fail(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
 
 
 @admin.command("getConsumerConfig")

@@ -220,7 +220,7 @@ def replace_member(
     broker_name: str | None,
     wait_s: float | None,
 ) -> None:
-    """Replace a member that lost its data (not in mqadmin).
+    """Re-add a member after data loss (not in mqadmin).
 
     The member is removed from its broker group and added again. Its process may already be running.
     Until it is replaced, the group ignores a member whose data directory was emptied, because that

@@ -35,7 +35,7 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
 }
 
 TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
-    "Try it": ("dev", "Getting started", "send", "consume"),
+    "Getting started": ("dev", "cluster", "send", "consume"),
     "Cluster administration": (
         *("use", "health", "events", "console"),
         *("admin", "access", "export", "import", "log"),

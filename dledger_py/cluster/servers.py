@@ -173,7 +173,7 @@ class ServerProcess:
         if self.running:
             await self.kill()
             raise self._failed(f"{self.name} did not become ready within {timeout_s:g} s")
-        raise self._failed(f"{self.name} exited with {describe_exit(self.exit_code)}")
+        raise self._failed(f"{self.name} terminated with {describe_exit(self.exit_code)}")
 
     def _failed(self, message: str) -> ServerFailed:
         return ServerFailed(message, hint=f"last lines of {self.log_path}:\n{self.tail()}")

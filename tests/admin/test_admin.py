@@ -63,7 +63,7 @@ async def test_topics_are_listed_by_name_server_and_by_cluster(tmp_path: Path) -
         assert await admin.topic_list() == TOPICS
         assert await admin.topic_list(cluster="DefaultCluster") == TOPICS
         groups = {topic: names for _, topic, names in await admin.topic_groups()}
-        with pytest.raises(UnknownName, match="there is DefaultCluster"):
+        with pytest.raises(UnknownName, match="registered clusters: DefaultCluster"):
             await admin.topic_list(cluster="Other")
 
     assert groups["Orders"] == ("billing",)
@@ -183,7 +183,10 @@ async def test_no_name_server_is_unreachable() -> None:
 
 @pytest.mark.parametrize(
     "names, reason",
-    [(("east", "west"), "which cluster? there are east, west"), ((), "no cluster is there")],
+    [
+        (("east", "west"), "there are several clusters; specify one of east, west"),
+        ((), "no cluster is registered"),
+    ],
 )
 async def test_a_change_needs_a_cluster_unless_there_is_one(names, reason, monkeypatch) -> None:
     async def cluster_routes(_admin: Admin) -> ClusterInfo:

@@ -80,9 +80,9 @@ def test_a_topic_with_two_permissions_is_pointed_out():
 
     (note,) = plain_acl.from_text(f"accounts:\n{account}").notes
 
-    assert "line 6: this name is there twice: the last permission counts" == note
+    assert "line 6: this name appears twice; the last permission is used" == note
 
 
 def test_the_fence_of_a_code_block_is_named():
-    with pytest.raises(plain_acl.InvalidAclFile, match=r"line 1, .*fence of a code block"):
+    with pytest.raises(plain_acl.InvalidAclFile, match=r"line 1, .*Markdown code fence"):
         plain_acl.from_text("```yaml\naccounts: []\n```\n")

@@ -85,7 +85,7 @@ async def open_group(folder):
 @pytest.fixture(autouse=True)
 def _no_server_counts_as_silent(monkeypatch):
     monkeypatch.setattr("dledger_py.broker.admin.whole_group.MEMBER_TIMEOUT_S", PATIENCE_S)
-    monkeypatch.setattr(viewer, "SURVEY_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(viewer, "STATUS_TIMEOUT_S", PATIENCE_S)
 
 
 async def test_members_are_shown_and_the_stable_address_is_checked(tmp_path):
@@ -162,5 +162,5 @@ async def test_a_machine_that_reaches_only_a_follower_gets_the_results_of_the_gr
             with pytest.raises(MembersOutOfReach, match="responds at its stable address"):
                 await call()
         for call in (partial(admin.transfer_leader, "n1"), partial(settings.of_brokers, admin)):
-            with pytest.raises(Unreachable, match="needs the members' own addresses"):
+            with pytest.raises(Unreachable, match="connects to individual members"):
                 await call()

@@ -103,7 +103,7 @@ def test_a_partial_failure_is_named_and_a_repetition_completes_it(access, monkey
     with monkeypatch.context() as patch:
         patch.setattr(GroupEndpoint, "ask", failing)
         ended = access("add-user half", 4)
-    assert "done in broker-a; not in broker-b" in ended.err
+    assert "applied in broker-a; failed in broker-b" in ended.err
     assert "secret_key" in ended.out
     assert user(access, "half")["missingIn"] == ["broker-b"]
     access("add-user half --replace")

@@ -116,7 +116,7 @@ def test_raft_status_as_json(dledger: Any, fake: FakeCluster) -> None:
 def test_transfer_leader(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "transferLeader", "-t", "n1", "-n", fake.name_server)
 
-    assert (ended.code, ended.out.strip()) == (0, "n1 leads broker-a")
+    assert (ended.code, ended.out.strip()) == (0, "n1 is the leader of broker-a")
     assert [TransferLeadership(transferee_id="n1")] == fake.broker.changes
 
 
@@ -124,7 +124,7 @@ def test_transfer_leader_of_a_group_that_is_not_there(dledger: Any, fake: FakeCl
     ended = dledger("admin", "transferLeader", "-t", "n1", "-b", "broker-z", "-n", fake.name_server)
 
     assert ended.code == 1
-    assert "no group 'broker-z'" in ended.err
+    assert "broker group 'broker-z' is not registered" in ended.err
 
 
 @pytest.mark.parametrize(
@@ -133,17 +133,17 @@ def test_transfer_leader_of_a_group_that_is_not_there(dledger: Any, fake: FakeCl
         (
             ["addMember", "-m", "n3", "-a", "10.0.0.4:1"],
             [ChangeMembers(change="add", node="n3", address="10.0.0.4:1")],
-            "n3 gets the log of broker-a as a learner",
+            "n3 was added to broker-a as a learner",
         ),
         (
             ["addMember", "-m", "n3", "-a", "10.0.0.4:1", "--learner"],
             [ChangeMembers(change="add", node="n3", address="10.0.0.4:1", stays_learner=True)],
-            "n3 gets the log of broker-a as a learner",
+            "n3 was added to broker-a as a learner",
         ),
         (
             ["removeMember", "-m", "n0", "-b", "broker-a"],
             [ChangeMembers(change="remove", node="n0")],
-            "n0 is no member of broker-a any more",
+            "n0 was removed from broker-a",
         ),
         (
             ["replaceMember", "-m", "n3"],
@@ -151,7 +151,7 @@ def test_transfer_leader_of_a_group_that_is_not_there(dledger: Any, fake: FakeCl
                 ChangeMembers(change="remove", node="n3", only_silent=True),
                 ChangeMembers(change="add", node="n3", address="10.0.0.4:1"),
             ],
-            "n3 begins anew as a learner of broker-a",
+            "n3 rejoined broker-a as a learner",
         ),
         (
             ["replaceMember", "-m", "n3", "-a", "10.0.0.9:1", "--force"],
@@ -159,7 +159,7 @@ def test_transfer_leader_of_a_group_that_is_not_there(dledger: Any, fake: FakeCl
                 ChangeMembers(change="remove", node="n3"),
                 ChangeMembers(change="add", node="n3", address="10.0.0.9:1"),
             ],
-            "n3 begins anew as a learner of broker-a",
+            "n3 rejoined broker-a as a learner",
         ),
     ],
 )
@@ -180,7 +180,7 @@ def test_a_change_of_members_that_is_refused(dledger: Any, fake: FakeCluster) ->
     assert ended.code == 1
     assert "n3 is a member already" in ended.err
     assert unknown.code == 1
-    assert "where does 'n7' listen" in unknown.err
+    assert "has no peer address for 'n7'" in unknown.err
 
 
 def test_topic_list(dledger: Any, fake: FakeCluster) -> None:
@@ -278,12 +278,13 @@ def test_what_update_topic_is_not_given_stays(
 
 
 WAITING = (
-    "3 messages wait in queue 1 of Orders on broker-a, which no consumer reads: readQueueNums is 1."
-    " Consumers get them after updateTopic -r 2"
+    "3 messages are waiting in queue 1 of Orders on broker-a, which no consumer reads because"
+    " readQueueNums is 1."
+    " To deliver them, run updateTopic -r 2"
 )
 WRITTEN = (
-    "producers send to queue 1 of Orders on broker-a, which no consumer reads: updateTopic -w 1"
-    " ends that"
+    "producers are sending to queue 1 of Orders on broker-a, which no consumer reads. To stop"
+    " this, run updateTopic -w 1"
 )
 
 
@@ -387,7 +388,7 @@ def test_the_name_of_a_group_is_no_address(dledger: Any, arguments: list[str]) -
     "arguments, words",
     [
         (["topicStatus", "-t", "Nobody"], "no route for topic 'Nobody'"),
-        (["clusterList", "-c", "Other"], "no cluster 'Other' is registered: there is DefaultClust"),
+        (["clusterList", "-c", "Other"], "cluster 'Other' is not registered (registered clusters"),
         (["consumerProgress", "-g", "who"], "no broker knows consumer group 'who'"),
     ],
 )
@@ -405,7 +406,7 @@ def test_a_broker_where_a_name_server_belongs_is_named(dledger: Any, fake: FakeC
     ended = dledger("admin", "clusterList", "-n", fake.broker_address)
 
     assert ended.code == 1
-    assert f"this was asked of {fake.broker_address}; name servers and brokers" in ended.err
+    assert f"check that {fake.broker_address} is the right kind of server" in ended.err
 
 
 def test_an_uncertain_send_is_described_once() -> None:

@@ -41,12 +41,14 @@ def test_a_backup_tells_what_it_holds_and_verify_agrees(
     assert ended.out.startswith("copied 00000000000000000000.log, 0.0 MiB\n")
     summary = "entries 1 to 5 of n1, term 2; 2 files, 0.0 MiB"
     assert f"complete: {summary}" == ended.out.splitlines()[-1]
-    assert ended.err == ("dledger: 1 entries behind it are not known to be committed: left out\n")
+    assert ended.err == (
+        "dledger: 1 later entries were left out because they are not known to be committed\n"
+    )
 
     looked = dledger("log", "verify", str(to))
     assert (0, "") == (looked.code, looked.err)
     first, second, last = looked.out.splitlines()
-    assert first.startswith("a backup of cluster 'shop', group 'broker-a', member 'n1', taken 20")
+    assert first.startswith("backup of cluster 'shop', group 'broker-a', member 'n1', taken at 20")
     assert "members: n0, n1, n2; term 3; committed up to 5" == second
     assert f"sound: {summary}" == last
 
@@ -115,9 +117,13 @@ def test_a_refused_restore_gives_the_reason(dledger: Any, member: Path, tmp_path
             2,
             "'n3' is not among the members n0, n1",
         ),
-        (("rescue", str(member)), 1, f"{member}: a running member has it open; stop it first"),
+        (
+            ("rescue", str(member)),
+            1,
+            f"{member} is in use by a running member; stop the member first",
+        ),
         (("rescue", str(used)), 3, f"{used}: no log in it"),
-        (("rescue", "a", "b", "--accept-data-loss"), 2, "give the one DIR whose log reaches"),
+        (("rescue", "a", "b", "--accept-data-loss"), 2, "takes exactly one DIR"),
     ]
     for arguments, code, reason in cases:
         ended = dledger("log", *arguments)
@@ -138,10 +144,11 @@ def test_restored_folders_open_with_the_log_of_the_backup(
     assert (0, "") == (ended.code, ended.err)
     *_progress, done, other = ended.out.splitlines()
     assert done == (
-        f"restored: {tmp_path / 'a0'} is cluster 'new', group 'g', member 'a0' of a0, a1;"
+        f"restored: {tmp_path / 'a0'} belongs to cluster 'new', group 'g', member 'a0';"
+        " members a0, a1;"
         " 6 entries, term 4"
     )
-    assert "a1 is made from the same backup, with the same --members" in other
+    assert "restore a1 from the same backup, with the same --members" in other
     second = dledger(
         *("log", "restore", str(to), str(tmp_path / "a1"), "--json"),
         *("--member", "a1", "--members", "a1,a0", "--cluster", "new", "--group", "g"),
@@ -169,8 +176,8 @@ def test_a_rescue_shows_the_longest_log_and_changes_nothing(
     )
     assert [str(member), "n1", "2", "6", "5", "n0,n1,n2"] == first.split()
     assert [str(shorter), "n1", "2", "5", "5", "n0,n1,n2"] == second.split()
-    assert "WARNING: n1 would go on alone, with entries up to 6." == warning
-    assert "only n0, n2 had" in ended.out
+    assert "WARNING: n1 would continue as the only member, with entries up to 6." == warning
+    assert "stored only on n0, n2 are lost" in ended.out
     assert command.endswith(f"log rescue --accept-data-loss {member}")
     assert before == {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
@@ -179,8 +186,8 @@ def test_a_rescue_is_done_when_the_loss_is_accepted(dledger: Any, member: Path) 
     ended = dledger("log", "rescue", str(member), "--accept-data-loss")
 
     assert (0, "") == (ended.code, ended.err)
-    assert "WARNING: n1 would go on alone" in ended.out
-    assert "rescued: n1 is the only member, from term 4 on" in ended.out
+    assert "WARNING: n1 would continue as the only member" in ended.out
+    assert "rescued: n1 is the only member, starting with term 4" in ended.out
     found = reopened(member)
     assert (7, 4, 7) == (found.log.last_index, found.hard_state.term, found.hard_state.commit)
     found.close()

@@ -48,7 +48,7 @@ def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
 
     up = in_shell("cluster", "up", *data, "--ports", "free", "--detach")
     assert up.code == 0, up.err
-    assert "3 brokers and a name server serve" in up.out
+    assert "3 brokers and a name server are ready" in up.out
     alive = processes(tmp_path)
     try:
         code, before = status(dledger, data)
@@ -60,7 +60,7 @@ def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
         wait_page(n0, "broker-a")
         again = in_shell("cluster", "up", *data, "--ports", "free")
         assert again.code == 1
-        assert f"process {alive[0].pid} runs a cluster in {tmp_path}" in again.err
+        assert f"process {alive[0].pid} is already running a cluster in {tmp_path}" in again.err
 
         killed = json.loads(dledger("cluster", "kill-leader", "--json", *data).out)
         assert killed["killed"] == before["leader"]
@@ -110,21 +110,21 @@ def test_a_cluster_of_two_groups_is_led_by_two_nodes_until_one_dies(
     finally:
         down = dledger("cluster", "down", *data)
 
-    assert "n0 leads broker-a, n1 leads broker-b." in up.out
+    assert "n0 is the leader of broker-a, n1 is the leader of broker-b." in up.out
     assert code == 0
     assert [(g["name"], g["leader"]) for g in before["groups"]] == [
         ("broker-a", "n0"),
         ("broker-b", "n1"),
     ]
     assert ["broker-a", "broker-b"] == [line.split()[-1] for line in plain.splitlines()[2:4]]
-    assert "which broker group?" in which.err
+    assert "there are several broker groups" in which.err
     assert killed["killed"] == "n0"
     assert [each["name"] for each in killed["groups"]] == ["broker-a"]
     leaders = {group["name"]: group["leader"] for group in after["groups"]}
     assert leaders == {"broker-a": killed["leader"], "broker-b": "n1"}
-    assert moved.out.split() == [other, "leads", "broker-a"]
+    assert moved.out.strip() == f"{other} is the leader of broker-a"
     assert {member["brokerName"] for member in raft} == {"broker-a", "broker-b"}
-    assert "no group 'x': there are broker-a, broker-b" in unknown.err
+    assert "no broker group 'x' (it has broker-a, broker-b)" in unknown.err
     assert (down.code, down.out) == (0, "stopped\n")
 
 
@@ -144,7 +144,7 @@ def test_a_cluster_in_the_foreground_ends_in_good_order(
         os.kill(keeper.pid, number)
         rest, errors = keeper.stdout.read(), keeper.stderr.read()
 
-    assert "1 broker and a name server serve" in shown
+    assert "1 broker and a name server are ready" in shown
     assert 'connect("127.0.0.1:' in rest
     assert rest.endswith("stopping …\n")
     assert (keeper.returncode, errors) == (0, "")
@@ -162,5 +162,5 @@ def test_a_taken_port_is_explained(tmp_path: Path) -> None:
         )
 
     assert ended.code == 1
-    assert f"port {port} for the name server is taken by pid {os.getpid()}" in ended.err
+    assert f"port {port} for the name server is in use by pid {os.getpid()}" in ended.err
     assert "Traceback" not in ended.err

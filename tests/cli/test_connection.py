@@ -29,10 +29,10 @@ def test_an_address_is_saved_shown_and_forgotten(dledger, monkeypatch, silent) -
     dledger("use", "--forget")
 
     assert before.out == "127.0.0.1:9876 (the default)\n"
-    assert (0, True) == (first.code, "no name server answers there" in first.err)
+    assert (0, True) == (first.code, "no name server is responding" in first.err)
     assert saved.out.startswith(f"{silent} (from ")
     assert (3, True) == (asked.code, silent in asked.err)
-    assert "from-the-environment:9876 (from the environment, DLEDGER_NAMESRV)\n" == (
+    assert "from-the-environment:9876 (from the environment variable DLEDGER_NAMESRV)\n" == (
         from_environment.out
     )
     assert saved_address() is None
@@ -55,8 +55,8 @@ def test_every_command_stands_in_one_section_of_the_help(group, sections) -> Non
 @pytest.mark.parametrize(
     "content, complaint",
     [
-        ("", "it is empty; JSON as dledger export writes it"),
-        ("[1]", "it holds no object; JSON as dledger export"),
+        ("", "the file is empty; expected JSON in the format that dledger export"),
+        ("[1]", "does not contain a JSON object; expected JSON"),
         ('{"topicConfigTable":\n {', "line 2, column 3: Expecting property name"),
         ('{"topicConfigTable": 3}', "topicConfigTable"),
     ],
@@ -76,8 +76,8 @@ def test_a_wrong_beginning_is_refused_by_the_name_of_its_option(dledger) -> None
     ended = dledger("consume", "Orders", "--from", "frist")
 
     assert ended.code == 2
-    assert "--from: 'frist': " in ended.err
-    assert "or 'first'" in ended.err
+    assert "--from: 'frist' is not a valid time" in ended.err
+    assert "'first' is also accepted" in ended.err
 
 
 def test_groups_of_every_broker_stay_out_of_exported_files() -> None:

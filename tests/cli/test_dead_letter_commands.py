@@ -7,7 +7,10 @@ from dledger_py.client.sync import connect
 
 def test_dead_letters_are_listed_and_come_again(rocketmq, dledger):
     group = ("-n", rocketmq.address, "-g", "returns")
-    assert "group returns has no dead letters\n" == dledger("admin", "deadLetters", *group).out
+    assert (
+        "consumer group returns has no dead letters\n"
+        == dledger("admin", "deadLetters", *group).out
+    )
     bodies = [b"order %d" % number for number in range(3)]
     rocketmq.create_topic("Returns")
     with connect(rocketmq.address, timeout_s=30) as mq, mq.consumer("returns", "Returns") as queue:

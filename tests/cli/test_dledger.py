@@ -66,7 +66,7 @@ def test_a_state_file_that_is_not_ours_is_code_1(dledger: Any, tmp_path: Path) -
     ended = dledger("cluster", "status", "--data", str(tmp_path))
 
     assert ended.code == 1
-    assert "cluster.json cannot be read: version None, not 1" in ended.err
+    assert "cluster.json cannot be read: its version is None, but 1 is required" in ended.err
 
 
 @pytest.fixture
@@ -93,7 +93,7 @@ def test_a_dead_cluster_is_shown_as_down_with_code_3(dledger: Any, dead: Path) -
     as_json = dledger("cluster", "status", "--data", str(dead), "--json")
 
     assert (plain.code, as_json.code) == (3, 3)
-    assert "nothing runs" in plain.out
+    assert "the cluster is not running" in plain.out
     document = json.loads(as_json.out)
     assert (document["running"], document["leader"]) == (False, None)
     assert [server["state"] for server in document["servers"]] == ["down", "down"]
@@ -113,7 +113,7 @@ def test_nothing_is_done_to_a_dead_cluster(dledger: Any, dead: Path) -> None:
     assert dledger("cluster", "kill-leader", "--data", str(dead)).code == 3
     assert dledger("cluster", "start", "n0", "--data", str(dead)).code == 3
     down = dledger("cluster", "down", "--data", str(dead))
-    assert (down.code, down.out) == (0, "nothing was running\n")
+    assert (down.code, down.out) == (0, "the cluster was not running\n")
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ CHANGES: dict[str, tuple[list[object], str]] = {
     ),
     "cloneGroupOffset -s billing -d audit -t Orders -o false": (
         [CloneOffsets(src_group="billing", dest_group="audit", topic="Orders")],
-        "audit stands in Orders where billing does",
+        "copied the offsets of billing in topic Orders to audit",
     ),
     "updateTopicPerm -c DefaultCluster -t Orders -p 4": (
         [CreateTopic(topic="Orders", read_queue_nums=3, write_queue_nums=2, perm=4)],
@@ -80,7 +80,10 @@ CHANGES: dict[str, tuple[list[object], str]] = {
         [b"maxMessageSize=7\n"],
         "update broker config success, BROKER",
     ),
-    "resumeTransaction -i ID": ([ResumeCheck(msg_id="ID")], "BROKER asks the producer of ID again"),
+    "resumeTransaction -i ID": (
+        [ResumeCheck(msg_id="ID")],
+        "BROKER will check transaction ID with its producer again",
+    ),
 }
 
 
@@ -151,8 +154,8 @@ def test_members_that_subscribe_differently_are_named(
     ended = dledger("admin", command, "-g", "billing", "-n", fake.name_server, *more)
 
     assert 0 == ended.code
-    assert "members of billing subscribe to Orders differently" in ended.err
-    assert "c-3: not at all; c-1, c-2: 'TagA'" in ended.err
+    assert "consumers in group billing have different subscriptions to Orders" in ended.err
+    assert "c-3: not subscribed; c-1, c-2: 'TagA'" in ended.err
 
 
 FAILURES = {
@@ -163,19 +166,19 @@ FAILURES = {
     "producerConnection -g nobody -t Orders": (1, "no producer of group nobody"),
     "resetOffsetByTime -g billing -t Nobody -s 0": (1, "'Nobody'"),
     "resetOffsetByTime -g billing -t Orders -s 0 -b broker-z": (1, "'broker-z'"),
-    "resetOffsetByTime -g billing -t Orders": (2, "either -s or -o"),
-    "resetOffsetByTime -g billing -t Orders -o 5": (2, "-q says which"),
+    "resetOffsetByTime -g billing -t Orders": (2, "either a time with -s or an offset with -o"),
+    "resetOffsetByTime -g billing -t Orders -o 5": (2, "-o requires a queue"),
     "resetOffsetByTime -g billing -t Orders -s soon": (2, "'soon'"),
-    "updateSubGroup -g billing -c C -b 127.0.0.1:1": (2, "-b and -c: one of them"),
-    "updateSubGroup -c Other -g billing": (1, "there is DefaultCluster"),
-    "updateSubGroup -c DefaultCluster -g billing -p [1]": (2, "an object is expected"),
-    "updateSubGroup -c DefaultCluster -g billing -p {": (2, "is not JSON"),
+    "updateSubGroup -g billing -c C -b 127.0.0.1:1": (2, "-b and -c cannot be used together"),
+    "updateSubGroup -c Other -g billing": (1, "registered clusters: DefaultCluster"),
+    "updateSubGroup -c DefaultCluster -g billing -p [1]": (2, "expected a JSON object"),
+    "updateSubGroup -c DefaultCluster -g billing -p {": (2, "is not valid JSON"),
     "updateTopicPerm -c DefaultCluster -t New -p 4": (1, "no such topic"),
     "cloneGroupOffset -s nobody -d billing -t Orders": (1, "consumer group 'nobody'"),
-    "addWritePerm -b broker-z": (1, "no name server knows a broker group 'broker-z'"),
-    "wipeWritePerm -b broker-z": (1, "no name server knows a broker group 'broker-z'"),
+    "addWritePerm -b broker-z": (1, "'broker-z' is not registered with any name server"),
+    "wipeWritePerm -b broker-z": (1, "'broker-z' is not registered with any name server"),
     "resumeTransaction -i rubbish": (1, "offset message id"),
-    "updateBrokerConfig -c DefaultCluster -k a=b -v 1": (2, "a key has no '='"),
+    "updateBrokerConfig -c DefaultCluster -k a=b -v 1": (2, "the key must not contain '='"),
 }
 
 
@@ -194,9 +197,9 @@ def test_an_impossible_group_command_gives_the_reason(
 
 ABSENT = {
     "deleteTopic -c DefaultCluster -t New": "cluster 'DefaultCluster' has no topic 'New'",
-    "deleteSubGroup -c DefaultCluster -g nobody": "no consumer group 'nobody' at DefaultCluster",
-    "deleteSubGroup -b BROKER -g nobody -r true": "no consumer group 'nobody' at BROKER",
-    "deleteSubGroup -b BROKER -g deleted": "no consumer group 'deleted' at BROKER",
+    "deleteSubGroup -c DefaultCluster -g nobody": "'nobody' does not exist in DefaultCluster",
+    "deleteSubGroup -b BROKER -g nobody -r true": "'nobody' does not exist on BROKER",
+    "deleteSubGroup -b BROKER -g deleted": "'deleted' does not exist on BROKER",
 }
 
 
@@ -221,5 +224,5 @@ def test_write_permissions(dledger: Any, fake: FakeCluster) -> None:
     wiped = dledger("admin", "wipeWritePerm", "-b", "broker-a", "-n", fake.name_server)
     added = dledger("admin", "addWritePerm", "-b", "broker-a", "-n", fake.name_server, "--json")
 
-    assert "no more sends are routed to broker-a: 5 topics" in wiped.out
+    assert "sends are no longer routed to broker-a: 5 topics" in wiped.out
     assert {"brokerName": "broker-a", "topics": 5} == parsed(added.out)

@@ -38,7 +38,7 @@ def test_less_than_all_can_be_enough(dledger: Any, fake: FakeCluster) -> None:
     serving = dledger("health", "-n", one_down, "--serving")
 
     assert (1, 0) == (whole.code, serving.code)
-    assert "degraded: every group serves, but" == whole.out.splitlines()[0]
+    assert "degraded: every broker group is serving requests, but" == whole.out.splitlines()[0]
 
 
 def test_the_answer_for_programs(dledger: Any, fake: FakeCluster) -> None:
@@ -86,7 +86,7 @@ def test_a_broker_is_no_name_server(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("health", "-n", fake.broker_address)
 
     assert 1 == ended.code
-    assert "is it a name server?" in ended.out
+    assert "check that this is a name server" in ended.out
 
 
 def test_waiting_ends_when_all_is_well(dledger: Any, fake: FakeCluster) -> None:

@@ -39,9 +39,9 @@ def test_old_and_new_values_are_shown_and_other_settings_stay(run_import, dledge
             "topic Invoices changed readQueueNums 8 -> 2, reserve.time (not set) -> -1",
             "group billing changed consumeEnable true -> false",
         ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
-        assert "reach no consumer: Invoices" in ended.err
+        assert "in the remaining queues of: Invoices" in ended.err
         assert "brokers manage them: TBW102" in ended.err
-    assert "everything is there already" in again.out
+    assert "all definitions already exist" in again.out
     expected = json.loads(before)
     expected["topicConfigTable"]["Invoices"]["readQueueNums"] = 2
     expected["topicConfigTable"]["Invoices"]["attributes"]["reserve.time"] = "-1"
@@ -62,18 +62,18 @@ def test_a_part_of_a_retry_policy_can_be_changed(run_import, dledger):
 def test_queues_that_are_written_and_never_read_get_a_warning(run_import):
     ended = run_import(topics={"Refunds": {"readQueueNums": 4}})
 
-    assert "some messages reach no consumer: Refunds" in ended.err
+    assert "will not receive some messages of: Refunds" in ended.err
 
 
 @pytest.mark.parametrize("topics", [{"Refunds": None}, {"comments": 8}])
 def test_an_entry_without_settings_is_refused(run_import, topics):
     ended = run_import(topics=topics | {"Orders": {}})
 
-    assert "an object is expected" in ended.err
+    assert "expected an object" in ended.err
 
 
 def test_nothing_is_changed_if_a_topic_is_refused(run_import, dledger, monkeypatch):
-    monkeypatch.setattr(definitions, "AT_ONCE", 1)
+    monkeypatch.setattr(definitions, "BATCH_SIZE", 1)
     before = dledger("export").out
     for topics, complaint in [
         ({"Refunds": {"topicName": "Invoices", "readQueueNums": 2}}, "topicName 'Invoices'"),
@@ -92,7 +92,7 @@ def test_nothing_is_changed_if_a_topic_is_refused(run_import, dledger, monkeypat
 
 
 def test_nothing_is_changed_if_the_topics_do_not_fit(run_import, dledger, monkeypatch):
-    monkeypatch.setattr(definitions, "AT_ONCE", 10)
+    monkeypatch.setattr(definitions, "BATCH_SIZE", 10)
     monkeypatch.setattr(dry_run, "TOPICS_MAX", 50)
     before = dledger("export").out
 
@@ -109,7 +109,7 @@ def test_a_refusal_by_a_broker_that_cannot_validate_says_what_may_have_happened(
 
     ended = run_import(topics={"Alerts": {}, "Re funds": {}})
 
-    assert "other changes may have been made" in ended.err
+    assert "other changes may have been applied" in ended.err
 
 
 def test_nothing_is_changed_if_a_group_is_refused(run_import, dledger):

@@ -57,7 +57,7 @@ def test_a_sound_folder_is_code_0(dledger: Any, data: Path) -> None:
 
     assert (0, "") == (ended.code, ended.err)
     assert ended.out.splitlines()[0] == "cluster 'shop', group 'broker-a', member 'n1'"
-    assert ended.out.splitlines()[1] == "term 2, vote n0, committed at least 0"
+    assert ended.out.splitlines()[1] == "term 2, vote n0, committed at least up to 0"
     assert ended.out.splitlines()[-1] == "sound: 6 entries"
     rows = [line.split() for line in ended.out.splitlines()[3:5]]
     assert [["1", "3", "1", "3"], ["4", "6", "1-2", "3"]] == [row[2:6] for row in rows]
@@ -131,7 +131,7 @@ def test_a_running_member_is_left_alone(dledger: Any, data: Path, command: str) 
 
     assert ended.code == 1
     assert ended.err == (
-        f"dledger: {data}: a running member has it open; stop it first (nothing was read)\n"
+        f"dledger: {data} is in use by a running member; stop the member first (nothing was read)\n"
     )
 
 
@@ -151,7 +151,7 @@ def test_a_dump_can_be_narrowed(dledger: Any, data: Path) -> None:
     def indexes(*options: str) -> list[int]:
         ended = dledger("log", "dump", str(data), "--json", *options)
         assert ended.code == 0
-        assert ("more from --from" in ended.err) == ("--limit" in options)
+        assert ("continue with --from" in ended.err) == ("--limit" in options)
         return [json.loads(line)["index"] for line in ended.out.splitlines()]
 
     assert [3, 4, 5, 6] == indexes("--from", "3")
@@ -176,7 +176,7 @@ def test_a_dump_ends_at_damage_with_code_1_and_does_not_look_behind_to(
     ended = dledger("log", "dump", str(data))
 
     assert (1, 4) == (ended.code, len(ended.out.splitlines()))
-    assert ended.err.endswith(f"what that means: dledger log verify {data}\n")
+    assert ended.err.endswith(f"for details, run: dledger log verify {data}\n")
     assert 0 == dledger("log", "dump", str(data), "--to", "3").code
 
 

@@ -76,14 +76,14 @@ def test_a_truncated_list_of_messages_says_so(dledger: Any, fake: FakeCluster, m
 
     assert (0, "") == (every.code, every.err)
     assert 0 == some.code
-    assert "there are more than these 3: -c 30, or -e '2023-11-1" in some.err
+    assert "more than 3 messages match; use -c 30 to show more, or -e '2023-11-1" in some.err
 
 
 def test_a_long_body_is_whole_in_json(dledger: Any, fake: FakeCluster) -> None:
     fake.broker.put("Orders", UNIQUE_ID, b"x" * 1001, properties={"UNIQ_KEY": UNIQUE_ID})
     asked = ("admin", "queryMsgById", "-n", fake.name_server, "-t", "Orders", "-i", UNIQUE_ID)
 
-    assert "1001 characters, of which 1000 are shown: --json has all" in dledger(*asked).err
+    assert "only 1000 of the body's 1001 characters are shown; use --json" in dledger(*asked).err
     assert "x" * 1001 == parsed(dledger(*asked, "--json").out)[0]["body"]
 
 
@@ -91,7 +91,7 @@ def test_an_unknown_key_is_code_1(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("admin", "queryMsgByKey", "-n", fake.name_server, "-t", "Orders", "-k", "k1")
 
     assert (1, "") == (ended.code, ended.out)
-    assert "no message of topic Orders has key k1" in ended.err
+    assert "no message in topic Orders has key k1" in ended.err
 
 
 @pytest.mark.parametrize("command", ["queryMsgById", "queryMsgByUniqueKey"])
@@ -129,9 +129,9 @@ def test_a_trace(dledger: Any, fake: FakeCluster, command: str) -> None:
 
     assert 0 == ended.code
     assert " pg 10.0.0.9 Orders 10.0.0.1:10911 3 ms normal success" in said
-    assert "transaction ended after it was asked by pg: COMMIT_MESSAGE" in said
+    assert "transaction ended by pg after a check-back: COMMIT_MESSAGE" in said
     assert " 2 4 ms failed (exception)" in said
-    assert " 1 no end known" in said
+    assert " 1 result unknown" in said
     assert "1 trace records could not be read" in said
     assert [("cg", False), ("other", False)] == [
         (each["group"], each["success"]) for each in document["consumed"]
@@ -158,7 +158,7 @@ def test_a_message_without_traces_is_code_1(dledger: Any, fake: FakeCluster) -> 
     ended = dledger("admin", "queryTrace", "-n", fake.name_server, "-i", UNIQUE_ID)
 
     assert 1 == ended.code
-    assert "message trace on?" in ended.err
+    assert "has message tracing enabled" in ended.err
 
 
 @pytest.mark.parametrize(

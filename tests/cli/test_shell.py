@@ -48,4 +48,4 @@ def test_a_shell_sends_consumes_and_moves_definitions(rocketmq, dledger, monkeyp
     assert (
         [b"topic", b"Kept", b"new"] == would.splitlines()[1].split() == did.splitlines()[1].split()
     )
-    assert b"everything is there already, with these settings\n" == again
+    assert b"all definitions already exist with these settings\n" == again

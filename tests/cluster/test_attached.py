@@ -53,7 +53,7 @@ async def test_a_killed_broker_is_gone_and_the_keeper_reports_it(tmp_path: Path)
                 await wait_next_poll()
             with pytest.raises(NotRunning):
                 attached.kill("n0")
-            with pytest.raises(ClusterError, match="no member 'n5': there are n0"):
+            with pytest.raises(ClusterError, match=r"no member 'n5' \(it has n0"):
                 attached.kill("n5")
 
     assert (pid, ended) == (before, ["n0"])
@@ -111,9 +111,9 @@ async def test_the_keeper_starts_a_server_again_when_asked(tmp_path: Path) -> No
             await ask(tmp_path, {"start": "n0"})
             started = cluster.members["n0"].state
             for request, words in (
-                ({"start": "n0"}, "n0 runs already"),
+                ({"start": "n0"}, "n0 is already running"),
                 ({"start": "n7"}, "no member 'n7'"),
-                ({"dance": "n0"}, "not understood"),
+                ({"dance": "n0"}, "invalid request"),
             ):
                 with pytest.raises(ClusterError, match=words):
                     await ask(tmp_path, request)
@@ -135,7 +135,7 @@ async def test_the_socket_of_a_killed_keeper_is_no_obstacle(tmp_path: Path) -> N
             trio.open_nursery() as nursery,
         ):
             await nursery.start(lambda task_status: control.serve(cluster, task_status=task_status))
-            with pytest.raises(ClusterError, match="n0 runs already"):
+            with pytest.raises(ClusterError, match="n0 is already running"):
                 await ask(tmp_path, {"start": "n0"})
             nursery.cancel_scope.cancel()
 

@@ -116,7 +116,7 @@ async def test_a_broker_that_is_added_later_joins_the_group(tmp_path: Path) -> N
             socket.create_connection(parse_address(place.address)).close()
             written = tomllib.loads((tmp_path / "n2.toml").read_text())
             founder = tomllib.loads((tmp_path / "n0.toml").read_text())
-            with pytest.raises(ClusterError, match="there is a n2 already"):
+            with pytest.raises(ClusterError, match="node n2 already exists"):
                 await running.add_broker("n2")
             await running.kill("n2")
             await running.start("n2")
@@ -200,7 +200,9 @@ async def test_the_data_of_two_brokers_is_not_started_as_one(tmp_path: Path) -> 
 async def test_a_directory_holds_one_running_cluster(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running():
-            with pytest.raises(AlreadyRunning, match=f"process {os.getpid()} runs a cluster"):
+            with pytest.raises(
+                AlreadyRunning, match=f"process {os.getpid()} is already running a cluster"
+            ):
                 async with cluster(tmp_path).running():
                     raise AssertionError("not reached")
 
@@ -275,7 +277,7 @@ async def test_an_unexpected_end_of_a_server_is_reported(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("nodes", [0, 10])
 async def test_a_senseless_number_of_nodes_is_refused(tmp_path: Path, nodes: int) -> None:
-    with pytest.raises(ClusterError, match="1 to 9 are possible"):
+    with pytest.raises(ClusterError, match="must be between 1 and 9"):
         async with cluster(tmp_path, nodes=nodes).running():
             raise AssertionError("not reached")
 
@@ -283,7 +285,7 @@ async def test_a_senseless_number_of_nodes_is_refused(tmp_path: Path, nodes: int
 async def test_an_unknown_node_is_refused_with_the_known_ones(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path).running() as running:
-            with pytest.raises(ClusterError, match="no member 'n7': there are n0"):
+            with pytest.raises(ClusterError, match=r"no member 'n7' \(it has n0"):
                 await running.kill("n7")
 
 

@@ -45,14 +45,16 @@ def test_the_kernel_does_not_give_out_a_reserved_port(reservations: PortReservat
 
 @pytest.mark.parametrize("port", [-1, 0, 65_536])
 def test_a_port_that_does_not_exist_is_refused(reservations: PortReservations, port: int) -> None:
-    with pytest.raises(PortTaken, match=f"port {port} for n0 does not exist"):
+    with pytest.raises(PortTaken, match=f"port {port} for n0 is out of range"):
         reservations.take(port, what="n0")
 
 
 def test_a_port_is_reserved_for_one_server(reservations: PortReservations) -> None:
     port = reservations.take_any()
 
-    with pytest.raises(PortTaken, match=f"port {port} for n0 is that of another server"):
+    with pytest.raises(
+        PortTaken, match=f"port {port} for n0 is already assigned to another server"
+    ):
         reservations.take(port, what="n0")
 
 
@@ -81,7 +83,7 @@ def test_a_taken_port_is_explained(reservations: PortReservations) -> None:
         with pytest.raises(PortTaken) as caught:
             reservations.take(port, what="the name server")
 
-    assert f"port {port} for the name server is taken by pid {os.getpid()} (" in str(caught.value)
+    assert f"port {port} for the name server is in use by pid {os.getpid()} (" in str(caught.value)
     assert "--namesrv-port" in caught.value.hint
     assert "--ports free" in str(caught.value)
 

@@ -81,4 +81,4 @@ def test_a_child_without_its_parent_does_not_start() -> None:
     ended = subprocess.run(child, capture_output=True, text=True, timeout=20, check=False)
 
     assert ended.returncode == 1
-    assert "process 1 has ended" in ended.stderr
+    assert "process 1 has exited" in ended.stderr

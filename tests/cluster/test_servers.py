@@ -75,7 +75,7 @@ async def test_a_server_that_ends_at_once_shows_the_end_of_its_log(
     with pytest.raises(ServerFailed) as caught:
         await server.start(nursery, timeout_s=30)
 
-    assert "s ended with exit code 1" in str(caught.value)
+    assert "s terminated with exit code 1" in str(caught.value)
     assert "the disk is full" in str(caught.value)
     assert not server.running
 
@@ -83,7 +83,7 @@ async def test_a_server_that_ends_at_once_shows_the_end_of_its_log(
 async def test_a_server_that_never_serves_is_killed(make: Make, nursery: trio.Nursery) -> None:
     server = make("silent")
 
-    with pytest.raises(ServerFailed, match=r"did not serve within 0\.5 s"):
+    with pytest.raises(ServerFailed, match=r"did not become ready within 0\.5 s"):
         await server.start(nursery, timeout_s=0.5)
 
     assert not server.running

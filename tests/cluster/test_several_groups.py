@@ -97,7 +97,9 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
 async def test_an_unknown_group_is_refused_with_the_known_ones(tmp_path: Path) -> None:
     with trio.fail_after(60):
         async with cluster(tmp_path, nodes=1).running() as running:
-            with pytest.raises(ClusterError, match="no group 'x': there are broker-a, broker-b"):
+            with pytest.raises(
+                ClusterError, match=r"no broker group 'x' \(it has broker-a, broker-b"
+            ):
                 await running.leader(group="x")
 
 
@@ -120,7 +122,7 @@ async def test_the_next_cluster_has_the_same_addresses_and_only_the_same_groups(
 
 @pytest.mark.parametrize("groups", [0, 10])
 async def test_a_senseless_number_of_groups_is_refused(tmp_path: Path, groups: int) -> None:
-    with pytest.raises(ClusterError, match="1 to 9 are possible"):
+    with pytest.raises(ClusterError, match="must be between 1 and 9"):
         async with cluster(tmp_path, groups=groups).running():
             raise AssertionError("not reached")
 

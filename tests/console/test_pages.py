@@ -22,7 +22,7 @@ MARKUP = "<i>italic</i>"
 
 @pytest.fixture(autouse=True)
 def _no_server_counts_as_silent(monkeypatch):
-    for name in ("SURVEY_TIMEOUT_S", "READ_TIMEOUT_S", "CHANGE_TIMEOUT_S"):
+    for name in ("STATUS_TIMEOUT_S", "READ_TIMEOUT_S", "CHANGE_TIMEOUT_S"):
         monkeypatch.setattr(viewer, name, 30)
 
 
@@ -83,11 +83,11 @@ async def test_a_dead_letter_is_followed_and_reaches_its_group_again():
             (await anext(aiter(consumer))).reject()
             await visitor.wait_for(f"/message?{QUEUE}&offset=0", "Dead letter · billing")
         letters = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
-        await visitor.wait_for(f"/topic/queue?{letters}", "Send all again")
+        await visitor.wait_for(f"/topic/queue?{letters}", "Resend all")
 
         page = await visitor.submit(f"/group/resend?{letters}&first=0&count=2")
 
-        assert "Stopped at offset 1, with 1 sent" in page.text
+        assert "Stopped at offset 1, after 1 had been sent" in page.text
         await visitor.wait_for("/topic?name=%25RETRY%25billing", "unpaid")
 
 
@@ -95,8 +95,8 @@ async def test_a_reset_does_what_its_preview_says():
     async with open_orders() as (visitor, _):
         await visitor.submit("/topic/send", topic="Orders", body="one")
         for target, preview, lag in [
-            ("end", "0 messages again, and skips 1 message", 0),
-            ("time&time=2020-01-01T10:00", "1 message again, and skips 0 messages", 1),
+            ("end", "0 messages again and skips 1 message", 0),
+            ("time&time=2020-01-01T10:00", "1 message again and skips 0 messages", 1),
         ]:
             path = f"/group/reset?group=billing&topic=Orders&to={target}"
             assert preview in (await visitor.get(path)).text

@@ -18,7 +18,7 @@ PAGES = {
     "groups": ("/groups", "billing"),
     "topics": ("/topics", "Shipments"),
     "topic": ("/topic?name=Orders", "analytics"),
-    "topic-empty": ("/topic?name=Shipments", "holds no messages"),
+    "topic-empty": ("/topic?name=Shipments", "is empty"),
     "topic-odd": (link("/topic", name=ODD_TOPIC), MARKUP),
     "queue": ("/topic/queue?topic=Orders&broker=broker-b&queue=1", "at offsets"),
     "messages": ("/messages?topic=Orders&q=order-7", '"order": 7'),
@@ -89,9 +89,9 @@ def test_a_dead_letter_is_followed_and_sent_again(tab):
     tab.click("tea-250", "Retry 2")
     tab.wait(lambda: tab.driver.refresh() or "Failed after" in tab.text)
     tab.inspect("dead-letter")
-    tab.click("Send again", "What will happen")
+    tab.click("Resend", "What will happen")
     tab.inspect("resend")
-    tab.click("Send again", "Sent 1 dead letter again")
+    tab.click("Resend", "Resent 1 dead letter")
 
 
 def test_a_message_is_sent_by_keyboard_and_a_refresh_keeps_the_focus(tab):
@@ -131,7 +131,7 @@ def test_an_open_page_follows_a_leader_kill(tab, portal, cluster):
     tab.open(CONSENSUS, "3 of 3 voters")
     killed = portal.call(cluster.kill_leader)
     try:
-        tab.wait(lambda: "2 of 3 voters" in tab.text and "leads in term" in tab.text)
+        tab.wait(lambda: "2 of 3 voters" in tab.text and "is the leader in term" in tab.text)
         for name, page in PAGES.items():
             tab.open(*page)
             tab.inspect(f"killed-{name}")
@@ -171,7 +171,7 @@ def test_members_are_changed_after_a_preview(tab, reserved_port):
     tab.click("Remove n3", "n3 was removed")
     tab.click("Make leader", "What will happen")
     tab.inspect("transfer")
-    tab.click("Hand over", "was handed to")
+    tab.click("Transfer leadership", "was transferred to")
     tab.inspect("transferred")
 
 
@@ -180,7 +180,7 @@ def test_a_page_says_when_it_is_out_of_date(driver, cluster):
         tab = Tab(driver, address)
         tab.open("/", "Overview")
     assert 0 == process.returncode
-    tab.wait_text("The console does not answer")
+    tab.wait_text("The console is not responding")
     tab.inspect("out-of-date")
 
 
