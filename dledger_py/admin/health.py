@@ -12,6 +12,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.membership import by_group, leader_among
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
+from dledger_py.admin.response_codes import with_code_names
 from dledger_py.admin.stable_addresses import judge_stable_address, out_of_reach
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
@@ -239,7 +240,7 @@ def _name_server_finding(name_server: NameServerState, others_respond: bool) -> 
     return Finding(
         severity=Severity.DEGRADED if others_respond else Severity.UNAVAILABLE,
         about="name server",
-        text=f"name server {reason}",
+        text=f"name server {with_code_names(reason)}",
         address=name_server.address,
     )
 

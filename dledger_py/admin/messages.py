@@ -15,6 +15,7 @@ from attrs import evolve, frozen
 from dledger_py.admin.addresses import is_at
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.requester import decoded, side_by_side, speaker_of
+from dledger_py.admin.response_codes import with_code_names
 from dledger_py.admin.traces import Trace, trace_of
 from dledger_py.client.errors import (
     ClientError,
@@ -228,7 +229,7 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
         try:
             return await _track(admin, found[0], message, group)
         except ClientError as error:
-            return Track(group=group, standing=Standing.UNKNOWN, detail=str(error))
+            return Track(group=group, standing=Standing.UNKNOWN, detail=with_code_names(str(error)))
 
     return await side_by_side(sorted(groups), ask)
 

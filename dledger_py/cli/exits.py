@@ -31,17 +31,17 @@ def describe(error: BaseException) -> tuple[int, str] | None:
     """
     client = sys.modules.get("dledger_py.client.errors")
     if client is not None and isinstance(error, client.ClientError):
+        from dledger_py.admin.response_codes import with_code_names
+
+        message = with_code_names(str(error))
         if isinstance(error, client.Unreachable):
-            return UNREACHABLE, str(error)
+            return UNREACHABLE, message
         if isinstance(error, client.Indefinite):
             is_explained = isinstance(error, client.SendUncertain | client.CommitUncertain)
-            text = (
-                str(error)
-                if is_explained
-                else (f"{error}; the operation may still have taken effect")
-            )
-            return UNCERTAIN, text
-        return FAILED, str(error)
+            if not is_explained:
+                message += "; the operation may still have taken effect"
+            return UNCERTAIN, message
+        return FAILED, message
     cluster = sys.modules.get("dledger_py.cluster.errors")
     if cluster is not None and isinstance(error, cluster.ClusterError):
         is_not_running = isinstance(error, cluster.NotRunning)

@@ -120,7 +120,7 @@ def test_a_refused_change_gives_the_reason(dledger: Any, fake: FakeCluster, comm
     ended = dledger("admin", *words(command, fake), "-n", fake.name_server)
 
     assert (1, "") == (ended.code, ended.out)
-    assert "16: not today" in ended.err
+    assert "16 (NO_PERMISSION): not today" in ended.err
 
 
 QUESTIONS = {

@@ -86,6 +86,7 @@ def test_a_broker_is_no_name_server(dledger: Any, fake: FakeCluster) -> None:
     ended = dledger("health", "-n", fake.broker_address)
 
     assert 1 == ended.code
+    assert "code 3 (REQUEST_CODE_NOT_SUPPORTED)" in ended.out
     assert "check that this is a name server" in ended.out
 
 
