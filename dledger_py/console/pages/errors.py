@@ -1,4 +1,4 @@
-"""The page that says why there is no other."""
+"""The error page."""
 
 from typing import Final
 
@@ -22,34 +22,35 @@ from dledger_py.remoting.wire.codes import ResponseCode
 _TITLES: Final = {
     403: "Not permitted",
     404: "Not found",
-    409: "The cluster refused",
-    500: "The console has failed",
+    409: "The cluster rejected the request",
+    500: "Internal console error",
     503: "The cluster is not available",
-    504: "The outcome is not known",
+    504: "The outcome is unknown",
 }
 
 
-async def unknown(visit: PageRequest) -> Response:
+async def unknown(ctx: PageRequest) -> Response:
     raise Rejected("The console has no page at this address.", 404)
 
 
-def explain(visit: PageRequest, error: Exception) -> Response:
-    if isinstance(error, AccessDenied) and visit.viewer.user is None:
-        wanted = visit.here() if visit.request.method == "GET" else None
-        return visit.go_to(link("/sign-in", next=wanted))
-    status, text = describe(visit, error)
+def explain(ctx: PageRequest, error: Exception) -> Response:
+    if isinstance(error, AccessDenied) and ctx.viewer.user is None:
+        wanted = ctx.here() if ctx.request.method == "GET" else None
+        return ctx.go_to(link("/sign-in", next=wanted))
+    status, text = describe(ctx, error)
     title = _TITLES.get(status, "Invalid request")
-    return visit.show("error", status, title=title, text=text, may_pass=status == 503)
+    return ctx.show("error", status, title=title, text=text, may_pass=status == 503)
 
 
-def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
-    """The HTTP status, and what to tell the person."""
+def describe(ctx: PageRequest, error: Exception) -> tuple[int, str]:
+    """Return the HTTP status and the message to show to the user."""
     notes = getattr(error, "__notes__", ())
-    if isinstance(error, Refused) and isinstance(error.__cause__, AccessDenied):  # of a send
+    # A send wraps the denial in another error.
+    if isinstance(error, Refused) and isinstance(error.__cause__, AccessDenied):
         error = error.__cause__
-    text = "It took too long." if isinstance(error, trio.TooSlowError) else reason(error)
+    text = "The request timed out." if isinstance(error, trio.TooSlowError) else reason(error)
     text = " ".join([text, *notes])
-    is_change = visit.request.method == "POST"
+    is_change = ctx.request.method == "POST"
     match error:
         case Rejected():
             return error.status, text
@@ -58,11 +59,11 @@ def describe(visit: PageRequest, error: Exception) -> tuple[int, str]:
         case AccessDenied():
             return 403, text
         case NoRoute() | UnknownName() if not is_change:
-            if visit.survey and visit.survey.absent:
-                return 503, "It may be on a broker group that is down."
+            if ctx.cluster_status and ctx.cluster_status.absent:
+                return 503, "The requested item may be in a broker group that is down."
             return 404, text
         case Indefinite() | trio.TooSlowError() if is_change:
-            return 504, f"{text} The change may have been made: check before you repeat it."
+            return 504, (f"{text} The change may have been applied, so check before you repeat it.")
         case Indefinite() | trio.TooSlowError() | Unreachable():
             return 503, text
         case ResponseError(code=ResponseCode.SERVICE_NOT_AVAILABLE):
