@@ -30,7 +30,7 @@ async def test_a_user_denied_one_direction_keeps_the_other_and_sees_only_its_dea
         queue = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
         await reader.wait_for(f"/topic/queue?{queue}", "confidential")
         listing = (await writer.get(f"/topic/queue?{queue}")).text
-        assert "you may not read this message" in listing
+        assert "you are not permitted to read this message" in listing
         assert "confidential" not in listing
         for page in ("/message", "/message/body"):
             assert 403 == (await writer.get(f"{page}?{queue}&offset=0")).status

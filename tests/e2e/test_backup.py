@@ -100,7 +100,7 @@ async def test_the_last_of_three_is_rescued_and_joined_by_a_new_one(tmp_path: Pa
         (old / "n0").rename(new / "n0")
         shutil.rmtree(old)
         shown = await dledger("rescue", new / "n0")
-        assert "n0 would go on alone" in shown
+        assert "n0 would continue as the only member" in shown
         done = await dledger("rescue", new / "n0", "--accept-data-loss")
         assert "rescued: n0 is the only member" in done
 
