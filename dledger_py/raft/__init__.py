@@ -1,5 +1,6 @@
-"""Consensus as a pure state machine: events in, effects out.
+"""The Raft consensus algorithm, as a state machine that receives events and returns effects.
 
-`raft.py` has the state machine, `types.py` its messages, events and effects, `rules.py` what
-each role does with each message.
+This package does no I/O. `raft.py` contains the state machine, which the rest of the code calls the
+core. `types.py` defines its messages, events and effects, and `rules.py` defines how each role
+handles each message.
 """

@@ -1,20 +1,23 @@
-"""How a leader changes the membership (§6; thesis chapter 4).
+"""The leader's side of a membership change (§6; thesis chapter 4).
 
-A change is appended like any entry. What follows its commitment depends on the change:
+The leader appends a new configuration like any other entry. What happens after the entry is
+committed depends on the change:
 
-    AddLearner               entry committed -> done
-    voters change            joint committed -> final appended -> final committed -> done
-    the leader is not in it  final committed -> done, and the leader steps down
+- Adding a learner is complete as soon as its entry is committed.
+- Changing the voters requires two entries. Once the joint configuration is committed, the leader
+  appends the final configuration. The change is complete when that entry is committed.
+- If the final configuration does not include the leader, the leader then steps down.
 
 Invariants:
-- One change at a time: none begins while the latest configuration is joint or not committed.
-- None begins before an entry of the leader's own term is committed. Until then a leader cannot know
-  whether the configuration it counts by was superseded (Ongaro's erratum of 2015).
-- A leader that finds a joint configuration in its log finishes the change, whichever leader began
-  it.
-- A leader that is not a voter any more does not count itself. The others commit the entry that
-  removes it, and only then does it step down (thesis §4.2.2) and ask the one with the longest log
-  to take over.
+- Only one change is in progress at a time. No change starts while the latest configuration is joint
+  or uncommitted.
+- No change starts until the leader has committed an entry from its current term. Before that, the
+  leader cannot know whether its configuration has been superseded (Ongaro's erratum of 2015).
+- A leader that finds a joint configuration in its log completes the change, even if another leader
+  started it.
+- A leader that is being removed does not count itself towards a majority of the new configuration.
+  It steps down only after the other members have committed the entry that removes it (thesis
+  §4.2.2), and it then asks the member with the longest log to take over.
 """
 
 from typing import TYPE_CHECKING
@@ -48,15 +51,15 @@ if TYPE_CHECKING:
 
 @define(eq=False)
 class PendingChange:
-    """The one change that this leader has begun and not completed."""
+    """A membership change that this leader has started but not yet completed."""
 
     ticket: Ticket
     index: Index
-    """The latest entry appended for it."""
+    """The index of the latest entry that was appended for this change."""
 
 
 def begin(raft: "Raft", event: ChangeMembers) -> None:
-    """Append the first configuration of a change, or refuse the change at once."""
+    """Append the first configuration entry of a change, or reject the change immediately."""
     leader = raft.role
     ticket = event.ticket
     if type(leader) is not Leader:
@@ -74,7 +77,7 @@ def begin(raft: "Raft", event: ChangeMembers) -> None:
         if type(event.change) in (Promote, Replace):
             newcomer = configuration.voters[-1]
             if not is_caught_up(raft, leader, newcomer):
-                raise membership.Forbidden(f"{newcomer} has not caught up")
+                raise membership.Forbidden(f"{newcomer} has not caught up with the leader yet")
     except membership.Forbidden as error:
         raft.emit(Complete(ticket=ticket, outcome=ChangeRefused(reason=str(error))))
         return
@@ -83,23 +86,28 @@ def begin(raft: "Raft", event: ChangeMembers) -> None:
 
 
 def _reason_to_wait(raft: "Raft", leader: Leader) -> str:
-    """Why no change may begin yet; empty if one may."""
+    """Return the reason why a change cannot start yet, or an empty string if it can."""
     if not own_term_is_committed(raft, leader):
-        return "nothing of this leader's term is committed yet"
+        return "the leader has not committed an entry in its current term yet"
     if raft.log.configuration_index > raft.commit or raft.configuration.is_joint:
-        return "another change is under way"
+        return "another membership change is in progress"
     return ""
 
 
 def own_term_is_committed(raft: "Raft", leader: Leader) -> bool:
-    """Ongaro's erratum of 2015 to thesis §4.1."""
+    """Check whether the leader has committed an entry from its current term.
+
+    Ongaro's erratum of 2015 to thesis §4.1 requires this before any membership change.
+    """
     return raft.commit >= leader.start_index
 
 
 def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
-    """Whether making `learner` a voter would not delay commitment (thesis §4.2.1): it streams, has
-    answered within an election timeout, and lacks no more entries than one append holds. A learner
-    that was fed from the disk counts once it has all entries.
+    """Check whether `learner` can become a voter without delaying commits (thesis §4.2.1).
+
+    The learner must be in the streaming state, must have responded within an election timeout, and
+    must not be behind by more entries than fit in one append. A learner whose entries are read from
+    disk qualifies once it has all entries.
     """
     lag = raft.log.last_index - leader.match[learner]
     silence = raft.now - leader.heard[learner]
@@ -113,7 +121,7 @@ def is_caught_up(raft: "Raft", leader: Leader, learner: NodeId) -> bool:
 
 
 def append(raft: "Raft", leader: Leader, configuration: Configuration) -> None:
-    """Append a configuration to the log, which puts it in force."""
+    """Append a configuration to the log, where it takes effect immediately."""
     entry = Entry(
         index=raft.log.last_index + 1,
         term=raft.term,
@@ -124,8 +132,10 @@ def append(raft: "Raft", leader: Leader, configuration: Configuration) -> None:
 
 
 def update_followers(raft: "Raft", leader: Leader) -> None:
-    """Start sending to the members that the new configuration adds, from its entry on, and stop
-    sending to those that it removes.
+    """Update the leader's followers to match a new configuration.
+
+    Replication to an added member starts at the configuration entry. Replication to a removed
+    member stops.
     """
     leader.configuration_is_final = False
     start = raft.log.configuration_index
@@ -135,13 +145,16 @@ def update_followers(raft: "Raft", leader: Leader) -> None:
             leader.followers[peer] = FollowerProgress(peer, start, window, window)
             leader.match[peer] = leader.answered[peer] = 0
             leader.heard[peer] = raft.now
-    for gone in [peer for peer in leader.followers if peer not in raft.peers]:
-        del leader.followers[gone], leader.match[gone]
-        del leader.answered[gone], leader.heard[gone]
+    for removed in [peer for peer in leader.followers if peer not in raft.peers]:
+        del leader.followers[removed], leader.match[removed]
+        del leader.answered[removed], leader.heard[removed]
 
 
 def continue_change(raft: "Raft", leader: Leader) -> None:
-    """An entry was committed while the configuration in force was not known to be final."""
+    """Continue the current membership change after the commit index has advanced.
+
+    The core calls this until the current configuration is known to be final.
+    """
     if raft.log.configuration_index > raft.commit:
         return
     configuration = raft.configuration
@@ -157,11 +170,11 @@ def continue_change(raft: "Raft", leader: Leader) -> None:
         index = raft.log.configuration_index
         raft.emit(Complete(ticket=ticket, outcome=MembersChanged(index=index)))
     if raft.node not in configuration.voters:
-        raft.step_down()  # thesis §4.2.2
+        raft.step_down()  # See thesis §4.2.2.
 
 
 def leadership_ended(raft: "Raft", pending: PendingChange) -> None:
-    """A later leader may finish the change, or truncate its entries."""
+    """Report a pending change as `Lost`, because a later leader may complete or discard it."""
     raft.change = None
     term = raft.log.term_at(pending.index)
     raft.emit(Complete(ticket=pending.ticket, outcome=Lost(index=pending.index, term=term)))

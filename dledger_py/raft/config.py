@@ -1,5 +1,6 @@
-"""The settings of one core: sizes and tick counts, each with its reason. The driver decides how
-long a tick lasts.
+"""The settings of the Raft core: size limits, and timeouts in ticks.
+
+The driver decides how long a tick lasts.
 """
 
 from attrs import frozen
@@ -7,93 +8,118 @@ from attrs import frozen
 from dledger_py.raft.types import NodeId
 
 SLACK_TICKS = 2
-"""By how much a lease is shorter than half an election timeout: a tick may be late by one, and by
-another until that is noticed.
+"""The safety margin that is subtracted from half an election timeout to get the longest lease.
+
+A tick may be one tick late, and it may take another tick to detect the delay.
 """
 
 
 @frozen(kw_only=True)
 class RaftConfig:
-    """Settings that stay the same while the core lives.
+    """The settings of the Raft core, which are fixed for its lifetime.
 
-    **Raises** ValueError where the numbers cannot work together.
+    **Raises** ValueError if a value is out of range or conflicts with another value.
     """
 
     node: NodeId
     members: tuple[NodeId, ...]
-    """Every voter of a log without configuration entries, the same set on all of them. This node is
-    one of them, unless it is `joining`.
+    """The initial voters, which apply as long as the log has no configuration entry.
+
+    The set must be the same on all members. It includes this node unless `joining` is true.
     """
 
     joining: bool = False
-    """Whether this node came later: it starts with an empty log and waits for a leader that adds
-    it. It stays true for good; the log tells whether the node is a member.
+    """Whether this node was added after the group was created.
+
+    Such a node starts with an empty log and waits for a leader to add it. The flag stays true
+    afterwards, because the log records whether the node is a member.
     """
 
     election_timeout_ticks: int = 50
-    """Silence after which a follower gives its leader up; a campaign starts after one to two of
-    these. 50 ticks of 20 ms are 1 s (etcd 1 s, hashicorp 1 s, DLedger 6 s).
+    """How long a follower waits without hearing from the leader before it assumes that the leader
+    has failed.
+
+    An election starts after one to two of these timeouts. With ticks of 20 ms, the default is 1 s
+    (etcd and HashiCorp's Raft use 1 s, and DLedger uses 6 s).
     """
 
     heartbeat_ticks: int = 5
-    """At most this long between two messages to a follower: 100 ms with ticks of 20 ms (etcd 100
-    ms, DLedger 2 s).
+    """The maximum interval between two messages to a follower.
+
+    With ticks of 20 ms, the default is 100 ms (etcd uses 100 ms, and DLedger uses 2 s).
     """
 
     lease_ticks: int = 0
-    """How long an answered round lets readers pass without another (lease.py); 0 for never. The
-    same on all members, at most half an election timeout less `SLACK_TICKS`.
+    """The duration of a leader lease (see lease.py), or 0 to disable leases.
+
+    The value must be the same on all members, and at most half an election timeout minus
+    `SLACK_TICKS`.
     """
 
     append_entries_max: int = 512
-    """Entries in one append: bounds the time that a follower needs to handle it."""
+    """The maximum number of entries in one append, which limits a follower's time to process it."""
 
     append_bytes_max: int = 1 << 20
-    """Payload bytes in one append, unless a single entry is larger: 1 MiB delays the heartbeat
-    behind it by less than 10 ms at 1 Gb/s.
+    """The maximum payload size of one append, unless a single entry is larger.
+
+    At 1 Gb/s, an append of 1 MiB delays the next heartbeat by less than 10 ms.
     """
 
     window_messages: int = 64
-    """Unanswered appends per follower; beyond it entries wait and leave in batches (etcd 256,
-    DLedger 1000).
+    """The maximum number of unacknowledged appends per follower.
+
+    When the window is full, new entries wait and are later sent in batches. For comparison, etcd
+    uses 256 and DLedger uses 1000.
     """
 
     window_bytes: int = 8 << 20
-    """Unanswered payload bytes per follower; covers 100 MB/s over 80 ms of round trip."""
+    """The maximum number of unacknowledged payload bytes per follower.
+
+    The default sustains 100 MB/s at a round-trip time of 80 ms.
+    """
 
     uncommitted_bytes_max: int = 64 << 20
-    """Bytes proposed but not committed before proposals are refused as Busy: a leader cut off from
-    its quorum must not fill memory (etcd has the same bound, DLedger counts 10 000 entries).
+    """The total size of uncommitted proposals above which new proposals are rejected as `Busy`.
+
+    The limit keeps a leader that has lost contact with its quorum from running out of memory. etcd
+    has the same kind of limit, and DLedger allows 10,000 entries.
     """
 
     replicated_bytes_max: int = 256 << 10
-    """Entries kept in memory although no follower is known to need them: a new leader's followers
-    may. So few that their memory is used again while it is still in the processor's cache.
+    """The total size of the entries that stay in memory even if no follower is known to need them.
+
+    Followers may need these entries if this member becomes the leader. The limit is small so that
+    the memory is reused while it is still in the processor's cache.
     """
 
     tail_bytes_max: int = 32 << 20
-    """Recent entries kept in memory for slower followers; older ones are read from disk
-    (`ReadEntries`). Entries that are not yet durable are always kept.
+    """The total size of the recent entries that stay in memory for slow followers.
+
+    Older entries are read from disk (see `ReadEntries`). Entries that are not yet durable always
+    stay in memory.
     """
 
     def __attrs_post_init__(self) -> None:
         if self.joining and self.node in self.members:
-            raise ValueError(f"node {self.node!r} cannot join: it is among {self.members!r}")
+            raise ValueError(
+                f"node {self.node!r} cannot join, because it is already one of the initial "
+                f"members {self.members!r}"
+            )
         if not self.joining and self.node not in self.members:
             raise ValueError(f"node {self.node!r} is not among the members {self.members!r}")
         if len(set(self.members)) != len(self.members):
-            raise ValueError(f"members {self.members!r} name a node twice")
+            raise ValueError(f"the member list {self.members!r} contains a duplicate name")
         if not 1 <= self.heartbeat_ticks < self.election_timeout_ticks:
             raise ValueError(
-                f"heartbeat_ticks {self.heartbeat_ticks} must be at least 1 and below"
-                f" election_timeout_ticks {self.election_timeout_ticks}"
+                "heartbeat_ticks must be at least 1 and less than election_timeout_ticks "
+                f"({self.election_timeout_ticks}), not {self.heartbeat_ticks}"
             )
         lease_max = max(0, self.election_timeout_ticks // 2 - SLACK_TICKS)
         if not 0 <= self.lease_ticks <= lease_max:
             raise ValueError(
-                f"lease_ticks {self.lease_ticks}: 0 to {lease_max} are safe with an election"
-                f" timeout of {self.election_timeout_ticks} ticks"
+                f"lease_ticks must be between 0 and {lease_max} with an election timeout of "
+                f"{self.election_timeout_ticks} ticks, not {self.lease_ticks}"
             )
         for name in ("append_entries_max", "append_bytes_max", "window_messages", "window_bytes"):
             if getattr(self, name) < 1:
-                raise ValueError(f"{name} is {getattr(self, name)}: must be at least 1")
+                raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")

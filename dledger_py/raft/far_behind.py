@@ -1,35 +1,38 @@
-"""A follower needs entries that its leader has trimmed.
+"""Handles a follower that needs entries which the leader has already trimmed.
 
-    leader     the next entry is trimmed -> with every heartbeat TooFarBehind instead of an append
-    follower   agrees with the leader's log where it starts?
-                 yes: acknowledges, and gets entries again
-                 no:  refuses, and returns the effect FellBehind, once per term
+If the next entry for a follower has been trimmed, the leader sends `TooFarBehind` instead of each
+heartbeat. The follower checks whether its log matches at the point where the leader's log starts.
+If it does, the follower acknowledges the message and replication resumes. Otherwise the follower
+rejects the message and emits the `FellBehind` effect, once per term.
 
-A running core never replaces its log. After `FellBehind` the driver stops the core, copies the log
-of a member that has one (from its start up to what that member knows to be committed) and a state
-of the machine to go with it, and starts a core with that log, the configuration in force before it,
-and the old term and vote. To the other members this is a crash and a restart.
+A running core never replaces its log. After `FellBehind`, the driver stops the core and copies a
+log and a matching snapshot from another member. The copy extends from the start of that member's
+log to its commit index. The driver then starts a new core with the copied log, the configuration
+that applied before its first entry, and the old term and vote. To the other members, this looks
+like a crash followed by a restart.
 
-Why the copy may replace the log (`may_replace`), even one whose entries were acknowledged:
+It is safe to replace the log with the copy (see `may_replace`), even if this member has
+acknowledged entries in the old log, for these reasons:
+- A leader trims only committed entries. The copy, together with the entries before it, is therefore
+  a prefix of the log of every later leader (Leader Completeness, §5.4.3).
+- The local log does not match the copy at `first_index - 1`. If the local log ends before that
+  index, every committed entry that this member has acknowledged is in the copy or precedes it. If
+  the local log has a different entry at that index, then by Log Matching (§5.3) no later leader has
+  any of the local entries from that index on, so they will never be committed.
+- The copy ends at a committed entry, so no uncommitted entry is mistaken for a committed one.
+  (Further entries would be harmless as long as they were not treated as committed. An ordinary
+  append could have delivered them, and a later append would truncate them.)
+- The term and the vote are preserved, because the member could otherwise vote twice in one term.
+  The term may have to be raised to the term of the copy's last entry, in which this member has not
+  voted.
 
-- What a leader has trimmed was committed. So the copy, together with what lies before it, is a
-  prefix of the log of every later leader (leader completeness, §5.4.3).
-- This log does not agree with the copy at `first_index - 1`. Either it ends before that place: then
-  every committed entry that this member acknowledged is in the copy or before it. Or it has another
-  entry there: then by log matching (§5.3) no entry of this log from there on is committed, nor ever
-  will be, since no later leader has it.
-- The copy ends at a committed entry, so no uncommitted entry passes for committed. (Entries behind
-  that would do no harm, as long as they are not *taken* for committed: an append could have brought
-  them, and a later one would truncate them.)
-- Term and vote stay, or this member could vote twice in a term. The term may have to rise to that
-  of the copy's last entry; this member has not voted in that term.
+If the local log does match at `first_index - 1`, it may be longer than the copy and may contain
+entries that exist only on this member and the leader. Replacing it would revoke an acknowledgement.
+`may_replace` must therefore check the log *at the time of the replacement*, not at the time of
+`FellBehind`.
 
-If this log does agree there, it may hold more than the copy, and entries that only this member and
-a leader hold: replacing it would take back an acknowledgement. So `may_replace` looks at the log
-*at the time of the replacement*, not at the time of `FellBehind`.
-
-See also: followers that lack other entries (replication.py), trimming (`Raft` and
-`LogView.trim_before`), how the copy is made (`ledger.log_installer`).
+See also: replication.py for ordinary replication, `Raft` and `LogView.trim_before` for trimming,
+and `ledger.log_installer` for copying the log.
 """
 
 from typing import TYPE_CHECKING
@@ -44,9 +47,7 @@ if TYPE_CHECKING:
 
 
 def needs_trimmed_entries(raft: "Raft", progress: FollowerProgress) -> bool:
-    """Whether this leader has trimmed the entry that a follower needs next; notes it in
-    `progress`.
-    """
+    """Check whether a follower's next entry has been trimmed, and record that in `progress`."""
     if progress.next >= raft.log.first_index:
         return False
     progress.state = ProgressState.TOO_FAR_BEHIND
@@ -54,7 +55,7 @@ def needs_trimmed_entries(raft: "Raft", progress: FollowerProgress) -> bool:
 
 
 def too_far_behind(raft: "Raft", leader: Leader) -> TooFarBehind:
-    """The heartbeat for such a follower, in a round of its own."""
+    """Create the heartbeat for a follower that is too far behind, using a new round number."""
     leader.round += 1
     first_index = raft.log.first_index
     return TooFarBehind(
@@ -66,22 +67,26 @@ def too_far_behind(raft: "Raft", leader: Leader) -> TooFarBehind:
 
 
 def report_fell_behind(raft: "Raft", leader: NodeId, first_index: Index) -> None:
-    """This member is too far behind its leader: tell the driver, once per term."""
+    """Notify the driver, at most once per term, that this member is too far behind the leader."""
     if raft.fell_behind_term != raft.term:
         raft.fell_behind_term = raft.term
         raft.emit(FellBehind(leader=leader, first_index=first_index))
 
 
 def may_replace(log: LogView, first_index: Index, previous_term: Term, last_index: Index) -> bool:
-    """Whether a copy of the log from `first_index` to `last_index`, behind an entry of
-    `previous_term`, may take the place of `log`; the module says why.
+    """Check whether a copy of the entries from `first_index` to `last_index` may replace `log`.
+
+    `previous_term` is the term of the entry before `first_index`. The module docstring explains the
+    condition.
     """
     return last_index >= first_index - 1 and not log.agrees(first_index - 1, previous_term)
 
 
 def hard_state_with(hard: HardState, commit: Index, last_term: Term) -> HardState:
-    """The hard state of a member with `hard` once its log is a copy that ends in `last_term` and is
-    committed up to `commit`.
+    """Return the hard state that a member must use after its log has been replaced by a copy.
+
+    `hard` is the previous hard state. The copy is committed up to `commit`, and its last entry has
+    the term `last_term`.
     """
     if last_term > hard.term:
         return HardState(term=last_term, vote=None, commit=commit)

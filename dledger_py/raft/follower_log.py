@@ -1,7 +1,10 @@
-"""How a follower's log comes to match its leader's (§5.3): it appends entries, truncates those that
-conflict, or refuses.
+"""The follower's side of log replication (§5.3).
 
-See also: the leader's side (replication.py), which rule applies when (rules.py).
+A follower appends the leader's entries and truncates any entries that conflict with them. It
+rejects an append that fails the consistency check.
+
+See also: replication.py for the leader's side, and rules.py for the table that selects these
+functions.
 """
 
 from typing import TYPE_CHECKING
@@ -25,8 +28,10 @@ if TYPE_CHECKING:
 
 
 def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) -> None:
-    """§5.3, figure 2 (AppendEntries, receiver): compare, remove what conflicts, append, commit what
-    is verified, acknowledge.
+    """Handle `AppendEntries` as specified in §5.3 and figure 2.
+
+    Run the consistency check, remove conflicting entries, append the new entries, advance the
+    commit index and send an acknowledgement.
     """
     raft.follow(sender)
     if not raft.log.agrees(message.prev_index, message.prev_term):
@@ -39,64 +44,71 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
         if entries[0].index <= raft.log.last_index:
             truncate_conflicting_entries(raft, entries[0])
         raft.append_entries(entries)
-    # Not min(leader's commit, last index here): behind what this message has verified, this log
-    # may differ from the leader's.
+    # The commit index is limited by the last index that this message has verified, not by the end
+    # of the local log. Entries after that index may differ from the leader's.
     verified = message.prev_index + len(message.entries)
     raft.commit_up_to(min(message.commit, verified))
-    # The leader has everything that is committed here (§5.4.3) and need not send it again.
+    # The leader has every entry that is committed here (§5.4.3), so it does not need to send those
+    # entries again.
     match = max(verified, raft.commit)
     raft.send_once_durable(sender, AppendAccepted(term=raft.term, match=match, round=message.round))
 
 
 def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
-    """§5.3: this follower's log differs from its leader's from `conflicting` on: remove these
-    entries.
+    """Remove the local entries that conflict with the leader's, from the index of `conflicting` on.
 
-    While a member runs, only this removes entries from the end of its log. (A start removes a torn
-    write: storage/recovery.py.) On the disk the same happens with the write that appends the
-    leader's entries (`Persist`; `Log.truncate` in storage/log.py).
+    While a member is running, this is the only function that removes entries from the end of its
+    log (§5.3). At startup, storage/recovery.py may also remove a torn write. The log on disk is
+    truncated by the same write that appends the leader's entries (see `Persist`, and `Log.truncate`
+    in storage/log.py).
 
-    Retention trims the other end (broker/retention/retention.py), and a member that is too far
-    behind replaces its whole log (ledger/log_installer.py).
+    Retention trims the beginning of the log (broker/retention/retention.py), and a member that is
+    too far behind replaces its entire log (ledger/log_installer.py).
     """
     if conflicting.index <= raft.commit:
-        raise Impossible(f"{conflicting} contradicts what is committed up to {raft.commit}")
+        raise Impossible(
+            f"{conflicting} conflicts with a committed entry (the commit index is {raft.commit})"
+        )
     raft.truncate_log(conflicting.index)
 
 
 def skip_known_entries(raft: "Raft", entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """Return `entries` from the first one on that this log lacks or contradicts (§5.3).
+    """Return the suffix of `entries` that starts at the first new or conflicting entry (§5.3).
 
-    A late or repeated append holds nothing new and must not truncate the log.
+    A delayed or duplicated append contains no new entries and must not truncate the log.
     """
     log = raft.log
-    for place, entry in enumerate(entries):
+    for position, entry in enumerate(entries):
         if entry.index > log.last_index:
-            return entries[place:]
+            return entries[position:]
         if entry.index >= log.first_index and log.term_at(entry.index) != entry.term:
-            return entries[place:]
+            return entries[position:]
     return ()
 
 
 def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -> None:
-    """Handle a heartbeat of a leader that has trimmed the entries this member needs
-    (far_behind.py), unless this log has reached the start of the leader's log by now.
+    """Handle a heartbeat from a leader that has trimmed the entries that this member needs.
+
+    If the local log has reached the start of the leader's log in the meantime, acknowledge the
+    heartbeat. Otherwise report that this member fell behind (see far_behind.py).
     """
     raft.follow(sender)
-    before = message.first_index - 1
-    if raft.log.agrees(before, message.previous_term):
-        raft.commit_up_to(before)
+    previous_index = message.first_index - 1
+    if raft.log.agrees(previous_index, message.previous_term):
+        raft.commit_up_to(previous_index)
         raft.send_once_durable(
             sender, AppendAccepted(term=raft.term, match=raft.commit, round=message.round)
         )
     else:
         far_behind.report_fell_behind(raft, sender, message.first_index)
-        refuse_append(raft, sender, before, message.previous_term, message.round)
+        refuse_append(raft, sender, previous_index, message.previous_term, message.round)
 
 
 def refuse_append(raft: "Raft", sender: NodeId, index: Index, term: Term, round: Round) -> None:
-    """§5.3: this log has no entry of `term` at `index`. The refusal tells how far the logs can
-    agree at best, so that the leader goes back by whole terms.
+    """Reject an append because the local log has no entry with `term` at `index` (§5.3).
+
+    The response contains the highest index at which the logs can still match, so that the leader
+    can skip back a whole term at a time.
     """
     hint = raft.log.last_index_up_to_term(index, term)
     raft.send_once_durable(
@@ -114,10 +126,11 @@ def refuse_append(raft: "Raft", sender: NodeId, index: Index, term: Term, round:
 def refuse_stale_append(
     raft: "Raft", sender: NodeId, message: AppendEntries | TooFarBehind
 ) -> None:
-    """§5.1: the sender's term is over.
+    """Reject an append from an older term (§5.1).
 
-    The sender may lead the new term by the time it gets this. So the refusal repeats nothing of the
-    old append, whose round was counted in the old term and would confirm readers of the new one.
+    The sender may be the leader of the current term by the time it receives the response. The
+    response therefore repeats no field of the old append. Its round number belongs to the old term
+    and could wrongly confirm read barriers in the current term.
     """
     raft.send_once_durable(
         sender, AppendRefused(term=raft.term, prev_index=0, hint_index=0, hint_term=0, round=0)

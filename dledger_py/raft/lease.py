@@ -1,25 +1,29 @@
-"""Leases: a leader answers readers without asking the other members first (thesis §6.4.1). Off by
-default (`RaftConfig.lease_ticks`), because they rest on clocks.
+"""Leader leases, which let a leader serve reads without contacting other members (thesis §6.4.1).
 
-    leader     sends a round at tick s, a majority answers it
-               -> until s + lease_ticks no other member leads, and barriers pass at once
-    follower   hears its leader -> for one election timeout it helps no other member to lead
+Leases are disabled by default (see `RaftConfig.lease_ticks`), because they depend on clocks.
+
+A follower that has heard from the leader does not help to elect another member for one election
+timeout. If a majority responds to a round of messages that the leader sent at tick `s`, no other
+member can therefore become the leader before `s + lease_ticks`. Until then, read barriers complete
+immediately.
 
 Invariants:
-- A lease begins when the round was *sent*, never when the answer came: answers may be late.
-- Leader stickiness: a member that has heard a leader neither votes for another member nor stands
-  for election for one election timeout, even if it learns of newer terms or broken connections. A
-  member that starts does not know which leader it heard before, so it helps no member for as long.
-  That is the price of leases: without them a member asks for votes as soon as the connection to its
-  leader breaks.
-- Once a leader has asked another member to take over (`TimeoutNow`), which its followers allow, it
-  has no lease for the rest of the term.
-- A lease is at most half an election timeout, less `SLACK_TICKS`: one member's clock may go up to
-  twice as fast as another's.
-- Missed ticks are not made up for, so after a stall the core would count on leases that are long
-  over. The driver has to notice the stall *before* it asks, and post `ClockStalled`.
+- A lease starts when the round was *sent*, not when the responses arrived, because responses can be
+  delayed.
+- A member that has heard from a leader neither votes for another member nor starts an election for
+  one election timeout, even if it sees a newer term or a broken connection. This is called leader
+  stickiness. A member that has just started does not know which leader it last heard from, so it
+  supports no candidate for the same period. Leases therefore slow down failover. Without them, a
+  member requests votes as soon as its connection to the leader breaks.
+- `TimeoutNow` overrides leader stickiness. A leader that has sent it has no lease for the rest of
+  the term.
+- A lease lasts at most half an election timeout minus `SLACK_TICKS`, so one member's clock may run
+  up to twice as fast as another's.
+- Missed ticks are not replayed, so after a stall the core would rely on a lease that has long
+  expired. The driver must detect the stall and post `ClockStalled` *before* it posts a read
+  barrier.
 
-Where a lease does not hold, a barrier takes a round of messages (reads.py).
+Without a valid lease, a read barrier requires a round of messages (see reads.py).
 """
 
 from collections import defaultdict, deque
@@ -43,45 +47,47 @@ def _never() -> dict[NodeId, int]:
 
 @define(eq=False)
 class Lease:
-    """When a leader sent the rounds that its followers have answered."""
+    """Tracks when the leader sent the rounds that its followers have responded to."""
 
     ticks: int
     since: dict[NodeId, int] = field(factory=_never)
-    """Tick in which the latest round was sent that a member has answered."""
+    """For each member, the tick at which the leader sent the latest round that it responded to."""
 
     rounds: deque[tuple[Round, int]] = field(factory=deque)
-    """(first round of a tick, tick), of the last ticks."""
+    """A (first round, tick) pair for each of the most recent ticks."""
 
     revoked: bool = False
-    """Whether another member was asked to take over."""
+    """Whether the leader has asked another member to take over."""
 
     def begin_tick(self, now: int, last_round: Round) -> None:
-        """Rounds after `last_round` are sent at tick `now` or later."""
+        """Record that all rounds after `last_round` are sent at tick `now` or later."""
         self.rounds.append((last_round + 1, now))
         if len(self.rounds) > self.ticks:
             self.rounds.popleft()
 
     def answered(self, member: NodeId, round: Round) -> None:
-        """A member has answered `round`; an old round renews nothing."""
+        """Record that `member` has responded to `round`. An old round does not renew the lease."""
         for first, tick in reversed(self.rounds):
             if round >= first:
                 self.since[member] = max(self.since[member], tick)
                 return
 
     def clock_stalled(self) -> None:
-        """Forget all rounds: their ticks say nothing about the time any more."""
+        """Forget all rounds, because their ticks do not reflect the real time after a stall."""
         self.rounds.clear()
         self.since.clear()
 
 
 def new_lease(config: RaftConfig) -> Lease | None:
-    """The lease of a new leader: no member has answered yet. None if leases are off."""
+    """Return the initial lease state of a new leader, or None if leases are disabled."""
     return Lease(ticks=config.lease_ticks) if config.lease_ticks else None
 
 
 def holds(raft: "Raft", leader: "Leader") -> bool:
-    """Whether no other member can lead at this tick, and everything acknowledged so far is
-    committed here.
+    """Check whether the leader has a valid lease.
+
+    With a valid lease, no other member can be the leader at this tick, and the local commit index
+    covers every write that has been acknowledged.
     """
     lease = leader.lease
     if lease is None or lease.revoked or raft.commit < leader.start_index:
@@ -92,27 +98,29 @@ def holds(raft: "Raft", leader: "Leader") -> bool:
 
 @define(eq=False)
 class LeaderStickiness:
-    """For how long this member helps no other member than its leader to lead."""
+    """Tracks the period during which this member supports no candidate except its leader."""
 
     ticks: int
     until: int
-    """Its last tick."""
+    """The last tick of the period."""
 
     to: NodeId | None = None
 
     def renew(self, leader: NodeId, now: int) -> None:
-        """The leader was heard."""
+        """Restart the period after a message from `leader`."""
         self.to = leader
         self.until = now + self.ticks
 
     def forbids(self, candidate: NodeId, now: int) -> bool:
-        """Whether this member must not help `candidate` to lead."""
+        """Check whether this member must withhold its vote from `candidate`."""
         return now <= self.until and candidate != self.to
 
 
 def initial_stickiness(config: RaftConfig) -> LeaderStickiness | None:
-    """What a member starts with: it may have heard any leader just before it stopped. None if
-    leases are off.
+    """Return the leader stickiness of a member that is starting, or None if leases are disabled.
+
+    The member may have heard from any leader just before it stopped, so at first it supports no
+    candidate.
     """
     timeout = config.election_timeout_ticks
     return LeaderStickiness(ticks=timeout, until=timeout) if config.lease_ticks else None

@@ -1,18 +1,21 @@
-"""A member's log as consensus sees it: its first and last index, the term of every entry, the
-configurations in it, and the most recent entries.
+"""The Raft core's in-memory view of the log.
+
+The view contains the first and last index, the term of every entry, the configurations, and the
+most recent entries (the tail).
 
 Invariants:
-- The term of every entry from `first_index - 1` on is known here without reading a disk. Terms are
-  kept as runs, one pair per term, so their number is that of elections, not of messages.
-- The tail holds the newest entries. It is bounded in bytes, except that entries which are not yet
-  durable always stay, because no disk could give them back.
-- The latest configuration in the log is the one in force (§6), from its append until it is
-  truncated.
-- Only `truncate` removes entries at the end; its caller has checked that none of them is committed.
-  Only `trim_before` removes entries at the start; its caller has checked that all of them are
-  committed, so every member has had them.
+- The term of every entry from `first_index - 1` on is available without reading from disk. Terms
+  are stored as runs, one per term, so memory use grows with the number of elections and not with
+  the number of entries.
+- The size of the tail is limited. Entries that are not yet durable always stay in the tail, because
+  they could not be read back from disk.
+- The latest configuration in the log applies from the moment it is appended, unless it is later
+  truncated (§6).
+- Only `truncate` removes entries from the end, and its caller must check that none of them is
+  committed. Only `trim_before` removes entries from the beginning, and its caller must check that
+  all of them are committed.
 
-See also: what is durable (writes.py) and what is committed (raft.py).
+See also: writes.py, which tracks durability, and raft.py, which tracks the commit index.
 """
 
 from bisect import bisect_right
@@ -23,15 +26,14 @@ from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.types import Entry, Index, Kind, NodeId, Term
 
 ENTRY_OVERHEAD_BYTES = 64
-"""Counted per entry besides its payload, so that a flood of empty entries is bounded as well. About
-an `Entry`'s own size.
+"""The approximate size of an `Entry` object without its payload.
+
+It is added to the size of every entry, so that the limits also apply to empty entries.
 """
 
 
 class LogView:
-    """Indices, terms and the tail of one member's log, built from what was recovered from its
-    disk.
-    """
+    """The indices, terms and most recent entries of one member's log."""
 
     __slots__ = (
         "_configurations",
@@ -57,25 +59,30 @@ class LogView:
         tail: Sequence[Entry] = (),
         configurations: Iterable[tuple[Index, Configuration]] = (),
     ) -> None:
-        """Describe a recovered log, all of it durable.
+        """Create a view of a log that was recovered from disk and is therefore entirely durable.
 
-        `terms` are runs `(first index of the run, term)` in order, the first at `first_index`;
-        `previous_term` is the term of entry `first_index - 1` (0 for a log that starts at 1);
-        `tail` may hold the newest entries, or nothing; `configurations` are those of the CONFIG
-        entries by index, in order (`membership.decode`), before them perhaps one at index 0 or
-        below `first_index`: what was in force before this log starts.
+        - `terms` is an ordered list of `(first index, term)` runs. The first run starts at
+          `first_index`.
+        - `previous_term` is the term of entry `first_index - 1`, or 0 if the log starts at index 1.
+        - `tail` contains the most recent entries and may be empty.
+        - `configurations` is an ordered list of `(index, configuration)` pairs for the CONFIG
+          entries (see `membership.decode`). The first pair may have index 0 or an index below
+          `first_index`, in which case it is the configuration that applied before the log starts.
         """
         runs = list(terms)
         if last_index >= first_index and (not runs or runs[0][0] != first_index):
             raise ValueError(f"term runs {runs[:1]} must start at first_index {first_index}")
         if any(b[0] <= a[0] or b[1] <= a[1] for a, b in pairwise(runs)):
-            raise ValueError(f"term runs must rise in index and term: {runs}")
+            raise ValueError(f"term runs must increase in both index and term, but they are {runs}")
         if tail and (tail[-1].index != last_index or tail[0].index != last_index - len(tail) + 1):
             raise ValueError(f"tail {tail[0].index}..{tail[-1].index} must end at {last_index}")
         history = list(configurations)
-        places = [index for index, _ in history]
-        if any(b <= a for a, b in pairwise(places)) or max(places, default=0) > last_index:
-            raise ValueError(f"configurations at {places} must rise, and end by {last_index}")
+        indices = [index for index, _ in history]
+        if any(b <= a for a, b in pairwise(indices)) or max(indices, default=0) > last_index:
+            raise ValueError(
+                f"configuration indices must increase and must not exceed {last_index}, but they "
+                f"are {indices}"
+            )
         self._configurations: list[tuple[Index, Configuration]] = history
         self.first_index = first_index
         self.last_index = last_index
@@ -88,42 +95,46 @@ class LogView:
         self._use_latest()
 
     def set_initial_configuration(self, configuration: Configuration) -> None:
-        """Set the configuration in force before the first one in the log, unless the log was built
-        with one.
+        """Set the configuration that applies before the start of the log, unless it is already
+        known.
 
-        **Raises** ValueError if entries were trimmed: one of them may have been a configuration.
+        **Raises** ValueError if it is not known and the log has been trimmed, because a trimmed
+        entry may have changed the configuration.
         """
         if not self._configurations or self._configurations[0][0] >= self.first_index:
             if self.first_index > 1:
                 raise ValueError(
-                    f"the log starts at {self.first_index}: the configuration in force before it"
-                    " must be given"
+                    f"the log starts at index {self.first_index}, so the configuration before "
+                    "that index must be given"
                 )
             self._configurations.insert(0, (self.first_index - 1, configuration))
             self._use_latest()
 
     def forget_old_configurations(self, commit: Index) -> None:
-        """Forget configurations that no truncation can bring back: all before the latest committed
-        one.
+        """Discard the configurations that precede the latest committed configuration.
+
+        No truncation can make them current again.
         """
         history = self._configurations
         while len(history) > 1 and history[1][0] <= commit:
             del history[0]
 
     def committed_configuration(self, commit: Index) -> tuple[Index, Configuration]:
-        """The latest committed configuration and its index. No truncation reaches below it."""
+        """Return the index of the latest committed configuration, and the configuration itself."""
         self.forget_old_configurations(commit)
         return self._configurations[0]
 
     def may_campaign(self, node: NodeId, commit: Index) -> bool:
-        """Whether `node` has a vote, or had one until an entry that is not known to be committed.
+        """Check whether `node` is a voter, or was removed by an entry that may still be
+        uncommitted.
 
-        Thesis §4.2.2: a leader may lose its leadership between appending the entry that removes it
-        and replicating it. Its log is then the best, the others need its vote and must not vote for
-        it, since it is being removed: unless it stands for election, no member can win one.
+        A leader may lose its leadership after it appends the entry that removes it, but before it
+        replicates that entry (thesis §4.2.2). It then has the most up-to-date log, so it denies its
+        vote to the other members, who may need that vote. Unless it stands for election itself, no
+        member can win.
         """
         self.forget_old_configurations(commit)
-        return any(node in each.electors for _, each in self._configurations)
+        return any(node in configuration.electors for _, configuration in self._configurations)
 
     def _use_latest(self) -> None:
         self.configuration: Configuration | None = None
@@ -132,53 +143,61 @@ class LogView:
             self.configuration_index, self.configuration = self._configurations[-1]
 
     def term_at(self, index: Index) -> Term:
-        """Return the term of entry `index`, which is between `first_index - 1` and `last_index`."""
+        """Return the term of entry `index`, in the range `first_index - 1` to `last_index`."""
         starts = self._run_starts
         if index >= starts[-1]:
-            assert index <= self.last_index, f"index {index}: the log ends at {self.last_index}"
+            assert index <= self.last_index, (
+                f"index {index} is after the end of the log ({self.last_index})"
+            )
             return self._run_terms[-1]
-        place = bisect_right(starts, index) - 1
-        assert place >= 0, f"index {index}: the log starts at {self.first_index}"
-        return self._run_terms[place]
+        run = bisect_right(starts, index) - 1
+        assert run >= 0, f"index {index} is before the start of the log ({self.first_index})"
+        return self._run_terms[run]
 
     def matches(self, index: Index, term: Term) -> bool:
-        """Whether this log has an entry of `term` at `index` (§5.3, the consistency check)."""
+        """Check whether the entry at `index` has `term` (the consistency check of §5.3)."""
         return self.first_index - 1 <= index <= self.last_index and self.term_at(index) == term
 
     def agrees(self, index: Index, term: Term) -> bool:
-        """Whether this log equals that of a leader of this term up to `index`, where the leader has
-        an entry of `term`. Trimmed entries were committed, so the leader has the same.
+        """Check whether this log matches the current leader's log up to `index`.
+
+        `term` is the term of the leader's entry at `index`. Trimmed entries always match, because
+        they were committed.
         """
         return index < self.first_index - 1 or self.matches(index, term)
 
     def last_index_up_to_term(self, index: Index, term: Term) -> Index:
-        """Return the greatest index, at most `index`, whose term is at most `term`: `index` itself
-        if it lies before this log, and `first_index - 1` if all entries here have higher terms.
+        """Return the highest index, up to `index`, whose entry has a term of at most `term`.
+
+        Return `index` itself if it precedes the log, and `first_index - 1` if all entries have
+        higher terms.
         """
         index = min(index, self.last_index)
-        place = bisect_right(self._run_starts, index) - 1
-        if place < 0:
+        run = bisect_right(self._run_starts, index) - 1
+        if run < 0:
             return index
-        if self._run_terms[place] <= term:
+        if self._run_terms[run] <= term:
             return index
-        while self._run_terms[place] > term:
-            if place == 0:
+        while self._run_terms[run] > term:
+            if run == 0:
                 return self.first_index - 1
-            index = self._run_starts[place] - 1
-            place -= 1
+            index = self._run_starts[run] - 1
+            run -= 1
         return index
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Whether a log with that end is at least as up-to-date as this one (§5.4.1)."""
+        """Check whether a log with this last entry is at least as up-to-date as ours (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def append(self, entry: Entry) -> None:
-        """Append one entry behind the last."""
+        """Append one entry to the end of the log."""
         index = entry.index
         term = entry.term
         assert index == self.last_index + 1, f"entry {index} does not follow {self.last_index}"
         if term != self.last_term:
-            assert term > self.last_term, f"entry {index}: term {term} after {self.last_term}"
+            assert term > self.last_term, (
+                f"entry {index} has term {term}, but the previous entry has term {self.last_term}"
+            )
             self._run_starts.append(index)
             self._run_terms.append(term)
             self.last_term = term
@@ -190,9 +209,10 @@ class LogView:
             self._use_latest()
 
     def truncate(self, first: Index) -> None:
-        """Remove entry `first` and all after it."""
+        """Remove the entry at index `first` and all later entries."""
         assert self.first_index <= first <= self.last_index, (
-            f"truncate at {first}: the log is {self.first_index}..{self.last_index}"
+            f"cannot truncate at {first}: the log contains entries "
+            f"{self.first_index}..{self.last_index}"
         )
         keep = max(first - self.tail_first, 0)
         self.tail_bytes -= sum(size_of(entry) for entry in self._tail[keep:])
@@ -209,44 +229,48 @@ class LogView:
         self.tail_first = self.last_index - len(self._tail) + 1
 
     def trim_before(self, first_index: Index) -> None:
-        """Forget the entries before `first_index`, which may be one behind the last. The last
-        configuration among them stays known.
+        """Discard the entries before `first_index`, which may be as high as `last_index + 1`.
+
+        The latest configuration among the discarded entries is retained.
         """
         if first_index <= self.first_index:
             return
         assert first_index <= self.last_index + 1, (
-            f"trim before {first_index}: the log is {self.first_index}..{self.last_index}"
+            f"cannot trim before {first_index}: the log contains entries "
+            f"{self.first_index}..{self.last_index}"
         )
-        place = bisect_right(self._run_starts, first_index - 1) - 1
-        del self._run_starts[:place], self._run_terms[:place]
+        run = bisect_right(self._run_starts, first_index - 1) - 1
+        del self._run_starts[:run], self._run_terms[:run]
         self._run_starts[0] = first_index - 1
         self.first_index = first_index
-        gone = first_index - self.tail_first
-        if gone > 0:
-            self.tail_bytes -= sum(size_of(entry) for entry in self._tail[:gone])
-            del self._tail[:gone]
+        trimmed = first_index - self.tail_first
+        if trimmed > 0:
+            self.tail_bytes -= sum(size_of(entry) for entry in self._tail[:trimmed])
+            del self._tail[:trimmed]
             self.tail_first = first_index
 
     def entries(self, first: Index, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return entries from `first` on, which must be in the tail: at least one, then as many as
-        fit.
+        """Return as many entries from index `first` on as the limits allow, but at least one.
+
+        The entry at `first` must be in the tail.
         """
         start = first - self.tail_first
-        assert start >= 0, f"entry {first}: the tail starts at {self.tail_first}"
+        assert start >= 0, f"entry {first} is before the start of the tail ({self.tail_first})"
         if first == self.last_index:
             return (self._tail[-1],)
         chosen = self._tail[start : start + entries_max]
         budget_bytes = bytes_max
-        for place, entry in enumerate(chosen):
+        for position, entry in enumerate(chosen):
             budget_bytes -= len(entry.payload)
-            if budget_bytes < 0 and place > 0:
-                del chosen[place:]
+            if budget_bytes < 0 and position > 0:
+                del chosen[position:]
                 break
         return tuple(chosen)
 
     def shrink_tail(self, durable_index: Index, bytes_max: int) -> None:
-        """Forget old durable entries once the tail is an eighth over `bytes_max`: seldom, so that
-        it stays cheap.
+        """Drop the oldest durable entries from the tail once it exceeds `bytes_max` by an eighth.
+
+        The margin keeps the cost low, because entries are then dropped infrequently and in bulk.
         """
         if self.tail_bytes <= bytes_max + (bytes_max >> 3):
             return
@@ -263,5 +287,5 @@ class LogView:
 
 
 def size_of(entry: Entry) -> int:
-    """What an entry counts for in every size limit of the core."""
+    """Return the size of an entry as the core's memory limits count it."""
     return len(entry.payload) + ENTRY_OVERHEAD_BYTES

@@ -1,24 +1,23 @@
-"""The members of the cluster: the configuration, how one follows from another, and its bytes in the
-log (§6; thesis chapter 4).
+"""Cluster configurations, the changes between them, and their encoding (§6; thesis chapter 4).
 
-    AddLearner,  (voters) -> (voters, learner)                 one entry: no majority changes
-    Describe
-    Promote,
-    Remove,      (old) -> (new, old) joint -> (new)            two entries; the leader appends the
-    Replace                                                    second when the first is committed
+Adding a learner or updating member details (`AddLearner`, `Describe`) does not affect majorities
+and requires one log entry. Changing the voters (`Promote`, `Remove`, `Replace`) requires two
+entries: a joint configuration of the old and the new voters, followed by the new configuration. The
+leader appends the second entry once the first is committed.
 
 Invariants:
-- A configuration is in force from the moment its entry is in the log, committed or not. When the
-  entry is truncated, the one before it is in force again (`LogView.configuration`). If
-  configurations applied from their commitment on, two members could count by two configurations
-  whose majorities do not meet.
-- In a joint configuration every decision takes a majority of both sets, so that neither the old nor
-  the new voters can decide alone.
-- A new voter was a learner first: it has the log already when its vote begins to count.
-- Learners get entries. No member asks for their votes or counts them. (A learner that is asked
-  answers: the candidate has an entry that makes it a voter, which the learner may not have yet.)
+- A configuration takes effect as soon as its entry is in the log, whether or not it is committed.
+  If the entry is truncated, the previous configuration applies again (see `LogView.configuration`).
+  If configurations took effect only when committed, two members could use configurations whose
+  majorities do not overlap.
+- In a joint configuration, every decision requires a majority of both the old and the new voters,
+  so that neither set can decide alone.
+- A new voter is always a learner first, so it already has the log when its vote starts to count.
+- Learners receive entries, but their votes are neither requested nor counted. A learner does
+  respond if it receives a vote request, because the candidate may have an entry that promotes the
+  learner and that the learner has not received yet.
 
-See also: when a change may begin and how it continues (changes.py).
+See also: changes.py, which decides when a change may start and carries it out.
 """
 
 from collections.abc import Container, Mapping
@@ -39,34 +38,44 @@ from dledger_py.raft.types import (
 )
 
 MEMBERS_MAX = 64
-"""Members of each kind in one configuration. Beyond nine voters every entry only gets slower; there
-may be more learners.
+"""The maximum number of voters, and also of learners, in one configuration.
+
+More than nine voters only slow down replication, but a larger number of learners can be useful.
 """
 
 NAME_BYTES_MAX = 255
-"""A node's name in UTF-8: its length is one byte."""
+"""The maximum length of a node name in UTF-8. The length is encoded in one byte."""
 
 VERSION = 1
-"""First byte of an encoded configuration; raised when an old member could misread a new one."""
+"""The format version, which is the first byte of an encoded configuration.
+
+Increase it whenever an older release could misread the new format.
+"""
 
 DETAILS_BYTES_MAX = 1024
-"""Largest details of one member."""
+"""The maximum size of one member's details."""
 
 _COUNTS = Struct(">BBBBB")
 _LENGTH = Struct(">H")
 
 
 class Forbidden(ValueError):
-    """The change is not possible in this configuration. Kind: refused; nothing happened."""
+    """The change is not allowed in the current configuration.
+
+    This error is of the refused kind, so nothing was changed.
+    """
 
 
 @frozen(kw_only=True)
 class Configuration:
-    """The members of a cluster. `voters_old` is empty except in a joint configuration, where it
-    holds the voters before the change and `voters` those after it. `details` are what the driver
-    keeps of members, at most one pair for each.
+    """The members of a cluster.
 
-    **Raises** ValueError if a name stands twice, or there is no voter.
+    In a joint configuration, `voters_old` contains the voters before the change and `voters`
+    contains the voters after it. Otherwise `voters_old` is empty. `details` contains opaque data
+    that the driver stores about the members, with at most one item per member.
+
+    **Raises** ValueError if a name appears twice, if there is no voter, or if `details` refers to a
+    node that is not a member.
     """
 
     voters: tuple[NodeId, ...]
@@ -79,12 +88,14 @@ class Configuration:
             raise ValueError("a configuration needs at least one voter")
         for names in (self.voters + self.learners, self.voters_old + self.learners):
             if len(dict.fromkeys(names)) != len(names):
-                raise ValueError(f"{names} names a node twice")
+                raise ValueError(f"the member list {names} contains a duplicate name")
         described = [node for node, _ in self.details]
         if len(dict.fromkeys(described)) != len(described):
-            raise ValueError(f"{described} are described twice")
+            raise ValueError(f"a member appears twice in the details for {described}")
         if not set(described).issubset(self.members):
-            raise ValueError(f"{described} are not all members")
+            raise ValueError(
+                f"details were given for {described}, but not all of these nodes are members"
+            )
 
     @property
     def is_joint(self) -> bool:
@@ -92,48 +103,59 @@ class Configuration:
 
     @property
     def electors(self) -> tuple[NodeId, ...]:
-        """All members with a vote, in the old set or the new."""
+        """All members that have a vote in the old or the new set of voters."""
         return tuple(dict.fromkeys(self.voters + self.voters_old))
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """All members that get entries."""
+        """All members that receive entries, including learners."""
         return self.electors + self.learners
 
     def is_majority(self, granted: Container[NodeId]) -> bool:
-        """Whether `granted` can decide: in a joint configuration, by both sets (§6)."""
+        """Check whether `granted` is a quorum. A joint configuration needs two majorities (§6)."""
         return quorum.is_majority(self.voters, granted) and (
             not self.voters_old or quorum.is_majority(self.voters_old, granted)
         )
 
     def agreed(self, reached: Mapping[NodeId, int]) -> int:
-        """Return the greatest number that a deciding majority has reached; see `quorum.agreed`."""
+        """Return the highest value that a quorum has reached (see `quorum.agreed`)."""
         number = quorum.agreed(self.voters, reached)
         if self.voters_old:
             return min(number, quorum.agreed(self.voters_old, reached))
         return number
 
     def changed(self, change: Change) -> "Configuration":
-        """Return the configuration to append for `change`: joint if the voters change.
+        """Return the configuration to append for `change`. It is joint if the voters change.
 
-        **Raises** Forbidden, with the reason.
+        **Raises** Forbidden if the change is not allowed in this configuration.
         """
         if self.is_joint:
-            raise Forbidden("another change is under way")
+            raise Forbidden("another membership change is in progress")
         voters, learners = self.voters, self.learners
         match change:
             case AddLearner(node=node, details=details):
-                _require(node not in self.members, f"{node} is a member already")
-                _require(len(learners) < MEMBERS_MAX, f"there are {MEMBERS_MAX} learners already")
-                _require(0 < len(node.encode()) <= NAME_BYTES_MAX, f"{node!r} is no valid name")
-                _require(len(details) <= DETAILS_BYTES_MAX, f"details of {node} are too long")
+                _require(node not in self.members, f"{node} is already a member")
+                _require(
+                    len(learners) < MEMBERS_MAX,
+                    f"the group already has the maximum of {MEMBERS_MAX} learners",
+                )
+                _require(
+                    0 < len(node.encode()) <= NAME_BYTES_MAX,
+                    f"{node!r} is not a valid member name: it must be 1 to {NAME_BYTES_MAX} "
+                    "bytes long",
+                )
+                _require(
+                    len(details) <= DETAILS_BYTES_MAX,
+                    f"the details of {node} are too long: {len(details)} bytes, but the limit is "
+                    f"{DETAILS_BYTES_MAX}",
+                )
                 added = ((node, details),) if details else ()
                 return evolve(self, learners=(*learners, node), details=self.details + added)
             case Remove(node=node) if node in learners:
                 return evolve(
                     self,
                     learners=_without(learners, node),
-                    details=_except_of(self.details, (node,)),
+                    details=_details_without(self.details, (node,)),
                 )
             case Remove(node=node):
                 _require(node in voters, f"{node} is not a member")
@@ -141,7 +163,10 @@ class Configuration:
                 return self._joint(_without(voters, node), learners)
             case Promote(node=node):
                 _require(node in learners, f"{node} is not a learner")
-                _require(len(voters) < MEMBERS_MAX, f"there are {MEMBERS_MAX} voters already")
+                _require(
+                    len(voters) < MEMBERS_MAX,
+                    f"the group already has the maximum of {MEMBERS_MAX} voters",
+                )
                 return self._joint((*voters, node), _without(learners, node))
             case Replace(old=old, new=new):
                 _require(old in voters, f"{old} is not a voter")
@@ -149,23 +174,33 @@ class Configuration:
                 return self._joint((*_without(voters, old), new), _without(learners, new))
             case Describe(details=details):
                 nodes = tuple(node for node, _ in details)
-                _require(set(nodes).issubset(self.members), f"{nodes} are not all members")
-                longest = max((len(each) for _, each in details), default=0)
-                _require(longest <= DETAILS_BYTES_MAX, f"details of {nodes} are too long")
-                return evolve(self, details=(*_except_of(self.details, nodes), *details))
+                _require(
+                    set(nodes).issubset(self.members),
+                    f"details were given for {nodes}, but not all of these nodes are members",
+                )
+                longest = max((len(encoded) for _, encoded in details), default=0)
+                _require(
+                    longest <= DETAILS_BYTES_MAX,
+                    f"the details of {nodes} are too long: {longest} bytes, but the limit is "
+                    f"{DETAILS_BYTES_MAX}",
+                )
+                return evolve(self, details=(*_details_without(self.details, nodes), *details))
 
     def left(self) -> "Configuration":
-        """The configuration that a joint one leads to."""
-        gone = tuple(node for node in self.voters_old if node not in self.voters + self.learners)
-        return evolve(self, voters_old=(), details=_except_of(self.details, gone))
+        """Return the final configuration that follows this joint configuration."""
+        removed = tuple(node for node in self.voters_old if node not in self.voters + self.learners)
+        return evolve(self, voters_old=(), details=_details_without(self.details, removed))
 
     def _joint(self, voters: tuple[NodeId, ...], learners: tuple[NodeId, ...]) -> "Configuration":
         return evolve(self, voters=voters, learners=learners, voters_old=self.voters)
 
 
 def encode(configuration: Configuration) -> bytes:
-    """Return the payload of a CONFIG entry: version, four counts, then the names, each behind its
-    length in one byte; then the details, each behind its member's name and its length in two bytes.
+    """Encode a configuration as the payload of a CONFIG entry.
+
+    The payload starts with the version and four counts. The member names follow, each prefixed with
+    a one-byte length. The details come last, each prefixed with the member's name and a two-byte
+    length.
     """
     groups = (configuration.voters, configuration.learners, configuration.voters_old)
     counts = [len(group) for group in groups]
@@ -182,44 +217,50 @@ def _encode_name(name: NodeId) -> bytes:
 
 
 def decode(payload: bytes | memoryview) -> Configuration:
-    """**Raises** ValueError if these are not the bytes of a configuration."""
-    reading = _Reading(bytes(payload))
+    """Decode the payload of a CONFIG entry.
+
+    **Raises** ValueError if the payload is not a valid configuration.
+    """
+    reader = _ByteReader(bytes(payload))
     try:
-        version, voters, learners, voters_old, described = _COUNTS.unpack(
-            reading.take(_COUNTS.size)
-        )
+        version, voters, learners, voters_old, described = _COUNTS.unpack(reader.take(_COUNTS.size))
         if version != VERSION:
-            raise ValueError(f"configuration of version {version}: only {VERSION} is known")
+            raise ValueError(
+                f"the configuration has format version {version}, but only version {VERSION} is "
+                "supported"
+            )
         groups = [
-            tuple(reading.name() for _ in range(count)) for count in (voters, learners, voters_old)
+            tuple(reader.name() for _ in range(count)) for count in (voters, learners, voters_old)
         ]
         details = []
         for _ in range(described):
-            name = reading.name()
-            (length,) = _LENGTH.unpack(reading.take(_LENGTH.size))
-            details.append((name, reading.take(length)))
+            name = reader.name()
+            (length,) = _LENGTH.unpack(reader.take(_LENGTH.size))
+            details.append((name, reader.take(length)))
     except (IndexError, struct_error):
-        raise ValueError(f"configuration cut short at {len(reading.data)} bytes") from None
-    if reading.at != len(reading.data):
-        raise ValueError(f"{len(reading.data) - reading.at} bytes behind a configuration")
+        raise ValueError(f"the configuration is truncated after {len(reader.data)} bytes") from None
+    if reader.offset != len(reader.data):
+        raise ValueError(
+            f"the configuration is followed by {len(reader.data) - reader.offset} unexpected bytes"
+        )
     return Configuration(
         voters=groups[0], learners=groups[1], voters_old=groups[2], details=tuple(details)
     )
 
 
 @define
-class _Reading:
-    """Bytes, read from front to back."""
+class _ByteReader:
+    """Reads a byte string sequentially."""
 
     data: bytes
-    at: int = 0
+    offset: int = 0
 
     def take(self, count: int) -> bytes:
-        stop = self.at + count
+        stop = self.offset + count
         if stop > len(self.data):
             raise IndexError
-        taken = self.data[self.at : stop]
-        self.at = stop
+        taken = self.data[self.offset : stop]
+        self.offset = stop
         return taken
 
     def name(self) -> NodeId:
@@ -227,15 +268,15 @@ class _Reading:
 
 
 def _without(names: tuple[NodeId, ...], name: NodeId) -> tuple[NodeId, ...]:
-    return tuple(each for each in names if each != name)
+    return tuple(member for member in names if member != name)
 
 
-def _except_of(
+def _details_without(
     details: tuple[tuple[NodeId, bytes], ...], nodes: tuple[NodeId, ...]
 ) -> tuple[tuple[NodeId, bytes], ...]:
     return tuple(pair for pair in details if pair[0] not in nodes)
 
 
-def _require(holds: bool, otherwise: str) -> None:
-    if not holds:
-        raise Forbidden(otherwise)
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise Forbidden(message)

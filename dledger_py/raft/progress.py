@@ -1,15 +1,17 @@
-"""One follower as its leader sees it: how far it matches, what was sent, and how it gets entries.
+"""The replication state that a leader keeps for each follower.
 
-    Streaming     appends are sent ahead of their answers, within a window of messages and bytes;
-                  the state a new leader starts in, because most followers match
-    Probing       the follower refused or its connection broke: one empty append per heartbeat or
-                  refusal, until one is accepted
-    CatchingUp    like streaming, but the next entry is no longer in memory and has to be read
-                  from disk first
-    TooFarBehind  the next entry is trimmed: every heartbeat tells the follower so, until it has
-                  that entry by other means (far_behind.py)
+A follower is in one of four states:
 
-See also: sending (replication.py).
+- *Streaming:* the leader pipelines appends, within a window that limits messages and bytes. A new
+  leader starts all followers in this state, because most of their logs match its own.
+- *Probing:* the follower has rejected an append, or its connection broke. The leader sends one
+  empty append per heartbeat or rejection until the follower accepts one.
+- *Catching up:* this is like streaming, except that the next entry is not in memory and must first
+  be read from disk.
+- *Too far behind:* the next entry has been trimmed. Every heartbeat reports this until the follower
+  has obtained the entry in another way (see far_behind.py).
+
+See also: replication.py, which sends the entries.
 """
 
 from collections import deque
@@ -21,7 +23,7 @@ from dledger_py.raft.types import Index, NodeId, Round
 
 
 class ProgressState(StrEnum):
-    """How a follower gets entries."""
+    """The way in which the leader currently replicates entries to a follower."""
 
     STREAMING = "streaming"
     PROBING = "probing"
@@ -30,51 +32,57 @@ class ProgressState(StrEnum):
 
 
 SERVED = (ProgressState.STREAMING, ProgressState.CATCHING_UP)
-"""States in which the leader sends entries without asking first."""
+"""The states in which the leader sends entries without probing first."""
 
 
 @define(eq=False)
 class FollowerProgress:
-    """What one leader has sent to one follower in one term. The answers are in `roles.Leader`."""
+    """Tracks what the leader has sent to one follower in the current term.
+
+    The follower's responses are tracked in `roles.Leader`.
+    """
 
     peer: NodeId
     next: Index
-    """The first entry not sent yet, as far as the leader knows."""
+    """The index of the next entry to send (`nextIndex` in the Raft paper)."""
 
     window_max: int
     window: int
-    """Unanswered appends allowed. A refusal takes it down to one, and progress doubles it again: on
-    a link that loses or reorders, most of a full window would be refused and sent again.
+    """The number of unacknowledged appends that is currently allowed.
+
+    A rejection reduces the window to one, and each acknowledged append doubles it. On a link that
+    loses or reorders messages, most of a full window would be rejected and sent again.
     """
 
     state: ProgressState = ProgressState.STREAMING
     sent_at: int = 0
-    """Tick of the last append, with or without entries."""
+    """The tick at which the last append or heartbeat was sent."""
 
     commit_sent: Index = 0
-    """The commit index that append carried."""
+    """The commit index that was sent with the last append."""
 
     probed_round: Round = 0
-    """Refusals of appends up to this round were handled; a late or repeated one must not start
-    over.
+    """The round up to which rejections have been handled.
+
+    A delayed or duplicated rejection must not restart probing.
     """
 
     reading: Index = 0
-    """`first` of the unanswered `ReadEntries`; 0 if there is none."""
+    """The first index of the pending `ReadEntries` request, or 0 if there is none."""
 
     in_flight: deque[tuple[Index, int]] = field(factory=deque)
-    """(last index, payload bytes) of every unanswered append that carried entries."""
+    """The last index and payload size of every unacknowledged append that contained entries."""
 
     in_flight_bytes: int = 0
 
     def sent(self, last_index: Index, size_bytes: int) -> None:
-        """An append with entries up to `last_index` is on its way."""
+        """Record that an append with entries up to `last_index` has been sent."""
         self.next = last_index + 1
         self.in_flight.append((last_index, size_bytes))
         self.in_flight_bytes += size_bytes
 
     def accepted(self, match: Index) -> None:
-        """The follower matches and is durable up to `match`."""
+        """Record that the follower's log is durable and matches the leader's up to `match`."""
         in_flight = self.in_flight
         while in_flight and in_flight[0][0] <= match:
             self.in_flight_bytes -= in_flight.popleft()[1]
@@ -86,9 +94,7 @@ class FollowerProgress:
             self.state = ProgressState.STREAMING
 
     def probe_from(self, next_index: Index, round: Round) -> None:
-        """Forget what is in flight, and find out whether the follower matches just below
-        `next_index`.
-        """
+        """Forget the appends in flight, and start probing at the entry before `next_index`."""
         self.state = ProgressState.PROBING
         self.next = next_index
         self.probed_round = round

@@ -1,23 +1,26 @@
-"""The consensus state machine of one member: `Raft.step(event)` returns the effects to
-perform. Only writes must be performed in the order given.
+"""The Raft state machine of one member.
+
+`Raft.step(event)` returns the effects that the caller must perform. Writes must be performed in the
+order given, and other effects may be performed in any order.
 
 Invariants:
-- No clock, no randomness, no I/O, no log lines: time is counted in ticks, random numbers are handed
-  in, everything else is an effect.
-- Effects leave at once (`emit`), except messages that rest on this member's disk
-  (`send_once_durable`): these leave when every write issued so far is durable, and are dropped if
-  the term changes first. They are votes, requests for votes, acknowledgements, and every refusal,
-  since it names a term. A leader sends its appends at once, so that it replicates while its own
-  disk is busy.
-- A leader counts itself only for what its own disk holds, and `Commit` never runs ahead of that
-  disk.
-- A leader steps down and falls silent when its disk has not answered, or it has heard no majority,
-  for one election timeout.
-- No loop runs over a set; members are visited in the order of the configuration.
+- The core does not read a clock, generate random numbers, do I/O or log anything. It counts time in
+  ticks, receives a random number generator from the caller, and expresses everything else as
+  effects.
+- Effects are returned immediately (`emit`), except for messages that depend on this member's
+  durable state (`send_once_durable`). These are votes, vote requests, acknowledgements and
+  rejections, which contain a term. They are sent once all earlier writes are durable, and are
+  dropped if the term changes first. A leader sends appends immediately, so that it replicates
+  entries while it writes them to its own disk.
+- A leader counts itself towards a majority only for entries that are durable on its own disk.
+  `Commit` never includes an entry that is not durable locally.
+- A leader steps down and stops sending heartbeats if a disk write has been pending for one election
+  timeout, or if it has not heard from a majority for that long.
+- The core never iterates over a set. It visits members in the order of the configuration.
 
-See also: how followers and others handle messages (rules.py), replication.py, read barriers
-(reads.py), durability (writes.py), leadership transfer (transfer.py), changes of membership
-(changes.py), followers that need trimmed entries (far_behind.py).
+See also: rules.py (message handling), replication.py (sending entries), reads.py (read barriers),
+writes.py (durability), transfer.py (leadership transfer), changes.py (membership changes) and
+far_behind.py (followers that need trimmed entries).
 """
 
 from collections.abc import Callable
@@ -77,13 +80,11 @@ from dledger_py.raft.types import (
 from dledger_py.raft.writes import HeldMessages, Writes
 
 ALWAYS: Round = 1 << 62
-"""Higher than any real round: a leader counts as having answered itself."""
+"""A number higher than any real round. The leader uses it to confirm all of its own rounds."""
 
 
 class Raft:
-    """One member's consensus, built from the recovered log. Starts as a follower without a
-    leader.
-    """
+    """The Raft state machine of one member. It starts as a follower with no known leader."""
 
     __slots__ = (
         "_announced",
@@ -122,21 +123,25 @@ class Raft:
         random: Callable[[int], int],
         electable: bool = True,
     ) -> None:
-        """`random(n)` returns a number in `range(n)`: `random.Random(seed).randrange` will do.
+        """Create the core from the recovered `log` and `hard` state, which must both be durable.
 
-        Everything in `log` and `hard` is durable. The first `step` announces what `hard.commit`
-        covers.
+        `random(n)` must return a number in `range(n)`, as `random.Random(seed).randrange` does. The
+        first call to `step` reports the entries up to `hard.commit` as committed.
         """
         if hard.commit > log.last_index:
-            raise ValueError(f"committed up to {hard.commit}, but the log ends at {log.last_index}")
+            raise ValueError(
+                f"the commit index is {hard.commit}, but the log ends at index {log.last_index}"
+            )
         if hard.term < log.last_term:
-            raise ValueError(f"term is {hard.term}, but the log ends in term {log.last_term}")
+            raise ValueError(
+                f"the current term is {hard.term}, but the log ends in term {log.last_term}"
+            )
         self.config = config
         self.node = config.node
         self.log = log
         self.term: Term = hard.term
         self.vote: NodeId | None = hard.vote
-        # Only committed entries are trimmed, whatever the hard state says.
+        # Trimmed entries are always committed, even if the saved commit index is lower.
         self.commit: Index = max(hard.commit, log.first_index - 1)
         log.set_initial_configuration(Configuration(voters=config.members))
         self._use_configuration()
@@ -155,7 +160,7 @@ class Raft:
         self._role_changed = False
         self._last_role_change = RoleChanged(role=RoleName.FOLLOWER, term=hard.term, leader=None)
         self._effects: list[Effect] = []
-        # Any: each handler takes the one event type it is listed under.
+        # The argument type is Any because each handler accepts only the event type of its key.
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
             Tick: self._on_tick,
             Received: self._on_received,
@@ -174,19 +179,20 @@ class Raft:
         self._announce()
 
     def step(self, event: Event) -> list[Effect]:
-        """Take one event and return what to do, in order.
+        """Process one event and return the resulting effects in order.
 
-        **Raises** `Impossible` (an AssertionError) if an invariant is broken: stop the process.
+        **Raises** `Impossible` (an AssertionError) if an invariant is violated. The caller must
+        then stop the process.
         """
         self._handlers[type(event)](event)
         effects = self._effects
         self._effects = []
         if self._role_changed:
             self._role_changed = False
-            news = RoleChanged(role=self.role.name, term=self.term, leader=self.leader)
-            if news != self._last_role_change:
-                self._last_role_change = news
-                effects.insert(0, news)
+            role_change = RoleChanged(role=self.role.name, term=self.term, leader=self.leader)
+            if role_change != self._last_role_change:
+                self._last_role_change = role_change
+                effects.insert(0, role_change)
         return effects
 
     # --------------------------------------------------------------------------------------- events
@@ -207,7 +213,7 @@ class Raft:
             self._request_votes(role)
 
     def _on_received(self, event: Received) -> None:
-        """§5.1: compare the terms, once for all rules."""
+        """Compare the message's term with the current term (§5.1), then apply the matching rule."""
         sender = event.sender
         message = event.message
         if sender not in self.peers and type(message) not in REQUESTS:
@@ -218,8 +224,9 @@ class Raft:
                 STALE[type(message)](self, sender, message)
                 return
             if type(message) in (PreVote, RequestVote) and self.hears_leader(sender):
-                # An election would only disturb a cluster that works (§6). A sender that is really
-                # ahead refuses the leader's appends with its term, and that term is adopted.
+                # An election would only disrupt a working cluster (§6). If the sender really has a
+                # higher term, it rejects the leader's appends, and the leader then adopts that
+                # term.
                 return
             self._adopt_term(message.term)
         RULES[type(self.role), type(message)](self, sender, message)
@@ -233,13 +240,13 @@ class Raft:
             self.emit(Complete(ticket=event.ticket, outcome=Transferring(to=self.transfer.to)))
             return
         size = len(event.payload) + ENTRY_OVERHEAD_BYTES
-        waiting = role.uncommitted_bytes
-        if waiting and waiting + size > self.config.uncommitted_bytes_max:
+        uncommitted_bytes = role.uncommitted_bytes
+        if uncommitted_bytes and uncommitted_bytes + size > self.config.uncommitted_bytes_max:
             self.emit(Complete(ticket=event.ticket, outcome=Busy()))
             return
         index = self.log.last_index + 1
         role.proposals.append((index, event.ticket, size))
-        role.uncommitted_bytes = waiting + size
+        role.uncommitted_bytes = uncommitted_bytes + size
         entry = Entry(index=index, term=self.term, kind=Kind.COMMAND, payload=event.payload)
         self._effects.append(Proposed(ticket=event.ticket, index=index, term=self.term))
         self.append_and_replicate(role, entry)
@@ -269,8 +276,10 @@ class Raft:
             self.emit(Complete(ticket=event.ticket, outcome=NotLeader(leader=self.leader)))
 
     def _on_peer_unreachable(self, event: PeerUnreachable) -> None:
-        """A leader stops streaming to the peer and probes it. A follower that lost its leader need
-        not wait for a whole election timeout.
+        """Handle a broken connection to a peer.
+
+        A leader stops streaming to the peer and starts probing it. A follower that has lost the
+        connection to its leader starts an election without waiting for a full election timeout.
         """
         peer = event.peer
         role = self.role
@@ -279,7 +288,7 @@ class Raft:
                 start = max(role.match[peer] + 1, self.log.first_index)
                 role.followers[peer].probe_from(start, role.round)
             if self.transfer is not None and self.transfer.to == peer:
-                transfer.fail(self, f"the connection to {peer} broke")
+                transfer.fail(self, f"the connection to {peer} was lost")
         elif self.leader == peer:
             self.leader = None
             self._role_changed = True
@@ -292,7 +301,10 @@ class Raft:
 
     def _on_trimmed(self, event: Trimmed) -> None:
         if event.first_index - 1 > self._announced:
-            raise Impossible(f"{event}: entries are applied up to {self._announced}")
+            raise Impossible(
+                f"received {event}, but entries have been applied only up to index "
+                f"{self._announced}"
+            )
         self.log.trim_before(event.first_index)
 
     def _on_electable_changed(self, event: ElectableChanged) -> None:
@@ -303,25 +315,23 @@ class Raft:
     # ------------------------------------------------------------------------- sending and writing
 
     def emit(self, effect: Effect) -> None:
-        """Return an effect from this step."""
+        """Add an effect to the result of the current step."""
         self._effects.append(effect)
 
     def send_once_durable(self, to: NodeId, message: Message) -> None:
-        """Send a message when every write issued so far is durable, unless the term changes
-        first.
-        """
+        """Send a message once all earlier writes are durable, unless the term changes first."""
         if self._writes.durable_write < self._writes.issued:
             self._held_messages.add(self._writes.issued, to, message)
         else:
             self._effects.append(Send(to=to, message=message))
 
     def truncate_log(self, first: Index) -> None:
-        """Remove entry `first` and all after it; follower_log.py decides when."""
+        """Remove the entry at index `first` and all later entries (see follower_log.py)."""
         self.log.truncate(first)
         self._writes.truncate(first)
 
     def append_entries(self, entries: tuple[Entry, ...]) -> None:
-        """Append a leader's entries to the log and the disk (§5.3)."""
+        """Append entries from the leader to the log, and request that they be persisted (§5.3)."""
         for entry in entries:
             self.log.append(entry)
         if self.log.configuration is not self.configuration:
@@ -336,27 +346,30 @@ class Raft:
         return write
 
     def _use_configuration(self) -> None:
-        """§6: the latest configuration in the log is in force, committed or not."""
+        """Switch to the latest configuration in the log, whether or not it is committed (§6)."""
         configuration = self.log.configuration
-        assert configuration is not None, "the log began with one"
+        assert configuration is not None, "the log always has an initial configuration"
         self.configuration: Configuration = configuration
         self.members: tuple[NodeId, ...] = configuration.electors
-        self.peers = tuple(each for each in configuration.members if each != self.node)
+        self.peers = tuple(member for member in configuration.members if member != self.node)
         self.log.forget_old_configurations(self.commit)
 
     # ----------------------------------------------------------------------------------- commitment
 
     def commit_if_agreed(self, leader: Leader) -> None:
-        """§5.4.2: commit up to what a majority holds, if that entry is of this leader's term; all
-        entries before it are committed with it (figure 8).
+        """Advance the commit index to the last entry that a majority has stored (§5.4.2).
+
+        That entry must be from the leader's current term. All earlier entries are committed along
+        with it (figure 8).
         """
         index = self.configuration.agreed(leader.match)
         if index > self.commit and self.log.term_at(index) == self.term:
             self.commit_up_to(index)
 
     def commit_up_to(self, index: Index) -> None:
-        """Everything up to `index` is committed in the cluster. It is announced as far as this
-        member's disk has it.
+        """Advance the commit index to `index`.
+
+        The `Commit` effect includes only the entries that are already durable on this member.
         """
         if index <= self.commit:
             return
@@ -381,8 +394,11 @@ class Raft:
     # ------------------------------------------------------------------------------------ elections
 
     def hears_leader(self, asker: NodeId) -> bool:
-        """Whether this member leads, or has heard its leader within the shortest election timeout
-        (§6, thesis §4.2.3). A leader that asks for votes has stepped down and does not count.
+        """Check whether this member is the leader or has recently heard from the leader.
+
+        "Recently" means within the minimum election timeout (§6, thesis §4.2.3). If `asker`, the
+        member that requests a vote, is the known leader, it must have stepped down and does not
+        count.
         """
         if self.sticks_to_another_than(asker):
             return True
@@ -391,11 +407,14 @@ class Raft:
         return self.leader == self.node or self.timer.elapsed < self.config.election_timeout_ticks
 
     def sticks_to_another_than(self, candidate: NodeId) -> bool:
-        """Whether a leader may still count on this member not to help `candidate` (lease.py)."""
+        """Check whether leader stickiness forbids a vote for `candidate` (see lease.py)."""
         return self.stickiness is not None and self.stickiness.forbids(candidate, self.now)
 
     def vote_for(self, candidate: NodeId) -> None:
-        """Cast this term's vote, once. Only granting a vote restarts the timer."""
+        """Vote for `candidate` in the current term, and restart the election timer.
+
+        Only a granted vote restarts the timer. A denied vote does not.
+        """
         if self.vote is None:
             self.vote = candidate
             self._persist(None, ())
@@ -404,7 +423,7 @@ class Raft:
         self.timer.restart()
 
     def _start_pre_vote(self) -> None:
-        """The election timeout has passed: ask the others before raising the term (thesis §9.6)."""
+        """Start a pre-vote, which does not increment the term (thesis §9.6)."""
         self.timer.restart()
         if not self.may_campaign():
             self._become(Follower(), None)
@@ -417,9 +436,11 @@ class Raft:
             self.campaign()
 
     def may_campaign(self, *, called: bool = False) -> bool:
-        """Whether this member may stand for election: it has a vote as far as it knows, its disk is
-        healthy and answers, and no leader counts on it. That last condition does not apply if the
-        leader itself has asked (`called`).
+        """Check whether this member may stand for election.
+
+        The member must be a voter according to its log, its disk must be healthy and responsive,
+        and leader stickiness must have expired. The last condition does not apply if the leader
+        requested the election (`called`).
         """
         if self.sticks_to_another_than(self.node) and not called:
             return False
@@ -427,9 +448,11 @@ class Raft:
         return self._electable and not stalled and self.log.may_campaign(self.node, self.commit)
 
     def campaign(self, *, called: bool = False) -> None:
-        """§5.2: raise the term, vote for this member, and ask the others for their votes once both
-        are durable. With `called` the leader has asked for this campaign (thesis §3.10), and
-        members answer even if they hear that leader.
+        """Start an election (§5.2).
+
+        Increment the term, vote for this member, and request the other members' votes once the term
+        and the vote are durable. `called` means that the leader requested the election (thesis
+        §3.10), in which case members respond even if they have recently heard from that leader.
         """
         self._enter_term(self.term + 1)
         self.vote = self.node
@@ -439,7 +462,10 @@ class Raft:
         self._request_votes(role)
 
     def _request_votes(self, role: Role) -> None:
-        """Ask the members that have not granted a vote; repeated after a heartbeat's time."""
+        """Request a vote from each member that has not granted one.
+
+        The requests are repeated once per heartbeat interval.
+        """
         last_index = self.log.last_index
         last_term = self.log.last_term
         message: Message
@@ -460,8 +486,10 @@ class Raft:
             self.lead_if_elected(role)
 
     def lead_if_elected(self, role: Candidate) -> None:
-        """§5.2: lead with a majority of votes. The no-op of §8 commits entries of earlier terms
-        too.
+        """Become the leader if a majority has voted for this member (§5.2).
+
+        The new leader appends a no-op entry (§8). Committing it also commits the entries from
+        earlier terms.
         """
         if not self.configuration.is_majority(role.granted):
             return
@@ -487,9 +515,7 @@ class Raft:
     # -------------------------------------------------------------------------------------- leading
 
     def append_and_replicate(self, leader: Leader, entry: Entry) -> None:
-        """§5.3: append one entry, and send it to this member's disk and to the followers at the
-        same time.
-        """
+        """Append one entry, then persist it and send it to the followers in parallel (§5.3)."""
         self.log.append(entry)
         if self.log.configuration is not self.configuration:
             self._use_configuration()
@@ -498,20 +524,22 @@ class Raft:
         replication.send_new(self, leader, entry)
 
     def _tick_leader(self, leader: Leader) -> None:
-        """Step down if this leader cannot lead any more, else send heartbeats."""
+        """Step down if the leader has lost its quorum or its disk is stalled, or else send
+        heartbeats.
+        """
         leader.heard[self.node] = self.now
         if leader.lease is not None:
             leader.lease.begin_tick(self.now, leader.round)
         timeout = self.config.election_timeout_ticks
-        alone = self.now - self.configuration.agreed(leader.heard) > timeout
+        lost_quorum = self.now - self.configuration.agreed(leader.heard) > timeout
         stalled = self._writes.waiting_ticks(self.now) > timeout
-        if alone or stalled:
+        if lost_quorum or stalled:
             self.step_down()
             return
         replication.send_heartbeats(self, leader)
 
     def step_down(self) -> None:
-        """Give up leadership, or the candidacy for it, within the term."""
+        """Become a follower without changing the term."""
         role = self.role
         if type(role) is Leader:
             transfer.nominate_successor(self, role)
@@ -521,10 +549,10 @@ class Raft:
     # ------------------------------------------------------------------------------ terms and roles
 
     def follow(self, leader: NodeId) -> None:
-        """§5.2: follow the one leader of this term."""
+        """Recognise `leader` as the leader of the current term (§5.2)."""
         if self.leader != leader:
             if self.leader is not None:
-                raise Impossible(f"term {self.term} is led by {self.leader} and by {leader}")
+                raise Impossible(f"term {self.term} has two leaders: {self.leader} and {leader}")
             self._become(Follower(), leader)
             self.timer.follow(self._rank(without=leader))
             if self.transfer is not None:
@@ -534,14 +562,16 @@ class Raft:
             self.stickiness.renew(leader, self.now)
 
     def _adopt_term(self, term: Term) -> None:
-        """§5.1: a newer term. The election timer is not reset: otherwise a member that keeps
-        raising its term could stop the others from standing for election.
+        """Adopt a newer term and become a follower (§5.1).
+
+        Only a former leader restarts its election timer. If all members did, a member that kept
+        incrementing its term could prevent the others from starting an election.
         """
-        led = type(self.role) is Leader
+        was_leader = type(self.role) is Leader
         self._enter_term(term)
         self._persist(None, ())
         self._become(Follower(), None)
-        if led:
+        if was_leader:
             self.timer.restart()
 
     def _enter_term(self, term: Term) -> None:
@@ -566,14 +596,14 @@ class Raft:
                 changes.leadership_ended(self, self.change)
 
     def _rank(self, without: NodeId | None = None) -> int:
-        """This member's place among those that could lead, in the order of the configuration."""
-        left = [member for member in self.members if member != without]
-        return left.index(self.node) if self.node in left else len(left)
+        """Return this member's position among the possible leaders, in configuration order."""
+        candidates = [member for member in self.members if member != without]
+        return candidates.index(self.node) if self.node in candidates else len(candidates)
 
     # ----------------------------------------------------------------------------------- statistics
 
     def statistics(self) -> RaftStatistics:
-        """A record for metrics; costs as much as a few steps."""
+        """Return the current state for metrics. A call costs about as much as a few steps."""
         role = self.role
         leader = role if type(role) is Leader else None
         return RaftStatistics(

@@ -1,15 +1,17 @@
-"""Read barriers (thesis §6.4): when a reader may trust this leader's state.
+"""Read barriers, which determine when it is safe to read the leader's state (thesis §6.4).
 
-A barrier notes the commit index. It passes under two conditions. A majority has answered an append
-sent *after* the barrier began: so no other member led at that moment. And an entry of the leader's
-own term is committed: so the commit index covers what earlier leaders acknowledged.
+A barrier records the commit index and completes when two conditions are met. First, a majority must
+have responded to an append that was sent *after* the barrier started, which proves that there was
+no newer leader at that time. Second, an entry from the leader's current term must be committed,
+which ensures that the commit index covers everything that earlier leaders acknowledged.
 
 Invariants:
-- Only rounds above the one that a barrier began in confirm it. Rounds are unique within a term, and
-  one run of one member leads a term, so an answer to another question cannot confirm it.
-- With leases (lease.py) a barrier may pass without a round.
-- At most one round of heartbeats for readers is under way. Barriers that begin meanwhile share the
-  next. Ordinary appends confirm as well.
+- A barrier is confirmed only by rounds that were sent after it started. Round numbers are unique
+  within a term, and a member never leads the same term again after a restart, so a response to an
+  earlier request cannot confirm the barrier.
+- If the leader has a valid lease (see lease.py), a barrier completes without a round.
+- At most one round of heartbeats for barriers is in flight. Barriers that start in the meantime
+  share the next round. Ordinary appends also confirm barriers.
 """
 
 from typing import TYPE_CHECKING
@@ -23,7 +25,10 @@ if TYPE_CHECKING:
 
 
 def begin_read(raft: "Raft", leader: Leader, ticket: Ticket) -> None:
-    """Let a barrier pass by lease, or queue it; the first in the queue starts a round."""
+    """Complete a barrier immediately if the lease is valid, and queue it otherwise.
+
+    The first barrier in the queue starts a round of heartbeats.
+    """
     if lease.holds(raft, leader):
         raft.emit(Complete(ticket=ticket, outcome=ReadReady(index=raft.commit)))
         return
@@ -31,13 +36,11 @@ def begin_read(raft: "Raft", leader: Leader, ticket: Ticket) -> None:
     if len(leader.reads) == 1:
         leader.read_round = leader.round
         replication.send_to_all(raft, leader)
-        complete_confirmed(raft, leader)  # Alone, this node is its own majority.
+        complete_confirmed(raft, leader)  # A single voter is a majority by itself.
 
 
 def complete_confirmed(raft: "Raft", leader: Leader) -> None:
-    """Complete the barriers that a majority has confirmed, and start the next round if others wait
-    for it.
-    """
+    """Complete the barriers that a majority has confirmed, and start another round if needed."""
     if raft.commit < leader.start_index:
         return
     confirmed = raft.configuration.agreed(leader.answered)
@@ -51,14 +54,17 @@ def complete_confirmed(raft: "Raft", leader: Leader) -> None:
 
 
 def clock_stalled(raft: "Raft", event: ClockStalled) -> None:
-    """The clock stood still: leases that counted on it are over."""
+    """Invalidate the leader's lease, because the clock has stalled."""
     leader = raft.role
     if type(leader) is Leader and leader.lease is not None:
         leader.lease.clock_stalled()
 
 
 def refuse_all(raft: "Raft", leader: Leader) -> None:
-    """Leadership is lost. A read has no effect, so refusing it is definite."""
+    """Reject all queued barriers after a loss of leadership.
+
+    A read has no side effects, so the outcome is definite.
+    """
     while leader.reads:
         ticket, _, _ = leader.reads.popleft()
         raft.emit(Complete(ticket=ticket, outcome=NotLeader(leader=None)))

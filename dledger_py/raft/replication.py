@@ -1,14 +1,14 @@
-"""How a leader sends entries to its followers (§5.3): which, when, and how far ahead of the
-answers.
+"""The leader's side of log replication (§5.3), including pipelining and flow control.
 
 Invariants:
-- Every append carries a new, rising `round`; several followers may get the same append object.
-- Entries are sent once, within a window of messages and bytes. Entries that arrive while the window
-  is full leave together in one append: batching without a timer.
-- One message from a follower causes at most one window of appends, and a repeated answer causes
-  none, so messages cannot multiply.
+- Every new append has a higher `round` than the previous one. The same append object may be sent to
+  several followers.
+- Each entry is sent once, within a window that limits messages and bytes. Entries that arrive while
+  the window is full are later sent in one append, so batching needs no timer.
+- A response from a follower triggers at most one window of appends, and a duplicate response
+  triggers none, so messages cannot multiply.
 
-See also: the follower's side (follower_log.py), what answers commit (rules.py).
+See also: follower_log.py for the follower's side, and rules.py for the handling of responses.
 """
 
 from typing import TYPE_CHECKING
@@ -31,9 +31,7 @@ if TYPE_CHECKING:
 
 
 def send_new(raft: "Raft", leader: Leader, entry: Entry) -> None:
-    """Send an entry just appended to every follower that has everything before it and has room in
-    its window.
-    """
+    """Send a new entry to each follower that is otherwise up to date and has room in its window."""
     index = entry.index
     size = len(entry.payload)
     append: AppendEntries | None = None
@@ -47,7 +45,7 @@ def send_new(raft: "Raft", leader: Leader, entry: Entry) -> None:
 
 
 def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
-    """Send one follower as much of what it lacks as its window allows."""
+    """Send a follower as many of its missing entries as its window allows."""
     log = raft.log
     config = raft.config
     while progress.next <= log.last_index and has_room(raft, progress):
@@ -61,32 +59,31 @@ def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
 
 
 def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
-    """Send what was read from disk, if the follower still needs it and this log still holds it."""
+    """Send entries that were read from disk, if they are still needed and still in the log."""
     progress = leader.followers.get(event.peer)
     if progress is None or not progress.reading or event.first != progress.reading:
-        return  # The read began before the follower was probed; another may be under way.
+        # The read started before the follower was probed, and a newer read may be in progress.
+        return
     progress.reading = 0
     entries = event.entries
     if not entries:
-        return  # Unreadable for now; the next heartbeat asks again.
-    # The follower may have acknowledged more meanwhile. By log matching, equal terms at the end
-    # mean equal entries. This drops a read that began before this member lost its leadership, had
-    # its log overwritten and was elected again.
+        return  # The entries could not be read. The next heartbeat retries the read.
+    # The follower may have acknowledged more entries in the meantime. This member may also have
+    # lost its leadership, had its log overwritten and been re-elected since the read started. By
+    # Log Matching, the entries are still valid if the term of the last entry matches.
     last = entries[-1]
     log = raft.log
-    wanted = event.first == progress.next >= log.first_index
-    if wanted and log.matches(last.index, last.term):
+    still_needed = event.first == progress.next >= log.first_index
+    if still_needed and log.matches(last.index, last.term):
         send_entries(raft, leader, progress, entries)
     send_more(raft, leader, progress)
 
 
 def send_heartbeats(raft: "Raft", leader: Leader) -> None:
-    """On a tick: send to followers that have heard nothing for a while, or do not know the latest
-    commit index.
-    """
+    """Send a heartbeat to each follower that is idle or has an outdated commit index."""
     for progress in leader.followers.values():
-        quiet = raft.now - progress.sent_at >= raft.config.heartbeat_ticks
-        if quiet:
+        heartbeat_due = raft.now - progress.sent_at >= raft.config.heartbeat_ticks
+        if heartbeat_due:
             send_heartbeat(raft, leader, progress)
             if progress.state is ProgressState.CATCHING_UP:
                 send_more(raft, leader, progress)
@@ -95,14 +92,16 @@ def send_heartbeats(raft: "Raft", leader: Leader) -> None:
 
 
 def send_to_all(raft: "Raft", leader: Leader) -> None:
-    """Start a round at once, for waiting readers."""
+    """Send a heartbeat to all followers immediately, to confirm waiting read barriers."""
     for progress in leader.followers.values():
         send_heartbeat(raft, leader, progress)
 
 
 def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
-    """Send an append without entries. It names the last entry sent, so a refusal also shows that an
-    append was lost.
+    """Send an append without entries.
+
+    Its `prev_index` is the last entry that was sent, so the follower rejects the heartbeat if an
+    earlier append was lost.
     """
     if far_behind.needs_trimmed_entries(raft, progress):
         send(raft, progress, far_behind.too_far_behind(raft, leader))
@@ -111,7 +110,7 @@ def send_heartbeat(raft: "Raft", leader: Leader, progress: FollowerProgress) -> 
 
 
 def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
-    """Whether the window allows another append with entries."""
+    """Check whether the follower's window has room for another append with entries."""
     return (
         progress.state in SERVED
         and not progress.reading
@@ -121,7 +120,7 @@ def has_room(raft: "Raft", progress: FollowerProgress) -> bool:
 
 
 def read_from_disk(raft: "Raft", progress: FollowerProgress) -> None:
-    """Ask for entries that are no longer in memory."""
+    """Request a disk read for entries that have been dropped from memory."""
     if far_behind.needs_trimmed_entries(raft, progress):
         return
     progress.state = ProgressState.CATCHING_UP
@@ -134,7 +133,7 @@ def read_from_disk(raft: "Raft", progress: FollowerProgress) -> None:
 def send_entries(
     raft: "Raft", leader: Leader, progress: FollowerProgress, entries: tuple[Entry, ...]
 ) -> None:
-    """Send `entries`, which start at the follower's `next`."""
+    """Send `entries`, which must start at the follower's next index."""
     append = new_append(raft, leader, progress.next - 1, entries)
     progress.sent(entries[-1].index, sum([len(entry.payload) for entry in entries]))
     send(raft, progress, append)
@@ -143,7 +142,7 @@ def send_entries(
 def new_append(
     raft: "Raft", leader: Leader, prev_index: Index, entries: tuple[Entry, ...]
 ) -> AppendEntries:
-    """Make an append of the next round."""
+    """Create an `AppendEntries` message with a new round number."""
     leader.round += 1
     return AppendEntries(
         term=raft.term,
@@ -156,8 +155,8 @@ def new_append(
 
 
 def send(raft: "Raft", progress: FollowerProgress, message: AppendEntries | TooFarBehind) -> None:
-    """Send at once, without waiting for this member's disk: a leader replicates while its own disk
-    is busy.
+    """Send a message immediately, so that replication runs in parallel with the leader's disk
+    write.
     """
     progress.sent_at = raft.now
     if type(message) is AppendEntries:

@@ -1,4 +1,7 @@
-"""The four roles: data only. See rules.py for what they do with messages, raft.py for ticks."""
+"""The state that belongs to each of the four roles.
+
+These classes contain only data. rules.py handles messages, and raft.py handles ticks.
+"""
 
 from collections import deque
 from typing import TypeAlias
@@ -20,14 +23,14 @@ from dledger_py.raft.types import (
 
 @define(eq=False)
 class Follower:
-    """Passive (§5.2): answers leaders and candidates."""
+    """A passive member that only responds to leaders and candidates (§5.2)."""
 
     name = RoleName.FOLLOWER
 
 
 @define(eq=False)
 class PreCandidate:
-    """Has lost its leader and asks whether it could win an election (thesis §9.6)."""
+    """A member that has no leader and checks whether it could win an election (thesis §9.6)."""
 
     name = RoleName.PRE_CANDIDATE
     granted: dict[NodeId, None] = field(factory=dict)
@@ -35,57 +38,64 @@ class PreCandidate:
 
 @define(eq=False)
 class Candidate:
-    """Campaigns in its own term; its vote for itself counts once `vote_write` is durable."""
+    """A member that is standing for election. Its own vote counts once `vote_write` is durable."""
 
     name = RoleName.CANDIDATE
     vote_write: WriteId
     called: bool = False
-    """Whether the leader itself has asked for this campaign (thesis §3.10)."""
+    """Whether the leader requested this election (thesis §3.10)."""
 
     granted: dict[NodeId, None] = field(factory=dict)
 
 
 @define(eq=False)
 class Leader:
-    """Leads its term. The dictionaries have one key per member, and always one for this node, even
-    when it is being removed.
+    """The leader of the current term.
+
+    `match`, `heard` and `answered` have one key per member. They always include this node, even
+    while it is being removed.
     """
 
     name = RoleName.LEADER
     start_index: Index
-    """The no-op of this term: until it is committed, the leader does not know what else is (§8)."""
+    """The index of this term's no-op entry.
+
+    Until that entry is committed, the leader does not know which earlier entries are committed
+    (§8).
+    """
 
     followers: dict[NodeId, FollowerProgress]
     match: dict[NodeId, Index]
-    """Up to where each member's log equals this one and is durable there. Within a term it falls
-    only when the member itself says that it does not match.
+    """For each member, the index up to which its log is durable and matches the leader's.
+
+    This is `matchIndex` in the Raft paper. Within a term, it decreases only if the member itself
+    reports a mismatch.
     """
 
     heard: dict[NodeId, int]
-    """Tick of the last answer in this term."""
+    """For each member, the tick of its last response in this term."""
 
     answered: dict[NodeId, Round]
     round: Round = 0
     proposals: deque[tuple[Index, Ticket, int]] = field(factory=deque)
-    """(index, ticket, size) of what was proposed here and is not yet committed."""
+    """The index, ticket and size of each uncommitted proposal that this leader has accepted."""
 
     uncommitted_bytes: int = 0
     reads: deque[tuple[Ticket, Round, Index]] = field(factory=deque)
-    """(ticket, last round before it was asked, index to apply first)."""
+    """The waiting read barriers, as (ticket, last round before the barrier, read index)."""
 
     configuration_is_final: bool = False
-    """Whether the configuration in force is known to be committed and not joint, with this node in
-    it.
+    """Whether the current configuration is known to be committed and is not a joint configuration.
     """
 
     lease: Lease | None = None
-    """None if leases are off."""
+    """The leader's lease, or None if leases are disabled."""
 
     read_round: Round = 0
-    """The last round before the heartbeats that were sent for readers."""
+    """The last round before the most recent heartbeats that were sent for read barriers."""
 
     def peer_statistics(self, now: int) -> tuple[PeerStatistics, ...]:
-        """How the followers get entries, for metrics."""
+        """Return the replication state of each follower, for metrics."""
         return tuple(
             PeerStatistics(
                 peer=peer,

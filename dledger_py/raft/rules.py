@@ -1,16 +1,14 @@
-"""What each role does with each message: one function per decision, and the table that says which
-applies where.
+"""The rules by which each role handles each message, and the tables that select them.
 
-The rules by which a follower's log grows or gets shorter are in follower_log.py.
+Each rule is a function. The rules that modify a follower's log are in follower_log.py.
 
 Invariants:
-- The terms were compared before the table is used: message and receiver are in the same term. A
-  message of a newer term has raised the receiver's term by then. `STALE` has the rules for messages
-  of older terms.
-- The table has exactly one rule for every (role, message) pair. `ignore` and `impossible` are
-  decisions too.
-- Rules decide. They change the core only through its methods (`emit`, `send_once_durable`,
-  `follow`, `append_entries`, …).
+- `RULES` applies only to messages from the receiver's current term. If a message has a newer term,
+  the receiver adopts that term first. `STALE` contains the rules for messages from older terms.
+- `RULES` has exactly one rule for every (role, message) pair, even if that rule is `ignore` or
+  `impossible`.
+- Rules modify the core only through its methods, such as `emit`, `send_once_durable`, `follow` and
+  `append_entries`.
 """
 
 from collections.abc import Callable
@@ -46,8 +44,8 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-# Any: the table pairs each rule with the one message type it is written for, which a dict's type
-# cannot express.
+# The message type is Any because each rule accepts only the message type in its key, which the type
+# of a dict cannot express.
 Rule: TypeAlias = Callable[["Raft", NodeId, Any], None]
 
 
@@ -55,8 +53,9 @@ Rule: TypeAlias = Callable[["Raft", NodeId, Any], None]
 
 
 def handle_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
-    """Thesis §9.6: grant unless this member hears a leader or has the better log (§5.4.1). This
-    member's state stays as it is.
+    """Grant or deny a pre-vote, without changing this member's state (thesis §9.6).
+
+    Deny it if this member has recently heard from a leader or has a more up-to-date log (§5.4.1).
     """
     if not raft.hears_leader(sender) and raft.log.is_up_to_date(
         message.last_index, message.last_term
@@ -67,12 +66,12 @@ def handle_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
 
 
 def refuse_pre_vote(raft: "Raft", sender: NodeId, message: PreVote) -> None:
-    """This member leads."""
+    """Deny a pre-vote, because this member is the leader or the request is from an older term."""
     raft.send_once_durable(sender, PreVoteRefused(term=raft.term))
 
 
 def count_pre_vote(raft: "Raft", sender: NodeId, message: PreVoteGranted) -> None:
-    """Thesis §9.6: with a majority, start the campaign."""
+    """Count a pre-vote, and start an election once a majority has granted one (thesis §9.6)."""
     role = raft.role
     assert type(role) is PreCandidate
     role.granted[sender] = None
@@ -83,13 +82,17 @@ def count_pre_vote(raft: "Raft", sender: NodeId, message: PreVoteGranted) -> Non
 def handle_vote_request(
     raft: "Raft", sender: NodeId, message: RequestVote | RequestVoteNow
 ) -> None:
-    """§5.2: one vote per term, for the first candidate that asks; §5.4.1: none for a log worse than
-    this one.
+    """Grant or deny a vote.
+
+    A member votes for at most one candidate per term, on a first-come-first-served basis (§5.2). It
+    denies the vote if its own log is more up-to-date than the candidate's (§5.4.1).
     """
-    free = raft.vote == sender or (raft.vote is None and raft.leader is None)
+    may_vote = raft.vote == sender or (raft.vote is None and raft.leader is None)
     if type(message) is RequestVote and raft.sticks_to_another_than(sender):
-        free = False  # The term may be new here while the leader still counts on this member.
-    if free and raft.log.is_up_to_date(message.last_index, message.last_term):
+        may_vote = (
+            False  # The leader's lease may still depend on this member, even in a newer term.
+        )
+    if may_vote and raft.log.is_up_to_date(message.last_index, message.last_term):
         raft.vote_for(sender)
         raft.send_once_durable(sender, VoteGranted(term=raft.term))
     else:
@@ -97,12 +100,12 @@ def handle_vote_request(
 
 
 def refuse_vote(raft: "Raft", sender: NodeId, message: RequestVote | RequestVoteNow) -> None:
-    """§5.2: this member has voted for itself in this term."""
+    """Deny a vote, because this member has voted for itself or the request is stale (§5.2)."""
     raft.send_once_durable(sender, VoteRefused(term=raft.term))
 
 
 def count_vote(raft: "Raft", sender: NodeId, message: VoteGranted) -> None:
-    """§5.2: with a majority, lead."""
+    """Count a vote, and become the leader once a majority has granted one (§5.2)."""
     role = raft.role
     assert type(role) is Candidate
     role.granted[sender] = None
@@ -110,12 +113,12 @@ def count_vote(raft: "Raft", sender: NodeId, message: VoteGranted) -> None:
 
 
 def retry_election_soon(raft: "Raft", sender: NodeId, message: VoteRefused) -> None:
-    """§5.2: the vote may be split, so ask again after a short, random time."""
+    """Retry the election after a short random delay, because the vote may be split (§5.2)."""
     raft.timer.retry_election_soon()
 
 
 def campaign_at_once(raft: "Raft", sender: NodeId, message: TimeoutNow) -> None:
-    """Thesis §3.10: the leader has asked for it, so this member skips the pre-vote."""
+    """Start an election at the leader's request, skipping the pre-vote (thesis §3.10)."""
     if raft.may_campaign(called=True):
         raft.campaign(called=True)
 
@@ -124,14 +127,18 @@ def campaign_at_once(raft: "Raft", sender: NodeId, message: TimeoutNow) -> None:
 
 
 def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None:
-    """§5.3, §5.4.2: a follower has more entries on its disk, which may advance the commit index and
-    lets the leader send more.
+    """Handle a follower's acknowledgement (§5.3, §5.4.2).
+
+    Update its match index, advance the commit index if possible, and send it more entries.
     """
     leader = raft.role
     assert type(leader) is Leader
     match = message.match
     if match > raft.log.last_index:
-        raise Impossible(f"{sender} matches {match}, this log ends at {raft.log.last_index}")
+        raise Impossible(
+            f"{sender} acknowledged index {match}, but the leader's log ends at "
+            f"{raft.log.last_index}"
+        )
     note_contact(raft, leader, sender, message.round)
     progress = leader.followers[sender]
     progress.accepted(match)
@@ -140,7 +147,7 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
         if match > raft.commit:
             raft.commit_if_agreed(leader)
         if raft.role is not leader or sender not in leader.followers:
-            return  # A committed change of membership has removed this member, or the sender.
+            return  # A committed membership change has removed this member or the sender.
         if raft.transfer is not None and raft.transfer.to == sender:
             transfer.send_timeout_now(raft, leader, raft.transfer)
     if progress.next <= raft.log.last_index:
@@ -150,13 +157,15 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
 
 
 def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
-    """§5.3: the follower does not match at `prev_index`. Probe lower, by whole terms, but not below
-    what is known to match.
+    """Handle a rejected append by probing at a lower index (§5.3).
 
-    A follower can lose what it has acknowledged: when the last entries on its disk are damaged, its
-    next start removes them as a torn write (storage/recovery.py). So a refusal at the match lowers
-    the match, and the leader sends these entries again. A late refusal lowers it too, which is
-    safe: a match that is too low commits nothing.
+    The leader skips back a whole term at a time, but not below the follower's match index.
+
+    A follower can lose entries that it has acknowledged. If the last entries on its disk are
+    corrupt, it removes them as a torn write at the next startup (storage/recovery.py). A rejection
+    at the match index therefore lowers the match index, and the leader sends those entries again. A
+    delayed rejection also lowers it. That is safe, because a match index that is too low cannot
+    commit anything.
     """
     leader = raft.role
     assert type(leader) is Leader
@@ -172,7 +181,7 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
         if message.prev_index == match:
             leader.match[sender] = match = best
         progress.probe_from(max(match, best) + 1, leader.round)
-        # A follower that is too far behind hears so with the next heartbeat.
+        # A follower that is too far behind is notified by the next heartbeat.
         if not far_behind.needs_trimmed_entries(raft, progress):
             replication.send_heartbeat(raft, leader, progress)
     if leader.reads:
@@ -180,7 +189,10 @@ def probe_lower(raft: "Raft", sender: NodeId, message: AppendRefused) -> None:
 
 
 def note_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> None:
-    """Any answer of this term shows that the follower still follows (thesis §6.2, §6.4)."""
+    """Record a response in this term, which shows that the sender accepts this leader.
+
+    See thesis §6.2 and §6.4.
+    """
     leader.heard[sender] = raft.now
     if leader.lease is not None:
         leader.lease.answered(sender, round)
@@ -188,16 +200,23 @@ def note_contact(raft: "Raft", leader: Leader, sender: NodeId, round: Round) -> 
         leader.answered[sender] = round
 
 
-# ------------------------------------------------------------------------------ no rule is a rule
+# ---------------------------------------------------------------- ignored and impossible messages
 
 
 def ignore(raft: "Raft", sender: NodeId, message: Message) -> None:
-    """A late answer to a question that is answered already. Its term was compared before."""
+    """Ignore an obsolete message, such as a late response. Its term has already been checked."""
 
 
 def impossible(raft: "Raft", sender: NodeId, message: Message) -> None:
-    """Two leaders in one term, or an answer to a leader that never was: stop the process."""
-    raise Impossible(f"{raft.role.name} of term {raft.term} got {message} from {sender}")
+    """Stop the process, because a correct cluster cannot produce this message.
+
+    The message either implies two leaders in one term, or is a response to a member that was never
+    the leader of the term.
+    """
+    raise Impossible(
+        f"the {raft.role.name} of term {raft.term} received an impossible message from {sender}: "
+        f"{message}"
+    )
 
 
 RULES: dict[tuple[type[Role], type[Message]], Rule] = {
@@ -209,18 +228,18 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Follower, VoteGranted): ignore,
     (Follower, VoteRefused): ignore,
     (Follower, AppendEntries): handle_append_entries,
-    (Follower, AppendAccepted): ignore,  # this node led the term and has stepped down
+    (Follower, AppendAccepted): ignore,  # This node was the leader and has stepped down.
     (Follower, AppendRefused): ignore,
     (Follower, TooFarBehind): handle_too_far_behind,
     (Follower, TimeoutNow): campaign_at_once,
     (PreCandidate, PreVote): handle_pre_vote,
     (PreCandidate, PreVoteGranted): count_pre_vote,
-    (PreCandidate, PreVoteRefused): ignore,  # this member asks again after a heartbeat's time
+    (PreCandidate, PreVoteRefused): ignore,  # The request is repeated after a heartbeat interval.
     (PreCandidate, RequestVote): handle_vote_request,
     (PreCandidate, RequestVoteNow): handle_vote_request,
     (PreCandidate, VoteGranted): ignore,
     (PreCandidate, VoteRefused): ignore,
-    (PreCandidate, AppendEntries): handle_append_entries,  # the leader is alive after all
+    (PreCandidate, AppendEntries): handle_append_entries,  # The leader is still alive.
     (PreCandidate, AppendAccepted): ignore,
     (PreCandidate, AppendRefused): ignore,
     (PreCandidate, TooFarBehind): handle_too_far_behind,
@@ -232,11 +251,11 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Candidate, RequestVoteNow): refuse_vote,
     (Candidate, VoteGranted): count_vote,
     (Candidate, VoteRefused): retry_election_soon,
-    (Candidate, AppendEntries): handle_append_entries,  # the sender has won the election
+    (Candidate, AppendEntries): handle_append_entries,  # The sender has won the election.
     (Candidate, AppendAccepted): impossible,
-    (Candidate, AppendRefused): ignore,  # to an append of an older term, which this node led
-    (Candidate, TooFarBehind): handle_too_far_behind,  # the sender has won the election
-    (Candidate, TimeoutNow): ignore,  # follows that leader first, which repeats the message
+    (Candidate, AppendRefused): ignore,  # It refers to an append from an older term.
+    (Candidate, TooFarBehind): handle_too_far_behind,  # The sender has won the election.
+    (Candidate, TimeoutNow): ignore,  # The leader repeats it once this node follows.
     (Leader, PreVote): refuse_pre_vote,
     (Leader, PreVoteGranted): ignore,
     (Leader, PreVoteRefused): ignore,
@@ -252,14 +271,15 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
 }
 
 STALE: dict[type[Message], Rule] = {
-    # A refusal carries this member's term, from which a sender that is behind learns why its
-    # requests fail. Else a member in a higher term with a shorter log could neither win nor be led.
+    # A rejection contains this member's term, so the sender learns that its own term is out of
+    # date. Otherwise a member with a higher term and a shorter log could neither win an election
+    # nor follow a leader.
     PreVote: refuse_pre_vote,
     RequestVote: refuse_vote,
     RequestVoteNow: refuse_vote,
     AppendEntries: refuse_stale_append,
     TooFarBehind: refuse_stale_append,
-    TimeoutNow: ignore,  # that election has been held
+    TimeoutNow: ignore,  # That election has already taken place.
     PreVoteGranted: ignore,
     PreVoteRefused: ignore,
     VoteGranted: ignore,

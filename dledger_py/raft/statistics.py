@@ -1,4 +1,4 @@
-"""Records of a core's state, for metrics and operators."""
+"""Records that describe the state of the Raft core, for metrics and operators."""
 
 from attrs import frozen
 
@@ -7,8 +7,9 @@ from dledger_py.raft.types import Index, NodeId, RoleName, Term
 
 @frozen(kw_only=True)
 class PeerStatistics:
-    """One follower as the leader sees it; `state` is one of probing, streaming, catching-up,
-    too-far-behind.
+    """The leader's view of one follower.
+
+    `state` is "probing", "streaming", "catching-up" or "too-far-behind".
     """
 
     peer: NodeId
@@ -22,7 +23,10 @@ class PeerStatistics:
 
 @frozen(kw_only=True)
 class RaftStatistics:
-    """A snapshot for metrics and `dledger admin`; `peers` is empty unless this node leads."""
+    """The state of the Raft core at one moment, for metrics and `dledger admin`.
+
+    `peers` is empty unless this node is the leader.
+    """
 
     node: NodeId
     role: RoleName

@@ -1,15 +1,17 @@
-"""The election timer (§5.2): when a member that hears no leader asks for votes, counted in ticks.
+"""The election timer (§5.2), which decides when a member without a leader requests votes.
+
+All times are measured in ticks.
 
 Invariants:
-- A member that has followed a leader waits for one election timeout of silence. A member that knows
-  the leader is gone (its connection broke) does not wait. Both then ask in the order of the
-  members, a few ticks apart, since they all begin to count at the same moment; a random tick covers
-  clocks that differ.
-- Any other member does not know when the others began to count. It waits for one to two election
-  timeouts, at random, so that votes seldom split.
-- Asking early does no harm, since a campaign needs a majority of pre-votes first.
+- A follower waits until it has not heard from its leader for one election timeout. If its
+  connection to the leader breaks, it does not wait. In both cases all followers start counting at
+  the same moment, so they request votes in configuration order, a few ticks apart. A random extra
+  tick allows for differences between their clocks.
+- Any other member does not know when its peers started counting. It waits for a random time between
+  one and two election timeouts, so that split votes are rare.
+- Requesting votes too early is harmless, because an election requires a majority of pre-votes.
 
-See also: the pre-vote (raft.py).
+See also: raft.py, which starts the pre-vote.
 """
 
 from collections.abc import Callable
@@ -17,8 +19,9 @@ from collections.abc import Callable
 from dledger_py.raft.config import RaftConfig
 
 RANK_DELAY_TICKS = 4
-"""Between the requests of two members for a vote: several round trips and a write to a busy
-disk.
+"""The delay between the vote requests of two consecutive members.
+
+It allows for several round trips and a write to a busy disk.
 """
 
 
@@ -32,39 +35,44 @@ class ElectionTimer:
         self._heartbeat_ticks = config.heartbeat_ticks
         self._random = random
         self.elapsed = 0
-        """Ticks since the leader was heard, or a vote given."""
+        """The number of ticks since this member last heard from the leader or granted a vote."""
         self.timeout = 0
-        """How many of these pass before this member asks for votes."""
+        """The value of `elapsed` at which this member requests votes."""
         self.heard_at = 0
-        """The tick in which any other member was last heard."""
+        """The tick at which this member last received a message from any other member."""
 
     def restart(self) -> None:
-        """Wait for one to two election timeouts."""
+        """Restart the timer with a random timeout of one to two election timeouts."""
         self.elapsed = 0
         self.timeout = self._timeout_ticks + self._random(self._timeout_ticks)
 
     def start_soon(self, rank: int) -> None:
-        """There is no leader: ask within a few ticks. `rank` is this member's place among the
-        members, so that one of them is elected before the next would ask.
+        """Set the timer to expire within a few ticks, because there is no leader.
+
+        `rank` is this member's position in the configuration. It staggers the timers, so that one
+        member is elected before the next timer expires.
         """
         self.elapsed = 0
         self.timeout = self._delay_ticks(rank)
 
     def follow(self, rank: int) -> None:
-        """There is a leader: wait for one election timeout of its silence, then ask by rank. With
-        random waits alone, two followers would wait 1.3 timeouts on average, and up to two.
+        """Set the timer to one election timeout plus a delay that depends on `rank`.
+
+        This is used while there is a leader. With purely random timeouts, the first of two
+        followers would wait for 1.3 election timeouts on average, and for up to two.
         """
         self.elapsed = 0
         self.timeout = self._timeout_ticks + self._delay_ticks(rank)
 
     def is_alone(self, now: int) -> bool:
-        """Whether no other member was heard for an election timeout, so that no leader is to be
-        expected.
+        """Check whether no other member has been heard from for an election timeout.
+
+        In that case, a leader is unlikely to be elected soon.
         """
         return now - self.heard_at > self._timeout_ticks
 
     def retry_election_soon(self) -> None:
-        """After a split vote, ask again soon instead of waiting for a whole timeout."""
+        """Shorten the timeout after a split vote, so that the next election starts soon."""
         spread = max(self._heartbeat_ticks, self._timeout_ticks // 4)
         self.timeout = min(self.timeout, self.elapsed + 1 + self._random(spread))
 

@@ -1,20 +1,19 @@
-"""Leadership transfer (thesis §3.10): before a planned stop, or to a member that is better placed.
+"""Leadership transfer (thesis §3.10), used before a planned shutdown or to choose a better leader.
 
-The leader brings the target's log up to its own, then tells it to campaign at once. Meanwhile it
-refuses proposals, because each would put the target behind again:
-
-    refuse proposals -> target matches the leader's last entry -> TimeoutNow -> target's term
+The leader brings the target's log up to date and then sends `TimeoutNow`, which makes the target
+start an election immediately. The leader rejects proposals during the transfer, because each new
+entry would put the target behind again.
 
 Invariants:
-- A transfer ends. After one election timeout the leader gives up, reports the failure, and takes
-  proposals again: a dead, slow or unreachable target costs no more than that. If the connection to
-  it breaks, the leader gives up at once.
-- Giving up takes nothing back: a late TimeoutNow may still move leadership, by an election like any
-  other. So a transfer can cost a leader time, never entries.
-- A member that has lost its leadership waits one more election timeout for news of the next leader,
-  since the end of a term does not show which member won.
+- Every transfer terminates. After one election timeout, the leader aborts the transfer, reports the
+  failure and accepts proposals again, so a dead, slow or unreachable target causes no longer a
+  delay than that. If the connection to the target breaks, the leader aborts immediately.
+- Aborting does not revoke `TimeoutNow`. A delayed message may still move the leadership, but only
+  through a normal election. A transfer can therefore cause a delay, but never a loss of entries.
+- A member that has lost its leadership waits up to one more election timeout to hear from the next
+  leader, because a new term alone does not show who won the election.
 
-See also: what the target does with TimeoutNow (rules.py).
+See also: rules.py for how the target handles `TimeoutNow`.
 """
 
 from typing import TYPE_CHECKING
@@ -41,28 +40,28 @@ if TYPE_CHECKING:
 
 @define(eq=False)
 class Transfer:
-    """The one transfer under way. It outlives the leadership that it hands over, until it is
-    complete.
-    """
+    """A leadership transfer whose outcome is not known yet. It can outlast the leader's term."""
 
     ticket: Ticket
     to: NodeId
     deadline_tick: int
-    """Tick."""
+    """The tick at which the transfer is aborted."""
 
     sent_tick: int | None = None
-    """Tick of the last TimeoutNow, which may get lost and is repeated like a heartbeat."""
+    """The tick at which `TimeoutNow` was last sent. It is repeated like a heartbeat in case it is
+    lost.
+    """
 
 
 def start(raft: "Raft", event: TransferLeadership) -> None:
-    """Begin a transfer, or refuse it at once."""
+    """Start a leadership transfer, or reject the request immediately."""
     role = raft.role
     ticket = event.ticket
     to = event.to
     if type(role) is not Leader:
         raft.emit(Complete(ticket=ticket, outcome=NotLeader(leader=raft.leader)))
     elif raft.transfer is not None:
-        _refuse(raft, ticket, f"a transfer to {raft.transfer.to} is under way")
+        _refuse(raft, ticket, f"a leadership transfer to {raft.transfer.to} is already in progress")
     elif to == raft.node:
         raft.emit(Complete(ticket=ticket, outcome=Transferred(leader=to)))
     elif to not in raft.configuration.voters:
@@ -74,9 +73,7 @@ def start(raft: "Raft", event: TransferLeadership) -> None:
 
 
 def send_timeout_now(raft: "Raft", leader: Leader, transfer: Transfer) -> None:
-    """Tell the target to campaign, if it has all entries and was not told within a heartbeat's
-    time.
-    """
+    """Send `TimeoutNow` if the target has all entries, at most once per heartbeat interval."""
     if leader.match.get(transfer.to) != raft.log.last_index:
         return
     sent_tick = transfer.sent_tick
@@ -88,20 +85,21 @@ def send_timeout_now(raft: "Raft", leader: Leader, transfer: Transfer) -> None:
 
 
 def nominate_successor(raft: "Raft", leader: Leader) -> None:
-    """Have another voter campaign at once: the leader steps down, and should not cost the others an
-    election timeout.
+    """Ask the most up-to-date voter to start an election, because this leader is stepping down.
 
-    A hint, sent once. A leader that hears no answers may still reach the others. If the target is
-    dead, or does not have the best log after all, the others wait for their timeouts.
+    This saves the other members from waiting for an election timeout. The message is only a hint
+    and is sent once. A leader that receives no responses may still be able to reach its followers.
+    If the target is dead or its log is not up to date after all, the other members wait for their
+    election timeouts as usual.
     """
     others = [member for member in raft.members if member != raft.node]
     if others:
-        foremost = max(others, key=lambda member: leader.match[member])
-        raft.emit(Send(to=foremost, message=TimeoutNow(term=raft.term)))
+        successor = max(others, key=lambda member: leader.match[member])
+        raft.emit(Send(to=successor, message=TimeoutNow(term=raft.term)))
 
 
 def tick(raft: "Raft", transfer: Transfer) -> None:
-    """A tick while a transfer is under way."""
+    """Abort the transfer if it has timed out, and otherwise repeat `TimeoutNow` when it is due."""
     role = raft.role
     if raft.now >= transfer.deadline_tick:
         fail(raft, f"{transfer.to} did not take over in time")
@@ -110,12 +108,12 @@ def tick(raft: "Raft", transfer: Transfer) -> None:
 
 
 def leadership_ended(raft: "Raft", transfer: Transfer) -> None:
-    """This member's term is over: wait for news of the next leader."""
+    """Extend the deadline after a loss of leadership, to wait for the next leader."""
     transfer.deadline_tick = raft.now + raft.config.election_timeout_ticks
 
 
 def leader_known(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
-    """The next leader is known, and with it the outcome of the transfer."""
+    """Complete the transfer, which has succeeded if the new `leader` is its target."""
     if leader == transfer.to:
         _complete(raft, transfer, Transferred(leader=leader))
     else:
@@ -123,7 +121,7 @@ def leader_known(raft: "Raft", transfer: Transfer, leader: NodeId) -> None:
 
 
 def fail(raft: "Raft", reason: str) -> None:
-    """Give up. If this member still leads, it takes proposals again."""
+    """Abort the transfer. If this member is still the leader, it accepts proposals again."""
     transfer = raft.transfer
     assert transfer is not None
     _complete(raft, transfer, TransferFailed(reason=reason))

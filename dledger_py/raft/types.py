@@ -1,23 +1,22 @@
-"""The types of consensus: ids, log entries, the messages between members, and the events and
-effects of `Raft.step`.
+"""The types of the Raft core: ids, log entries, messages, events and effects.
 
 Invariants:
-- Everything here is frozen and has no behaviour. Sequences are tuples, so that one message can go
-  to two peers and the disk without a copy.
-- `term` in a message is always the *sender's current term*: in requests, answers and refusals
-  alike, pre-votes included. So one comparison of terms in front of the rule table serves every
-  message, and a refusal tells a member that is behind of the higher term.
-- The core reads the length of a payload and nothing else, except for a configuration
-  (membership.py).
+- All records are immutable and have no behaviour. Sequences are tuples, so that one message can be
+  sent to several peers and written to disk without being copied.
+- The `term` field of a message is always the *sender's current term*, including in responses,
+  rejections and pre-votes. A single comparison of terms before the rule table therefore covers all
+  messages, and a rejection informs an out-of-date member of the newer term.
+- The core uses only the length of a payload, unless the entry is a configuration (see
+  membership.py).
 
-The records are msgspec structs: an entry makes some twenty of them on its way, and a frozen attrs
-class sets its fields one by one in Python.
+The records are msgspec structs for speed. Replicating one entry creates about twenty of them, and a
+frozen attrs class would set each field separately in Python code.
 
-Section numbers are those of "In Search of an Understandable Consensus Algorithm" (Ongaro,
-Ousterhout) and, marked *thesis*, of Ongaro's dissertation.
+Section numbers refer to "In Search of an Understandable Consensus Algorithm" (Ongaro and
+Ousterhout). Numbers marked *thesis* refer to Ongaro's dissertation.
 
-See also: the meaning of the events (raft.py, rules.py), messages as bytes (ledger.peer_frames),
-entries on disk (storage.formats).
+See also: raft.py and rules.py for how events are handled, ledger.peer_frames for the wire format of
+messages, and storage.formats for the disk format of entries.
 """
 
 from enum import IntEnum, StrEnum
@@ -28,34 +27,37 @@ from msgspec import Struct
 NodeId = NewType("NodeId", str)
 
 Term: TypeAlias = int
-"""Terms start at 1; 0 is the term of the empty log and of a member that never voted."""
+"""A Raft term. Terms start at 1. An empty log and a member that has never voted have term 0."""
 
 Index: TypeAlias = int
-"""Entries are numbered from 1; index 0 stands before the first entry and matches on every member.
-"""
+"""The index of a log entry, starting at 1. Index 0 precedes the first entry and always matches."""
 
 Ticket: TypeAlias = int
-"""Chosen by the caller of a proposal or a read barrier; the core only hands it back."""
+"""An id that the caller chooses for a request. The core returns it with the outcome."""
 
 WriteId: TypeAlias = int
-"""Numbers the `Persist` effects from the start of the process: from 1, without gaps, never reused,
-not even after a truncation.
+"""The sequence number of a `Persist` effect.
+
+The numbers start at 1 in each process and have no gaps. They are never reused, even after a
+truncation.
 """
 
 Round: TypeAlias = int
-"""Numbers the `AppendEntries` messages of one leader in one term, rising with each. An answer has
-the number of the message that it answers.
+"""The sequence number of an `AppendEntries` message within one leader's term.
+
+A response contains the round of the message that it responds to.
 """
 
 
 class Impossible(AssertionError):
-    """An invariant is broken. Kind: fatal. The process must stop, because going on could only
-    spread the damage.
+    """An invariant has been violated.
+
+    This error is fatal. The process must stop, because continuing could spread the damage.
     """
 
 
 class Kind(IntEnum):
-    """What an entry is for. The numbers are on disk and on the wire; they are never reused."""
+    """The type of a log entry. The values are used on disk and on the wire, so never reuse one."""
 
     NOOP = 0
     COMMAND = 1
@@ -63,7 +65,7 @@ class Kind(IntEnum):
 
 
 class RoleName(StrEnum):
-    """A role in effects and statistics."""
+    """The name of a role, as it appears in effects and statistics."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -72,8 +74,10 @@ class RoleName(StrEnum):
 
 
 class Entry(Struct, frozen=True, kw_only=True):
-    """One log entry (§5.3). `kind` may be a plain int equal to a `Kind`; a NOOP carries an empty
-    payload, a CONFIG the bytes of `membership.encode`.
+    """One log entry (§5.3).
+
+    `kind` is a `Kind` or the equivalent int. The payload of a NOOP entry is empty, and the payload
+    of a CONFIG entry is the result of `membership.encode`.
     """
 
     index: Index
@@ -86,8 +90,9 @@ class Entry(Struct, frozen=True, kw_only=True):
 
 
 class PreVote(Struct, frozen=True, kw_only=True):
-    """Asks "would you vote for me in `term + 1`?" without any member changing its term (thesis
-    §9.6).
+    """Asks whether the receiver would vote for the sender in `term + 1` (thesis §9.6).
+
+    Neither member increments its term for a pre-vote.
     """
 
     term: Term
@@ -96,21 +101,22 @@ class PreVote(Struct, frozen=True, kw_only=True):
 
 
 class PreVoteGranted(Struct, frozen=True, kw_only=True):
-    """The voter hears no leader, and the sender's log is good enough."""
+    """The voter has not recently heard from a leader, and the requester's log is up to date."""
 
     term: Term
 
 
 class PreVoteRefused(Struct, frozen=True, kw_only=True):
-    """The voter hears a leader or has the better log. If `term` is above the asker's, the asker
-    adopts it.
+    """The voter has recently heard from a leader or has a more up-to-date log.
+
+    If `term` is higher than the requester's term, the requester adopts it.
     """
 
     term: Term
 
 
 class RequestVote(Struct, frozen=True, kw_only=True):
-    """A candidate's request of §5.2; `term` is the term it wants to lead."""
+    """A candidate's request for a vote in `term` (§5.2)."""
 
     term: Term
     last_index: Index
@@ -118,8 +124,9 @@ class RequestVote(Struct, frozen=True, kw_only=True):
 
 
 class RequestVoteNow(Struct, frozen=True, kw_only=True):
-    """A `RequestVote` that the leader itself has asked for: members that hear that leader answer it
-    too (thesis §4.2.3). Sent only after `TimeoutNow`.
+    """A vote request for an election that the leader has requested with `TimeoutNow`.
+
+    Members process it even if they have recently heard from that leader (thesis §4.2.3).
     """
 
     term: Term
@@ -128,20 +135,22 @@ class RequestVoteNow(Struct, frozen=True, kw_only=True):
 
 
 class VoteGranted(Struct, frozen=True, kw_only=True):
-    """The vote, which is on the voter's disk (§5.2)."""
+    """The voter has granted its vote and has persisted it (§5.2)."""
 
     term: Term
 
 
 class VoteRefused(Struct, frozen=True, kw_only=True):
-    """The voter has voted for another member, or its log is better (§5.4.1)."""
+    """The voter has voted for another member or has a more up-to-date log (§5.4.1)."""
 
     term: Term
 
 
 class AppendEntries(Struct, frozen=True, kw_only=True):
-    """The leader's AppendEntries (§5.3); without entries it is a heartbeat or a probe. `entries`
-    follow `prev_index` without gaps.
+    """The leader's request to append entries (§5.3).
+
+    `entries` are consecutive and start at `prev_index + 1`. A message without entries is a
+    heartbeat or a probe.
     """
 
     term: Term
@@ -153,9 +162,9 @@ class AppendEntries(Struct, frozen=True, kw_only=True):
 
 
 class AppendAccepted(Struct, frozen=True, kw_only=True):
-    """The follower's log equals the leader's up to `match`, and is on the follower's disk.
+    """The follower's log is durable and matches the leader's up to `match`.
 
-    `round` is that of the latest append answered: one answer may stand for several appends.
+    One response may acknowledge several appends. `round` is the round of the latest of them.
     """
 
     term: Term
@@ -164,12 +173,13 @@ class AppendAccepted(Struct, frozen=True, kw_only=True):
 
 
 class AppendRefused(Struct, frozen=True, kw_only=True):
-    """The follower has no entry of the append's `prev_term` at `prev_index`. With `round` 0 and all
-    other numbers 0: the append was of an older term than `term`.
+    """The follower has no entry with the append's `prev_term` at `prev_index`.
 
-    `hint_index` is the last place at or below `prev_index` whose term (`hint_term`) is not above
-    the append's `prev_term`: the logs cannot agree above it. With it the leader goes back by whole
-    terms (end of §5.3).
+    `hint_index` is the highest index, up to `prev_index`, whose term (`hint_term`) is at most the
+    append's `prev_term`. The logs cannot match above that index, so the leader can skip back a
+    whole term at a time (end of §5.3).
+
+    If all fields except `term` are 0, the append was rejected because it came from an older term.
     """
 
     term: Term
@@ -180,11 +190,11 @@ class AppendRefused(Struct, frozen=True, kw_only=True):
 
 
 class TooFarBehind(Struct, frozen=True, kw_only=True):
-    """The leader has trimmed the entry that the receiver needs next: its log starts at
-    `first_index`, behind an entry of `previous_term`.
+    """The leader has trimmed the next entry that the receiver needs.
 
-    It serves as the heartbeat for such a follower and asks whether the follower has got there by
-    other means. It is answered like an append without entries.
+    The leader's log starts at `first_index`, and the preceding entry had the term `previous_term`.
+    This message replaces the heartbeat for such a follower and checks whether it has obtained the
+    missing entries in another way. The follower responds as it would to an empty append.
     """
 
     term: Term
@@ -194,9 +204,7 @@ class TooFarBehind(Struct, frozen=True, kw_only=True):
 
 
 class TimeoutNow(Struct, frozen=True, kw_only=True):
-    """The leader of `term` asks the receiver, which has its whole log, to campaign (thesis
-    §3.10).
-    """
+    """Asks a follower that has the leader's entire log to start an election (thesis §3.10)."""
 
     term: Term
 
@@ -226,8 +234,9 @@ REQUESTS: tuple[type[Message], ...] = (
     RequestVoteNow,
     TimeoutNow,
 )
-"""Messages that a member also handles when it does not know the sender: the sender's log may have a
-membership that this member does not know yet (thesis §4.2.3).
+"""The message types that a member also accepts from an unknown sender.
+
+The sender's log may contain a configuration that this member has not received yet (thesis §4.2.3).
 """
 
 
@@ -235,12 +244,13 @@ membership that this member does not know yet (thesis §4.2.3).
 
 
 class Tick(Struct, frozen=True, kw_only=True):
-    """One unit of time has passed. The core has no other clock."""
+    """One unit of time has passed. Ticks are the core's only clock."""
 
 
 class Received(Struct, frozen=True, kw_only=True):
-    """A message arrived. It may be late, repeated, reordered or of any term. Answers count only if
-    the sender is a member; see `REQUESTS` for the others.
+    """A message has arrived. It may be delayed, duplicated or reordered, and may have any term.
+
+    If the sender is not a member, only the message types in `REQUESTS` are processed.
     """
 
     sender: NodeId
@@ -248,11 +258,12 @@ class Received(Struct, frozen=True, kw_only=True):
 
 
 class Propose(Struct, frozen=True, kw_only=True):
-    """Put `payload` into the log as one entry.
+    """Requests that `payload` be appended to the log as one entry.
 
-    Answered at once by `Proposed`, or by `Complete` with `NotLeader`, `Busy` or `Transferring` (all
-    definite). After `Proposed` the driver completes the ticket when it applies the entry. If
-    leadership is lost before the entry is known to be committed, `Complete` with `Lost` ends it.
+    The core responds immediately with `Proposed`, or with `Complete` and one of the definite
+    outcomes `NotLeader`, `Busy` and `Transferring`. After `Proposed`, the driver completes the
+    ticket when it applies the entry. If the member loses its leadership before the entry is known
+    to be committed, the core emits `Complete` with `Lost`.
     """
 
     ticket: Ticket
@@ -260,33 +271,32 @@ class Propose(Struct, frozen=True, kw_only=True):
 
 
 class Persisted(Struct, frozen=True, kw_only=True):
-    """The `Persist` effect `write` and *every one before it* are durable. Numbers may be
-    skipped.
+    """The `Persist` effect with the number `write` and *all earlier ones* are durable.
+
+    The driver does not have to report every number.
     """
 
     write: WriteId
 
 
 class ReadBarrier(Struct, frozen=True, kw_only=True):
-    """Ask up to which index a reader must have applied to see every write acknowledged before this
-    moment (thesis §6.4).
+    """Requests the read index (thesis §6.4).
 
-    Answered by `Complete` with `ReadReady` or `NotLeader`.
+    Once the state machine has applied that index, it reflects every write that was acknowledged
+    before this request. The core responds with `Complete` and either `ReadReady` or `NotLeader`.
     """
 
     ticket: Ticket
 
 
 class PeerUnreachable(Struct, frozen=True, kw_only=True):
-    """The connection to or from `peer` broke. A hint that saves time; it may be wrong."""
+    """The connection to or from `peer` broke. This is a hint for fast failover and may be wrong."""
 
     peer: NodeId
 
 
 class EntriesRead(Struct, frozen=True, kw_only=True):
-    """Answers `ReadEntries`: entries from `first` on without gaps; none if they could not be
-    read.
-    """
+    """The entries that `ReadEntries` requested, from `first` on, or none if the read failed."""
 
     peer: NodeId
     first: Index
@@ -294,31 +304,33 @@ class EntriesRead(Struct, frozen=True, kw_only=True):
 
 
 class ClockStalled(Struct, frozen=True, kw_only=True):
-    """More time has passed than ticks were posted; leases do not count it (lease.py)."""
+    """More time has passed than the ticks account for, so the lease is invalid (see lease.py)."""
 
 
 class Trimmed(Struct, frozen=True, kw_only=True):
-    """The entries before `first_index` are gone from the disk. All of them are committed, announced
-    by `Commit`, and applied to a state that is durable. The core does not ask for them again.
+    """The entries before `first_index` have been deleted from disk.
+
+    All of them must have been reported by `Commit` and included in a durable snapshot. The core
+    never requests them again.
     """
 
     first_index: Index
 
 
 class ElectableChanged(Struct, frozen=True, kw_only=True):
-    """Whether this member may lead (healthy disk, complete log). A leader that may not steps
-    down.
+    """Sets whether this member may be the leader, which requires a healthy disk and a complete log.
+
+    A leader that becomes unelectable steps down.
     """
 
     electable: bool
 
 
 class TransferLeadership(Struct, frozen=True, kw_only=True):
-    """Hand leadership to `to`, a voter (thesis §3.10). Until that is complete, proposals are
-    refused as `Transferring`.
+    """Requests a leadership transfer to the voter `to` (thesis §3.10).
 
-    Answered by `Complete` with `Transferred`, `TransferFailed` or `NotLeader`, within two election
-    timeouts.
+    During the transfer, proposals are rejected with `Transferring`. Within two election timeouts,
+    the core responds with `Complete` and one of `Transferred`, `TransferFailed` and `NotLeader`.
     """
 
     ticket: Ticket
@@ -326,35 +338,36 @@ class TransferLeadership(Struct, frozen=True, kw_only=True):
 
 
 class AddLearner(Struct, frozen=True, kw_only=True):
-    """`node`, not a member so far, gets entries from now on, and has no vote (thesis §4.2.1)."""
+    """Adds `node` as a learner, which receives entries but has no vote (thesis §4.2.1)."""
 
     node: NodeId
     details: bytes = b""
-    """See `Describe`."""
+    """The details of the new member (see `Describe`)."""
 
 
 class Promote(Struct, frozen=True, kw_only=True):
-    """The learner `node`, which has caught up, becomes a voter."""
+    """Makes the learner `node` a voter. The learner must have caught up."""
 
     node: NodeId
 
 
 class Remove(Struct, frozen=True, kw_only=True):
-    """`node`, voter or learner, leaves the cluster. The leader may remove itself."""
+    """Removes the voter or learner `node` from the cluster. The leader may remove itself."""
 
     node: NodeId
 
 
 class Replace(Struct, frozen=True, kw_only=True):
-    """The learner `new`, which has caught up, becomes a voter instead of `old`, in one change."""
+    """Replaces the voter `old` with the learner `new` in one change. `new` must have caught up."""
 
     old: NodeId
     new: NodeId
 
 
 class Describe(Struct, frozen=True, kw_only=True):
-    """Keep details of members with the configuration, in place of those kept before. The driver
-    uses them (for addresses, say); no decision here depends on them.
+    """Stores details about members in the configuration, replacing their previous details.
+
+    The driver uses the details for data such as addresses. The core does not interpret them.
     """
 
     details: tuple[tuple[NodeId, bytes], ...]
@@ -364,11 +377,11 @@ Change: TypeAlias = AddLearner | Promote | Remove | Replace | Describe
 
 
 class ChangeMembers(Struct, frozen=True, kw_only=True):
-    """Change the membership (§6); one change at a time.
+    """Requests a membership change (§6). Only one change can be in progress at a time.
 
-    Answered by `Complete`: `MembersChanged` when it is committed, `ChangeRefused`, `NotLeader` or
-    `Transferring` (all definite), or `Lost` if leadership ended before it was known to be
-    committed.
+    The core responds with `Complete`. The outcome is `MembersChanged` once the change is committed,
+    or one of the definite rejections `ChangeRefused`, `NotLeader` and `Transferring`. It is `Lost`
+    if the member loses its leadership before the change is known to be committed.
     """
 
     ticket: Ticket
@@ -395,13 +408,14 @@ Event: TypeAlias = (
 
 
 class Persist(Struct, frozen=True, kw_only=True):
-    """Make durable, in the order of `write`: the term and vote, then truncate the log at `first`
-    and append `entries`.
+    """Asks the driver to save the term and vote, truncate the log at `first`, and append `entries`.
 
-    `first` is None and `entries` empty when only term and vote change. Otherwise entry number
-    `first` and all after it are removed (often there are none) and `entries[0].index == first`. A
-    crash may keep any prefix of what was asked, but never entries without the term and vote of the
-    same write. Answered by `Persisted`.
+    Writes must be performed in the order of `write`. If only the term or the vote has changed,
+    `first` is None and `entries` is empty. Otherwise any existing entries from index `first` on are
+    removed, and `entries[0].index == first`.
+
+    Any prefix of the requested operations may survive a crash, but entries must never survive
+    without the term and vote of the same write. The driver responds with `Persisted`.
     """
 
     write: WriteId
@@ -412,8 +426,10 @@ class Persist(Struct, frozen=True, kw_only=True):
 
 
 class Send(Struct, frozen=True, kw_only=True):
-    """Send `message` at once, at most once, without waiting; dropping it is allowed. Several peers
-    may be sent the same `AppendEntries` object, so that it is encoded once.
+    """Asks the driver to send `message` immediately, at most once and without blocking.
+
+    The driver may drop the message. The same `AppendEntries` object may be sent to several peers,
+    so that it has to be encoded only once.
     """
 
     to: NodeId
@@ -421,13 +437,16 @@ class Send(Struct, frozen=True, kw_only=True):
 
 
 class Commit(Struct, frozen=True, kw_only=True):
-    """Everything up to `up_to` is committed and on this member's own disk: apply it. Only rises."""
+    """The entries up to `up_to` are committed and durable locally, so the driver can apply them.
+
+    `up_to` never decreases.
+    """
 
     up_to: Index
 
 
 class Proposed(Struct, frozen=True, kw_only=True):
-    """The proposal became the entry at `index`, `term`, and succeeds if exactly that is applied."""
+    """The proposal was appended at `index` in `term`. It succeeds if that same entry is applied."""
 
     ticket: Ticket
     index: Index
@@ -435,26 +454,28 @@ class Proposed(Struct, frozen=True, kw_only=True):
 
 
 class NotLeader(Struct, frozen=True, kw_only=True):
-    """Refused (definite): nothing happened here. `leader` is the best guess where to go, if any."""
+    """The request was refused and had no effect. `leader` is the probable leader, if known."""
 
     leader: NodeId | None
 
 
 class Busy(Struct, frozen=True, kw_only=True):
-    """Refused (definite): too many bytes wait to be committed; try again later."""
+    """The proposal was refused because too many bytes are uncommitted. It can be retried later."""
 
 
 class Transferring(Struct, frozen=True, kw_only=True):
-    """Refused (definite): leadership is moving to `to`. Ask there, or here after an election
-    timeout.
+    """The request was refused because the leadership is being transferred to the member `to`.
+
+    Retry the request on that member, or on this member after an election timeout.
     """
 
     to: NodeId
 
 
 class Lost(Struct, frozen=True, kw_only=True):
-    """Indefinite: leadership was lost after the append; a later leader may still commit the
-    entry.
+    """The member lost its leadership after it appended the entry.
+
+    The outcome is indefinite, because a later leader may still commit the entry.
     """
 
     index: Index
@@ -462,32 +483,34 @@ class Lost(Struct, frozen=True, kw_only=True):
 
 
 class ReadReady(Struct, frozen=True, kw_only=True):
-    """A state with everything up to `index` applied is fresh enough for the reader."""
+    """The read may proceed once all entries up to `index` have been applied."""
 
     index: Index
 
 
 class Transferred(Struct, frozen=True, kw_only=True):
-    """Leadership has moved: `leader`, the member asked for, leads."""
+    """The transfer succeeded, and the requested member, `leader`, is the new leader."""
 
     leader: NodeId
 
 
 class TransferFailed(Struct, frozen=True, kw_only=True):
-    """The leader gave the transfer up. Should leadership still move, `RoleChanged` tells so."""
+    """The leader aborted the transfer. If the leadership still moves, `RoleChanged` reports it."""
 
     reason: str
 
 
 class MembersChanged(Struct, frozen=True, kw_only=True):
-    """The change is complete: its last configuration is committed at `index`."""
+    """The membership change is complete, and its final configuration is committed at `index`."""
 
     index: Index
 
 
 class ChangeRefused(Struct, frozen=True, kw_only=True):
-    """Refused (definite): the change is not possible, or not now; `reason` is for people.
-    `passing`: it may be possible in a moment.
+    """The membership change was refused and had no effect.
+
+    `reason` is a human-readable explanation. `passing` is true if the cause is temporary, so that a
+    retry may succeed.
     """
 
     reason: str
@@ -508,14 +531,14 @@ Outcome: TypeAlias = (
 
 
 class Complete(Struct, frozen=True, kw_only=True):
-    """The final outcome of `ticket`."""
+    """The final outcome of the request identified by `ticket`."""
 
     ticket: Ticket
     outcome: Outcome
 
 
 class RoleChanged(Struct, frozen=True, kw_only=True):
-    """Role, term or known leader changed. `leader` is this member itself when it leads."""
+    """The role, the term or the known leader has changed. On the leader, `leader` is its own id."""
 
     role: RoleName
     term: Term
@@ -523,8 +546,9 @@ class RoleChanged(Struct, frozen=True, kw_only=True):
 
 
 class ReadEntries(Struct, frozen=True, kw_only=True):
-    """Read durable entries from `first` on, about `max_bytes` but at least one; post
-    `EntriesRead`.
+    """Asks the driver to read durable entries from index `first` on and to post `EntriesRead`.
+
+    The driver should read about `max_bytes`, and at least one entry.
     """
 
     peer: NodeId
@@ -533,8 +557,10 @@ class ReadEntries(Struct, frozen=True, kw_only=True):
 
 
 class FellBehind(Struct, frozen=True, kw_only=True):
-    """`leader` has trimmed what this member needs next; its log starts at `first_index`. Only a
-    copy of a log can help (far_behind.py). Returned once per term.
+    """The leader has trimmed the next entry that this member needs.
+
+    The leader's log starts at `first_index`. This member can recover only by copying another
+    member's log (see far_behind.py). The effect is emitted at most once per term.
     """
 
     leader: NodeId
@@ -550,9 +576,10 @@ Effect: TypeAlias = (
 
 
 class HardState(Struct, frozen=True, kw_only=True):
-    """What must survive a restart (§5.1, figure 2). `commit` is a hint: it may lag behind, never
-    lead. A durable state of the machine is such a hint as well, since everything in it was
-    committed.
+    """The state that must survive a restart (§5.1, figure 2).
+
+    `commit` is a hint that may be lower than the real commit index, but never higher. The index of
+    a durable snapshot is also a valid hint, because a snapshot includes only committed entries.
     """
 
     term: Term = 0

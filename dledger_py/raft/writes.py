@@ -1,19 +1,17 @@
-"""Which writes are durable, and the messages that wait for them.
+"""Tracks which writes are durable, and holds back the messages that depend on them.
 
 Invariants:
-- Writes finish in the order they were issued, and numbers are never reused.
-- The *number* of a finished write decides what it makes durable, and a truncation lowers the index
-  that the writes in flight cover. Otherwise the completion of an overwritten write would make the
-  entry that replaced it look durable:
+- Writes complete in the order in which they were issued, and their numbers are never reused.
+- The *number* of a completed write determines which entries are durable, and a truncation lowers
+  the last index of every write in flight. Otherwise, the completion of a write whose entry has been
+  overwritten would make the replacement look durable. For example, suppose that write 1 contains
+  entry 5 of term 1, and that write 2 replaces it with entry 5 of term 2 while write 1 is still in
+  flight. When write 1 completes, the log is durable only up to entry 4.
+- A held message is sent once all writes that were issued before it are durable. It is dropped if
+  the term changes first.
 
-      write 1: entry 5 of term 1      (still on its way to the disk)
-      write 2: truncate at 5, entry 5 of term 2
-      write 1 finishes                entry 5 is not durable: write 1 covers entry 4 at most
-
-- A held message leaves when every write issued before it is durable, and is dropped if the term
-  changes first.
-
-See also: which messages are held (rules.py), what follows from durability (raft.py).
+See also: rules.py for the messages that are held, and raft.py for what happens when a write
+completes.
 """
 
 from collections import deque
@@ -29,13 +27,15 @@ from dledger_py.raft.types import (
 )
 
 HELD_MESSAGES_MAX = 4096
-"""Messages held for one disk. Further ones are dropped, which looks like a lost message to the
-others: a disk that hangs must not fill memory. With a working disk a few dozen wait at most.
+"""The maximum number of held messages, so that a hung disk cannot exhaust memory.
+
+Further messages are dropped, which other members treat as ordinary message loss. With a working
+disk, at most a few dozen messages are held.
 """
 
 
 class Writes:
-    """The writes in flight and the durable end of the log."""
+    """Tracks the writes in flight and the last durable index of the log."""
 
     __slots__ = ("_in_flight", "durable_index", "durable_write", "issued")
 
@@ -43,22 +43,20 @@ class Writes:
         self.issued: WriteId = 0
         self.durable_write: WriteId = 0
         self.durable_index = durable_index
-        # (number, last index it makes durable, tick it was issued at)
+        # Each item is (write number, last index of the write, tick at which it was issued).
         self._in_flight: deque[tuple[WriteId, Index, int]] = deque()
 
     def __len__(self) -> int:
         return len(self._in_flight)
 
     def issue(self, last_index: Index, now: int) -> WriteId:
-        """Number a write after which the disk will hold the log up to `last_index`."""
+        """Register a write that makes the log durable up to `last_index`, and return its number."""
         self.issued += 1
         self._in_flight.append((self.issued, last_index, now))
         return self.issued
 
     def truncate(self, first: Index) -> None:
-        """The log was truncated at `first`: no write issued so far can make entry `first` or a
-        later one durable.
-        """
+        """Record a truncation at `first`, so that earlier writes count only up to `first - 1`."""
         self.durable_index = min(self.durable_index, first - 1)
         self._in_flight = deque(
             (write, min(last_index, first - 1), issued_at)
@@ -66,8 +64,10 @@ class Writes:
         )
 
     def finish(self, write: WriteId) -> None:
-        """Every write up to `write` is durable."""
-        assert write <= self.issued, f"write {write} was never issued, the last was {self.issued}"
+        """Record that all writes up to and including `write` are durable."""
+        assert write <= self.issued, (
+            f"write {write} was never issued (the last write was {self.issued})"
+        )
         in_flight = self._in_flight
         while in_flight and in_flight[0][0] <= write:
             self.durable_write, last_index, _ = in_flight.popleft()
@@ -75,16 +75,15 @@ class Writes:
                 self.durable_index = last_index
 
     def waiting_ticks(self, now: int) -> int:
-        """The age of the oldest write in flight."""
+        """Return the age in ticks of the oldest write in flight, or 0 if there is none."""
         return now - self._in_flight[0][2] if self._in_flight else 0
 
 
 class HeldMessages:
-    """Messages held back until the writes that they rest on are durable.
+    """Holds messages back until the writes that they depend on are durable.
 
-    Acknowledgements to one leader that become ready together leave as one, and so do those that
-    wait for the same write. So neither a group commit nor a flood of repeated appends multiplies
-    messages.
+    Acknowledgements to the same leader are merged if they wait for the same write or become ready
+    together. A group commit or a flood of duplicate appends therefore produces only one response.
     """
 
     __slots__ = ("_waiting",)
@@ -109,7 +108,7 @@ class HeldMessages:
             waiting.append((write, to, message))
 
     def due(self, write: WriteId) -> list[tuple[NodeId, Message]]:
-        """Take out the messages that waited for writes up to `write`."""
+        """Remove and return the messages that were waiting for writes up to `write`."""
         waiting = self._waiting
         messages: list[tuple[NodeId, Message]] = []
         while waiting and waiting[0][0] <= write:
@@ -123,12 +122,12 @@ class HeldMessages:
         return messages
 
     def clear(self) -> None:
-        """Drop all messages: the term they were written in is over."""
+        """Drop all held messages, because the term has changed."""
         self._waiting.clear()
 
 
 def merged(earlier: AppendAccepted, match: Index, round: Round) -> AppendAccepted:
-    """One acknowledgement in place of two of the same term."""
+    """Merge two acknowledgements from the same term into one."""
     term: Term = earlier.term
     return AppendAccepted(
         term=term, match=max(earlier.match, match), round=max(earlier.round, round)

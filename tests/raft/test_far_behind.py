@@ -67,7 +67,7 @@ def test_only_announced_entries_may_be_trimmed() -> None:
     raft.step(Trimmed(first_index=7))
 
     assert 7 == raft.log.first_index
-    with pytest.raises(Impossible, match="applied up to 6"):
+    with pytest.raises(Impossible, match="applied only up to index 6"):
         raft.step(Trimmed(first_index=8))
 
 

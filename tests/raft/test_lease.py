@@ -249,7 +249,7 @@ def test_followers_vote_for_their_own_leader_in_another_term() -> None:
 
 def test_leases_longer_than_leader_stickiness_are_refused() -> None:
     for ticks in (9, -1):
-        with pytest.raises(ValueError, match="0 to 8 are safe"):
+        with pytest.raises(ValueError, match="must be between 0 and 8"):
             follower(lease_ticks=ticks)
 
 

@@ -78,7 +78,7 @@ def test_shrinking_the_tail_keeps_what_is_not_durable() -> None:
 def test_a_recovered_log_must_make_sense() -> None:
     with pytest.raises(ValueError, match="must start at first_index"):
         LogView(last_index=3, terms=[(2, 1)])
-    with pytest.raises(ValueError, match="must rise"):
+    with pytest.raises(ValueError, match="must increase"):
         LogView(last_index=3, terms=[(1, 2), (2, 1)])
 
 
@@ -86,7 +86,7 @@ def test_appending_out_of_order_stops_the_process() -> None:
     log = LogView(last_index=3, terms=[(1, 5)])
     with pytest.raises(AssertionError, match="does not follow"):
         log.append(Entry(index=5, term=5, kind=1, payload=b""))
-    with pytest.raises(AssertionError, match="after 5"):
+    with pytest.raises(AssertionError, match="previous entry has term 5"):
         log.append(Entry(index=4, term=4, kind=1, payload=b""))
 
 

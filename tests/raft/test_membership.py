@@ -82,7 +82,7 @@ def test_a_configuration_survives_its_bytes(configuration: Configuration) -> Non
     for length in range(len(data)):
         with pytest.raises(ValueError):
             decode(data[:length])
-    with pytest.raises(ValueError, match="1 bytes behind"):
+    with pytest.raises(ValueError, match="followed by 1 unexpected bytes"):
         decode(data + b"\0")
 
 
@@ -143,14 +143,14 @@ def test_at_every_step_of_a_change_majorities_meet(change: Change) -> None:
 @pytest.mark.parametrize(
     "change,reason",
     [
-        (AddLearner(node=N1), "n1 is a member already"),
-        (AddLearner(node=N4), "n4 is a member already"),
-        (AddLearner(node=NodeId("")), "'' is no valid name"),
+        (AddLearner(node=N1), "n1 is already a member"),
+        (AddLearner(node=N4), "n4 is already a member"),
+        (AddLearner(node=NodeId("")), "'' is not a valid member name"),
         (Promote(node=N1), "n1 is not a learner"),
         (Remove(node=N6), "n6 is not a member"),
         (Replace(old=N4, new=N4), "n4 is not a voter"),
         (Replace(old=N1, new=N5), "n5 is not a learner"),
-        (Describe(details=((N5, b"far"),)), "n5.* are not all members"),
+        (Describe(details=((N5, b"far"),)), "n5.* not all of these nodes are members"),
         (AddLearner(node=N5, details=bytes(1025)), "details of n5 are too long"),
         (Describe(details=((N1, bytes(1025)),)), "details of .*n1.* are too long"),
     ],
@@ -171,18 +171,18 @@ def test_details_of_a_member_are_removed_with_it() -> None:
     assert {N1: b"1", N2: b"b", N4: b"4"} == dict(joint.details)
     assert {N2: b"b", N4: b"4"} == dict(joint.left().details)
     assert {N1: b"1", N2: b"b"} == dict(more.changed(Remove(node=N4)).details)
-    with pytest.raises(ValueError, match="described twice"):
+    with pytest.raises(ValueError, match="appears twice in the details"):
         Configuration(voters=(N1,), details=((N1, b""), (N1, b"")))
-    with pytest.raises(ValueError, match="not all members"):
+    with pytest.raises(ValueError, match="not all of these nodes are members"):
         Configuration(voters=(N1,), details=((N2, b""),))
 
 
 def test_the_last_voter_stays_and_joint_configurations_cannot_be_stacked() -> None:
     with pytest.raises(Forbidden, match="last voter"):
         Configuration(voters=(N1,)).changed(Remove(node=N1))
-    with pytest.raises(Forbidden, match="under way"):
+    with pytest.raises(Forbidden, match="in progress"):
         THREE.changed(Remove(node=N1)).changed(Remove(node=N2))
-    with pytest.raises(ValueError, match="twice"):
+    with pytest.raises(ValueError, match="duplicate name"):
         Configuration(voters=(N1, N2), learners=(N2,))
     with pytest.raises(ValueError, match="at least one voter"):
         Configuration(voters=())
@@ -235,9 +235,11 @@ def test_a_restart_goes_by_the_configuration_in_the_log() -> None:
 
 
 def test_configurations_must_fit_their_log() -> None:
-    with pytest.raises(ValueError, match=r"configurations at \[3\] must rise, and end by 2"):
+    with pytest.raises(
+        ValueError, match=r"must increase and must not exceed 2, but they are \[3\]"
+    ):
         LogView(last_index=2, terms=[(1, 1)], configurations=[(3, THREE)])
-    with pytest.raises(ValueError, match="must rise"):
+    with pytest.raises(ValueError, match="must increase"):
         LogView(last_index=2, terms=[(1, 1)], configurations=[(2, THREE), (1, THREE)])
 
 
@@ -327,7 +329,7 @@ def test_a_learner_is_promoted_only_once_it_has_caught_up(led: Build) -> None:
     harness.run_until_idle()
 
     assert [] == outcomes(added)
-    assert [ChangeRefused(reason="n4 has not caught up")] == outcomes(early)
+    assert [ChangeRefused(reason="n4 has not caught up with the leader yet")] == outcomes(early)
     assert [] == outcomes(late)
     assert "n1@1 complete 3 MembersChanged(index=4)" in harness.lines
     assert Configuration(voters=(N1, N2, N3, N4)) == raft.configuration

@@ -259,7 +259,7 @@ def test_two_leaders_in_one_term_stop_the_process(led: Build) -> None:
         raft.step(Received(sender=N2, message=append(1, (0, 0))))
     follower = core()
     receive(follower, N2, append(1, (0, 0)))
-    with pytest.raises(Impossible, match="led by n2 and by n3"):
+    with pytest.raises(Impossible, match="two leaders: n2 and n3"):
         receive(follower, N3, append(1, (0, 0)))
 
 
@@ -403,7 +403,7 @@ def test_a_conflict_with_what_is_committed_stops_the_process() -> None:
     """State machine safety, figure 3."""
     raft = core()
     receive(raft, N2, append(1, (0, 0), entry(1, 1), commit=1))
-    with pytest.raises(Impossible, match="contradicts what is committed"):
+    with pytest.raises(Impossible, match="conflicts with a committed entry"):
         receive(raft, N3, append(2, (0, 0), entry(1, 2)))
 
 
@@ -441,7 +441,7 @@ def test_a_leader_counts_itself_only_when_durable(led: Build) -> None:
 
 def test_an_acknowledgement_of_the_impossible_stops_the_process(led: Build) -> None:
     raft = led().cores["n1"]
-    with pytest.raises(Impossible, match="this log ends at 1"):
+    with pytest.raises(Impossible, match="the leader's log ends at 1"):
         raft.step(Received(sender=N2, message=AppendAccepted(term=1, match=2, round=9)))
 
 
@@ -523,9 +523,9 @@ def test_a_read_from_disk_that_was_overtaken_is_not_sent(harness: Any) -> None:
 def test_settings_that_cannot_work_are_refused() -> None:
     with pytest.raises(ValueError, match="not among the members"):
         RaftConfig(node=N1, members=(N2, N3))
-    with pytest.raises(ValueError, match="twice"):
+    with pytest.raises(ValueError, match="duplicate name"):
         RaftConfig(node=N1, members=(N1, N1))
-    with pytest.raises(ValueError, match="heartbeat_ticks 50"):
+    with pytest.raises(ValueError, match=r"heartbeat_ticks must be .*, not 50"):
         RaftConfig(node=N1, members=(N1,), heartbeat_ticks=50)
     with pytest.raises(ValueError, match="window_messages is 0"):
         RaftConfig(node=N1, members=(N1,), window_messages=0)
@@ -534,7 +534,7 @@ def test_settings_that_cannot_work_are_refused() -> None:
 def test_a_core_does_not_start_from_a_contradiction() -> None:
     config = RaftConfig(node=N1, members=(N1, N2, N3))
     log = LogView(last_index=2, terms=[(1, 3)])
-    with pytest.raises(ValueError, match="the log ends at 2"):
+    with pytest.raises(ValueError, match="the log ends at index 2"):
         Raft(config=config, log=log, hard=HardState(term=3, commit=3), random=lambda n: 0)
     with pytest.raises(ValueError, match="ends in term 3"):
         Raft(config=config, log=log, hard=HardState(term=2), random=lambda n: 0)
