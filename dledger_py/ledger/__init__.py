@@ -1,21 +1,22 @@
-"""The replicated log: the public API of Raft here. It knows nothing of RocketMQ.
+"""A replicated log and state machine, built on Raft and independent of RocketMQ.
 
-Users give a `Ledger` their state machine (`Machine`), propose commands and get the machine's
-replies.
+Create a `Ledger` with your own state machine (see `Machine`) and propose commands to it. Every
+member applies the committed commands in the same order, and the proposer receives the state
+machine's reply.
 
-The way of a proposal:
+A proposal goes through these steps:
 
-- `Ledger.propose` hands it to the `driver`, which notes its caller in `pending_proposals`.
-- The driver posts it to the Raft core (`dledger_py.raft`) and performs the core's effects: it
-  encodes the entry, queues it for the `log_writer` and sends it to the followers over their
-  `peer_link`.
-- The log writer reports the entry as durable, and the followers acknowledge theirs. The core sees a
-  majority and commits.
-- The `applier` applies the entry to the machine, and the driver completes the proposal with the
-  reply.
+1. `Ledger.propose` passes it to the `driver`, which records the callback in `pending_proposals`.
+2. The driver posts it to the Raft core (`dledger_py.raft`) and performs the resulting effects. It
+   encodes the entry, queues it for the `log_writer`, and sends it to each follower over a
+   `peer_link`.
+3. The log writer reports that the entry is durable, and the followers acknowledge it. The core
+   commits the entry once a majority has stored it.
+4. The `applier` applies the entry to the state machine, and the driver completes the proposal with
+   the reply.
 
-See also: the tasks of a running ledger (`assembly`), what a caller may conclude from an error
-(`errors`).
+See also: `assembly` for the tasks of a running ledger, and `errors` for what each error means to
+the caller.
 """
 
 from dledger_py.ledger.config import LedgerConfig

@@ -1,11 +1,11 @@
-"""Which connections this member accepts, and when it must stop because it does not belong to its
-group.
+"""Decides which peer connections to accept, and stops a member that conflicts with its group.
 
-The settings or the data directory of a member may contradict the group's. Such a member stops until
-an operator has decided: another start would end in the same way, so the exit code is that of wrong
-settings. Where another start could succeed and do harm, a note in the data directory prevents it.
+A member's settings or data directory may conflict with those of its group. Such a member stops
+until an operator resolves the conflict. A restart would fail in the same way, so the process exits
+with the code for invalid settings. If a restart could succeed and cause damage, a marker file in
+the data directory prevents it.
 
-See also: how it is found out (`duplicates`, `configured_peers`, `members`).
+See also: `duplicates`, `configured_peers` and `members`, which detect the conflicts.
 """
 
 from __future__ import annotations
@@ -30,27 +30,33 @@ from dledger_py.storage.refusal import REFUSAL_NAME
 log = structlog.get_logger()
 
 NEW_GROUP_S: Final = 60.0
-"""A group of one that is younger than this, in a new data directory, was started by mistake rather
-than used, if another member counts it as its own."""
+"""How long a single-member group with a new data directory is considered new.
 
-_UNKNOWN_CHANNEL: Final = "asks for channel"  # every release refuses a channel with these words
+If another member claims this member during that time, the group is assumed to have been started by
+mistake and not to be in use yet.
+"""
+
+_UNKNOWN_CHANNEL: Final = "asks for channel"  # Every release sends this exact text.
 
 
 @define(eq=False)
 class Admission:
-    """Accepts or refuses connections, and decides whether this member stops. Event loop only."""
+    """Accepts or rejects peer connections, and stops this member if it conflicts with its group.
+
+    Use it only from the event loop.
+    """
 
     members: Members
     driver: Driver
     fetch_server: FetchServer
     new_directory: bool = field(kw_only=True)
-    """Whether this start has made the data directory."""
+    """Whether the data directory was created during this startup."""
     channels: Mapping[str, RequestServer] = field(kw_only=True)
-    """The channels that the ledger's user serves, by name."""
-    _began: float = field(factory=trio.current_time, init=False)
+    """The additional channels that the application serves, by name."""
+    _started_at: float = field(factory=trio.current_time, init=False)
 
     def admit(self, hello: Hello) -> Receiver | RequestServer | str:
-        """What reads the frames after this hello, or the reason to refuse the connection."""
+        """Return the handler for the frames after `hello`, or the reason for rejecting it."""
         members = self.members
         reason = members.rejection(hello)
         if reason is None and (reason := members.directory_rejection(hello)):
@@ -58,7 +64,7 @@ class Admission:
         if reason is None and (reason := members.contradiction(hello)):
             self.contradicted(reason)
         if reason is None and hello.channel == CHANNEL_FETCH and hello.sender not in members.names:
-            reason = f"{hello.sender!r} is not a member, and asks for the log"
+            reason = f"{hello.sender!r} requested the log, but is not a member of the group"
         if reason is not None:
             return reason
         if hello.channel == CHANNEL_RAFT:
@@ -69,7 +75,7 @@ class Admission:
         return self.channels.get(hello.channel, unknown)
 
     def refused(self, peer: str, reason: str) -> None:
-        """A peer has closed a connection from here and gave its reason."""
+        """Handle the reason that `peer` gave for rejecting a connection from this member."""
         if says_duplicate(reason):
             config = self.members.config
             detail = f"{reason} ({peer} is connected to it)"
@@ -78,41 +84,48 @@ class Admission:
             self.contradicted(reason)
 
     def contradicted(self, reason: str) -> None:
-        """The settings of another member name other initial members. This member stops if its group
-        is new; an older group goes on."""
+        """Handle a peer whose settings list different initial members.
+
+        This member stops if its group is new. A member of an established group keeps running.
+        """
         members = self.members
         config = members.config
         log.error("members.settings_differ", node=config.node, reason=reason)
         alone = members.names == (config.node,)
-        new = self.new_directory and trio.current_time() < self._began + NEW_GROUP_S
-        if members.is_new_group and (new or not alone):
+        just_created = self.new_directory and trio.current_time() < self._started_at + NEW_GROUP_S
+        if members.is_new_group and (just_created or not alone):
             self.driver.fail(settings_differ(config.node, config.data_dir, reason, alone=alone))
 
 
 def says_unknown_channel(reason: str) -> bool:
-    """Whether a member refused a connection because it does not have the requested channel."""
+    """Check whether `reason` means that the peer does not serve the requested channel."""
     return _UNKNOWN_CHANNEL in reason
 
 
 def already_runs(node: str, directory: str, detail: str) -> MemberRejected:
-    """Another process is this member."""
+    """Create the error for a member that is already running in another process."""
     return MemberRejected(
-        f"{detail}: the data folder {directory} or the other one's is a copy, and two processes"
-        f" must not both vote as {node}. To make this one a group of its own: dledger log rescue"
-        f" --accept-data-loss {directory}. If the other one is the copy: stop it, delete"
-        f" {directory}/{REFUSAL_NAME}, and start this one again",
+        f"{detail}. Either {directory} or the other process's data directory is a copy, and two "
+        f"processes must not both vote as {node}. To turn this copy into a separate group, run: "
+        f"dledger log rescue --accept-data-loss {directory}. If the other process uses the copy, "
+        f"stop it, delete {directory}/{REFUSAL_NAME}, and start this member again",
         lasting=True,
     )
 
 
 def settings_differ(node: str, directory: str, detail: str, *, alone: bool) -> MemberRejected:
-    """Another member's settings name other initial members. `alone`: this member has started a
-    group of one already."""
-    message = f"{detail}. All members need the same list of members (members, ledger.peers)"
+    """Create the error for a member whose initial members differ from those of a peer.
+
+    `alone` means that this member has already started a single-member group.
+    """
+    message = (
+        f"{detail}. All members must be configured with the same member list (members, "
+        "ledger.peers)"
+    )
     if alone:
         message += (
-            f". {node} has begun a group by itself: correct its settings and delete {directory};"
-            f" or, if it is to stay alone, delete {directory}/{REFUSAL_NAME} and correct the"
-            " others'"
+            f". {node} has already started a group of its own. To add it to the other group, "
+            f"correct its settings and delete {directory}. To keep it separate, delete "
+            f"{directory}/{REFUSAL_NAME} and correct the settings of the other members"
         )
     return MemberRejected(message, lasting=alone)

@@ -1,16 +1,17 @@
-"""Applies committed entries to the machine, in order, and passes on the replies.
+"""Applies committed entries to the state machine in log order, and passes on the replies.
 
-Normally an entry is applied in the event-loop iteration that commits it, from the tail in memory. A
-backlog (the whole log at a start, or a peak) is applied in slices with checkpoints between them,
-and entries that have left the tail are read from the disk in a worker thread.
+Normally an entry is read from the in-memory tail and applied in the event-loop iteration that
+commits it. A backlog, which occurs at startup or during a burst, is applied in time slices with
+checkpoints between them. Entries that have been dropped from the tail are read from disk in a
+worker thread.
 
 Invariants:
-
-- Each command is applied exactly once by one incarnation, in the order of the log, and every effect
-  is performed before the reply is given.
-- Either `advance` or the task applies, never both: while `_catching_up`, `advance` only moves the
-  target.
-- An exception in the machine or in `perform` ends the process: the state may be half changed.
+- Each run of a ledger applies each command exactly once, in log order. All effects of a command are
+  performed before its reply is delivered.
+- Entries are applied either by `advance` or by the background task, never by both. While
+  `_catching_up` is true, `advance` only updates the target.
+- An exception in the state machine or in `perform` stops the process, because the state may have
+  been partially updated.
 """
 
 from __future__ import annotations
@@ -28,14 +29,20 @@ from dledger_py.storage import Log
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
 
 SLICE_S = 0.01
-"""Longest time that applying blocks the loop: half of a tick. A command takes microseconds."""
+"""The longest time for which applying entries may block the event loop.
+
+This is half a tick. A single command takes only microseconds.
+"""
 
 READ_BYTES = 1 << 20
-"""Log read from the disk at a time while catching up: some milliseconds of applying."""
+"""The size of each disk read while catching up. Applying that much takes a few milliseconds."""
 
 
 class Applier(SupervisedTask):
-    """Drives the machine: `advance` applies new entries at once, the task works off backlogs."""
+    """Applies committed entries to the state machine.
+
+    `advance` applies new entries immediately, and the background task works through any backlog.
+    """
 
     def __init__(
         self,
@@ -50,10 +57,13 @@ class Applier(SupervisedTask):
         start: StatePlace | None = None,
         host: Host,
     ) -> None:
-        """`on_applied(index, term, kind, applied)` follows every entry, with None for those that
-        are no command; `on_slice()` follows every slice of the task. `target` is the last entry
-        known to be committed; `start` is the place of the snapshot that the machine was restored
-        from."""
+        """Create an applier that has not applied any entry yet.
+
+        `on_applied(index, term, kind, applied)` is called after every entry, with None for
+        `applied` if the entry is not a command. `on_slice()` is called after each time slice of the
+        background task. `target` is the last index that is known to be committed. `start`
+        identifies the last entry in the snapshot that the state machine was restored from.
+        """
         self._machine = machine
         self._log = log
         self._tail = tail
@@ -65,15 +75,17 @@ class Applier(SupervisedTask):
         self.target = target
         self._backlog = trio.Event()
         self.replayed = trio.Event()
-        self._catching_up = True  # until what was committed before the start is applied
+        self._catching_up = True  # This stays true until the initial replay is complete.
         start = start or StatePlace(index=log.first_index - 1, term=0, position=0)
         self.applied_index = start.index
         self.applied_term = start.term
         self.applied_position = start.position
 
     def advance(self, target: int) -> None:
-        """Entries up to `target` are committed: apply them at once if they are few, else in the
-        task."""
+        """Apply the entries up to `target`, which must be committed.
+
+        Entries that do not fit in one time slice are left to the background task.
+        """
         self.target = target
         if not self._catching_up and not self._apply_slice():
             self._catching_up = True
@@ -101,7 +113,7 @@ class Applier(SupervisedTask):
         progress.finish()
 
     def _apply_slice(self) -> bool:
-        """Apply from the tail. False if time or the tail ran out first."""
+        """Apply entries from the tail for one time slice. Return True if `target` was reached."""
         deadline = 0.0
         while self.applied_index < self.target:
             entry = self._tail.get(self.applied_index + 1)
@@ -112,7 +124,7 @@ class Applier(SupervisedTask):
             self._apply(entry.index, entry.term, entry.kind, entry.position, payload)
             if self.applied_index == self.target:
                 return True
-            # The clock is read only when there is more than one entry to apply.
+            # Read the clock only if there is more than one entry to apply.
             now = self._monotonic()
             if deadline == 0.0:
                 deadline = now + SLICE_S
@@ -121,17 +133,17 @@ class Applier(SupervisedTask):
         return True
 
     async def _apply_from_disk(self) -> None:
-        # What was read may end with uncommitted entries. While the thread reads, a leader may
-        # replace them and have the others committed: only what was committed before the read is
-        # certain.
+        # The read may also return uncommitted entries. While the thread is reading, a new leader
+        # may replace those entries and commit its own. Only entries that were committed before the
+        # read started are safe to apply.
         target = self.target
         entries = await self._run_in_thread(
             self._log.read, self.applied_index + 1, READ_BYTES, abandon_on_cancel=True
         )
-        assert entries, f"committed entry {self.applied_index + 1} is not written"
-        rest = [entry for entry in entries if entry.index <= target]
+        assert entries, f"committed entry {self.applied_index + 1} has not been written to disk"
+        committed = [entry for entry in entries if entry.index <= target]
         deadline = self._monotonic() + SLICE_S
-        for entry in rest:
+        for entry in committed:
             self._apply(entry.index, entry.term, entry.kind, entry.position, entry.payload)
             if self._monotonic() > deadline:
                 self._on_slice()

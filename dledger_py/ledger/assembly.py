@@ -1,18 +1,20 @@
-"""The tasks of one running ledger, and what each of them is given.
+"""Creates the tasks of a running ledger and connects them to each other.
 
-    log writer       writes proposals to the disk and reports what is durable
-    driver           hands every event to the Raft core and performs its effects
-    applier          applies committed entries to the machine
-    entry reader     reads old entries for followers that are far behind
-    ticker           the core's clock
-    listener         accepts the other members' connections
-    links            the connections to the other members
-    member keeper    writes down what members say of themselves, if this member leads
-    snapshotter      saves the machine's state, if the machine supports it
-    scrubber         looks for corruption in old entries
+The supervisor starts the tasks in this order:
 
-The supervisor starts them in this order. The driver is made before the parts that report to it, and
-gets those that it uses by `Driver.connect`.
+- The log writer writes entries to disk and reports when they are durable.
+- The driver passes every event to the Raft core and performs the effects.
+- The applier applies committed entries to the state machine.
+- The entry reader reads old entries from disk for followers that are far behind.
+- The ticker provides the core's clock.
+- The listener accepts connections from the other members.
+- The links maintain the connections to the other members.
+- The member keeper records the members' details in the log while this member is the leader.
+- The snapshotter takes snapshots, if the state machine supports them.
+- The scrubber checks old entries for corruption.
+
+The driver is created before the components that report to it. It receives the components that it
+uses later, through `Driver.connect`.
 """
 
 from __future__ import annotations
@@ -51,19 +53,25 @@ from dledger_py.runtime.host import Host, Socket
 from dledger_py.storage import Log, Recovered, Snapshots
 
 TAIL_SURPLUS = 5 / 4
-"""The ledger's tail against the core's, which counts bytes a little differently and trims an eighth
-late: what the core holds and may send must be here too."""
+"""The size of the ledger's log tail relative to the core's.
+
+The ledger's tail must contain every entry that the core may send from memory. It needs a margin
+because the core counts bytes slightly differently and lets its tail exceed the limit by an eighth.
+"""
 
 LATE_TICK = 10
-"""A tick is logged as late when a tenth of the election timeout was lost with it."""
+"""A tick is logged as late if its delay exceeds the election timeout divided by this number."""
 
 RESTARTS_MAX = 10
-"""A listener or the links' supervisor that crashes more often than this in a minute has a bug."""
+"""The number of restarts per minute that is allowed for the listener and the link supervisor.
+
+More frequent crashes indicate a bug.
+"""
 
 
 @frozen(kw_only=True)
 class Parts:
-    """What a running ledger is made of. For tests and metrics, not for users."""
+    """The internal components of a running ledger. They are exposed only for tests and metrics."""
 
     core: Raft
     log: Log
@@ -94,8 +102,12 @@ def assemble(
     channels: Mapping[str, RequestServer],
     host: Host,
 ) -> Parts:
-    """Make the parts and their supervisor; nothing runs yet. `restored` is None for a machine
-    without snapshots. **Raises** FailStop."""
+    """Create the components of a ledger and their supervisor, without starting them.
+
+    `restored` is None if the state machine does not support snapshots.
+
+    **Raises** FailStop if the log and the hard state are inconsistent.
+    """
     log = recovered.log
     start = restored.start if restored is not None else None
     hard = hard_state(recovered, start)
@@ -173,9 +185,9 @@ def assemble(
 
 
 def _members(config: LedgerConfig, recovered: Recovered, listener: Socket, core: Raft) -> Members:
-    me = own_details(config, recovered.directory_id, listener)
+    details = own_details(config, recovered.directory_id, listener)
     index = core.log.configuration_index
-    return Members(config, me, recovered.directory_id, core.configuration, index)
+    return Members(config, details, recovered.directory_id, core.configuration, index)
 
 
 def _applier(
@@ -230,7 +242,7 @@ def _connections(
     admission: Admission,
     host: Host,
 ) -> tuple[GroupAcceptor | PeerListener, Links]:
-    """The connections from the other members, and those to them."""
+    """Create the acceptor for incoming peer connections and the links for outgoing ones."""
     credentials = PeerCredentials.of(config)
     links = Links(config, driver.hello_to, driver.lost, admission.refused, host, credentials)
     if peer_acceptor is not None:
@@ -252,28 +264,31 @@ def _ticker(config: LedgerConfig, driver: Driver, watch: CatchUpWatch) -> RaftTi
 
 
 class Essential:
-    """Runs an actor without which the ledger cannot go on: its crash is a FailStop."""
+    """Runs an actor that the ledger cannot work without, and turns its crash into a FailStop."""
 
     def __init__(self, name: str, actor: Actor[Any]) -> None:
         self._name = name
         self._actor = actor
 
     async def run(self, inbox: Inbox[Any]) -> None:
-        """**Raises** FailStop for whatever the actor raises."""
+        """Run the actor.
+
+        **Raises** FailStop if the actor raises any exception.
+        """
         try:
             await self._actor.run(inbox)
         except Exception as error:
-            message = f"the {self._name} cannot go on: {_single(error)!r}"
+            message = f"the {self._name} failed: {_unwrap(error)!r}"
             raise as_fail_stop(error, message) from error
 
 
 def essential(name: str, actor: Actor[Any]) -> Child[Any]:
-    """The child of a supervisor that runs such an actor. It is never restarted."""
+    """Return a supervisor child that runs `actor` as an `Essential` and is never restarted."""
     return Child(name, lambda: Essential(name, actor), restart=Restart.NEVER)
 
 
-def _single(error: BaseException) -> BaseException:
-    """The error in a nursery's group, if it is the only one."""
+def _unwrap(error: BaseException) -> BaseException:
+    """Unwrap any exception groups that contain only one exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

@@ -1,4 +1,4 @@
-"""The settings of one ledger, each with its unit in its name and the reason for its default."""
+"""The settings of a ledger. The name of each setting includes its unit."""
 
 from __future__ import annotations
 
@@ -10,181 +10,262 @@ from dledger_py.runtime.tls import TlsFiles
 from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
 
 FETCH_MIN_BYTES_PER_S = 64 << 10
-"""Two pieces at this rate take eight seconds; the fetching member waits thirty."""
+"""The lowest allowed value of `fetch_max_bytes_per_s`.
+
+At this rate, sending two chunks takes 8 seconds, and a fetching member times out after 30.
+"""
 
 
 @frozen(kw_only=True)
 class LedgerConfig:
-    """The settings of one member. **Raises** ValueError for values that cannot work together."""
+    """The settings of one member of a ledger.
+
+    Only `node`, `peers` and `data_dir` are required.
+
+    **Raises** ValueError if a value is out of range or conflicts with another value, or if the TLS
+    files cannot be used.
+    """
 
     node: str
-    """This member's id: one of `peers`."""
+    """The id of this member, which must be a key of `peers`."""
 
     peers: dict[str, str]
-    """The peer addresses of all initial members, this one included: {"n0": "host:port", …}, the
-    same on all. The log knows members that were added later. A member that `join`s needs its own
-    address and that of any other member."""
+    """The peer address of each initial member, including this one: `{"n0": "host:port", ...}`.
+
+    All initial members must have the same list. Members that are added later are recorded in the
+    log. A member that sets `join` needs only its own address and the address of one other member.
+    """
 
     join: bool = False
-    """Whether this member was added to a running group, and waits for a leader that adds it. It
-    stays set."""
+    """Whether this member joins an existing group and waits for the leader to add it.
+
+    Leave this setting enabled after the member has joined.
+    """
 
     contact: str = ""
-    """What the other members can read of this one: `Members.contact_of`."""
+    """A string that this member publishes to the others, such as its address for clients.
+
+    Other members read it with `Members.contact_of`.
+    """
 
     data_dir: str
-    """The data directory, for this member alone. Created if it is missing."""
+    """The data directory. It is created if necessary and must not be shared with another member."""
 
     cluster: str = "dledger"
-    """Connections from members of another cluster are refused, so that two clusters on reused
-    addresses stay apart."""
+    """The name of the cluster.
+
+    Connections from members of another cluster are rejected, so that two clusters stay separate
+    even if addresses are reused.
+    """
 
     group: str = "broker-a"
-    """The replication group inside the cluster."""
+    """The name of the replication group within the cluster."""
 
     flush: Literal["sync", "async"] = "sync"
-    """"sync": an entry counts on a member once it is on its disk. "async": once it is in its page
-    cache, which survives the process but not the machine; the disk follows within
-    `async_flush_ms`."""
+    """When a member considers an entry stored.
+
+    With `"sync"`, the entry must be on disk. With `"async"`, it only has to be in the page cache,
+    which survives a crash of the process but not of the machine. The entry is then flushed to disk
+    within `async_flush_ms`.
+    """
 
     async_flush_ms: int = 500
-    """Longest time entries stay in the page cache only, under flush "async" (RocketMQ: 500 ms)."""
+    """With `flush="async"`, the longest time for which an entry is only in the page cache.
+
+    RocketMQ also uses 500 ms.
+    """
 
     tick_ms: int = 20
-    """The unit of the core's clock: a fifth of a heartbeat, so that randomised timeouts spread
-    well."""
+    """The resolution of the Raft timers.
+
+    The default is a fifth of the heartbeat interval, so that randomised timeouts are well spread.
+    """
 
     heartbeat_ms: int = 100
-    """Interval of a leader's heartbeats (etcd 100 ms, DLedger 2 s)."""
+    """The interval between the leader's heartbeats (etcd uses 100 ms, and DLedger uses 2 s)."""
 
     election_timeout_ms: int = 1000
-    """Silence of the leader after which its followers elect another one (etcd 1 s, DLedger 6 s).
-    The end of a leader's process is noticed sooner, by its connections."""
+    """How long followers wait without hearing from the leader before they start an election.
+
+    If the leader's process exits, the followers detect it sooner, because its connections close.
+    The value must be at least three times `heartbeat_ms`. For comparison, etcd uses 1 s and DLedger
+    uses 6 s.
+    """
 
     lease_reads: bool = False
-    """Whether a leader answers a read barrier without asking a majority again, for up to half an
-    election timeout after a majority has answered: this saves each such read a round trip.
+    """Whether the leader uses a lease to complete read barriers without a round trip.
 
-    The same on all members. It relies on their monotonic clocks: none may run twice as fast as
-    another. Do not use it on machines that are suspended or migrated while they run, since their
-    clocks do not count that time. Members wait an election timeout before they elect a leader, also
-    after a start and after a broken connection.
+    A lease lasts for up to half an election timeout after a majority has confirmed the leader. This
+    setting must be the same on all members.
+
+    Leases depend on the members' monotonic clocks, none of which may run twice as fast as another.
+    Do not enable leases on machines that may be suspended or live-migrated, because their clocks do
+    not count that time. With leases, members always wait for an election timeout before they elect
+    a leader, even after a restart or a broken connection.
     """
 
     segment_size_bytes: int = 64 << 20
-    """Length after which a new log file is begun: small enough to check or delete as a whole."""
+    """The size at which a new log file is started.
+
+    The default is small enough for a file to be verified or deleted as a unit.
+    """
 
     snapshot_every_bytes: int = 256 << 20
-    """Growth of the log after which the machine's state is saved, if the machine supports it. A
-    start applies at most this much, which takes some seconds."""
+    """The amount of log growth after which a snapshot is taken, if the state machine supports it.
+
+    This limits how much of the log is replayed at startup. Replaying the default amount takes a few
+    seconds.
+    """
 
     payload_max_bytes: int = 8 << 20
-    """Largest proposal: twice RocketMQ's largest message (4 MiB), since the last message of a batch
-    may be one of those."""
+    """The maximum size of a proposal.
+
+    The default is twice RocketMQ's maximum message size (4 MiB), because the last message of a
+    batch may have that size.
+    """
 
     uncommitted_max_bytes: int = 64 << 20
-    """Proposals that wait for their reply, before further ones are refused as Busy (etcd has such
-    a bound)."""
+    """The total size of the pending proposals above which new proposals fail with `Busy`.
+
+    etcd has a similar limit.
+    """
 
     append_max_bytes: int = 1 << 20
-    """Entries in one append to a follower, unless one alone is larger."""
+    """The maximum size of the entries in one append message, unless a single entry is larger."""
 
     window_max_bytes: int = 8 << 20
-    """Entries on their way to one follower and not yet acknowledged."""
+    """The maximum size of the entries that have been sent to a follower but not yet acknowledged.
+    """
 
     tail_max_bytes: int = 8 << 20
-    """Newest entries kept in memory for followers that are a little behind; for others the disk is
-    read."""
+    """The total size of the recent entries that are kept in memory for slow followers.
+
+    Older entries are read from disk.
+    """
 
     send_buffer_max_bytes: int = 16 << 20
-    """Bytes that wait for one peer's socket. Beyond, appends are dropped and counted; the core
-    notices and probes. Twice the window, so a healthy connection does not reach it."""
+    """The maximum number of bytes that are buffered for one peer's socket.
+
+    When the buffer is full, appends are dropped and counted, and the leader recovers by probing the
+    follower. The default is twice `window_max_bytes`, so a healthy connection does not reach it.
+    """
 
     fetch_max_bytes_per_s: int = 32 << 20
-    """How fast the log and snapshots are sent to members that repair or copy theirs, all of them
-    together: a quarter of a gigabit link, and a few per cent of the event loop (RocketMQ: 100 MB a
-    second to a replica)."""
+    """The total rate at which the log and snapshots are sent to members that repair or copy a log.
+
+    The default uses a quarter of a gigabit link and a few per cent of the event loop's time. For
+    comparison, RocketMQ allows 100 MB/s per replica. The minimum is 64 KiB/s.
+    """
 
     scrub_max_bytes_per_s: int = 5 << 20
-    """How fast old entries are read again to find corruption: 100 GiB in six hours, a small load
-    for any disk. 0: not while running, and each start reads all of them."""
+    """The rate at which old entries are read in the background to detect corruption.
+
+    The default verifies 100 GiB in six hours, which is a light load for any disk. A value of 0
+    disables background scrubbing, and the entire log is then verified at every startup.
+    """
 
     listen: str | None = None
-    """Where to listen for peers, if not at this member's address in `peers`: behind a NAT, for
-    example."""
+    """The address at which to listen for peers, if it differs from this member's entry in `peers`.
+
+    This is needed behind a NAT, for example.
+    """
 
     tls_certificate: str = ""
-    """The file with this member's certificate in PEM, with intermediate certificates if there are
-    some. It names `node` as a DNS entry of its subjectAltName. With this and the next two settings,
-    every connection between members uses TLS, and both sides prove who they are; without them,
-    connections are not encrypted."""
+    """The path of this member's PEM certificate, followed by any intermediate certificates.
+
+    The certificate's subjectAltName must contain `node` as a DNS name. If this setting, `tls_key`
+    and `tls_ca` are set, all connections between members use mutual TLS. Otherwise they are not
+    encrypted.
+    """
 
     tls_key: str = ""
-    """The file with the key of that certificate, in PEM, not encrypted."""
+    """The path of the certificate's private key, as an unencrypted PEM file."""
 
     tls_ca: str = ""
-    """The file with the certificates of the CA, in PEM. Every holder of a certificate that it signs
-    counts as a member of the cluster, so it should sign no others. Use two while one replaces the
-    other."""
+    """The path of a PEM file with the trusted CA certificates.
+
+    Any holder of a certificate from this CA is trusted as a member of the cluster, so the CA should
+    not sign certificates for other purposes. To rotate the CA, temporarily include both the old and
+    the new certificate.
+    """
 
     connect_timeout_ms: int = 1000
-    """How long a dial may take before it is tried again."""
+    """How long a connection attempt to a peer may take before it is abandoned and retried."""
 
     redial_max_ms: int = 1000
-    """Longest pause between two dials; the first is a fiftieth of it, and each is jittered."""
+    """The maximum delay between two connection attempts.
+
+    The backoff starts at a fiftieth of this value, and random jitter is applied to each delay.
+    """
 
     def __attrs_post_init__(self) -> None:
         if self.node not in self.peers:
             raise ValueError(f"node {self.node!r} is not among the peers {sorted(self.peers)}")
         if self.tick_ms < 1 or self.heartbeat_ms < self.tick_ms:
             raise ValueError(
-                f"heartbeat_ms {self.heartbeat_ms} must be at least one tick of {self.tick_ms} ms"
+                f"heartbeat_ms ({self.heartbeat_ms}) must be at least tick_ms ({self.tick_ms}), "
+                "which must be at least 1"
             )
         if self.election_timeout_ms < 3 * self.heartbeat_ms:
             raise ValueError(
-                f"election_timeout_ms {self.election_timeout_ms}: three heartbeats of"
-                f" {self.heartbeat_ms} ms must fit, so that a lost one does not depose the leader"
+                f"election_timeout_ms ({self.election_timeout_ms}) must be at least three times "
+                f"heartbeat_ms ({self.heartbeat_ms}), so that one lost heartbeat does not "
+                "trigger an election"
             )
         if self.lease_reads and self.election_timeout_ms < 4 * (self.heartbeat_ms + self.tick_ms):
             raise ValueError(
-                f"lease_reads: with an election timeout of {self.election_timeout_ms} ms a lease"
-                f" would be over before the next heartbeat ({self.heartbeat_ms} ms) renews it"
+                "lease_reads requires an election_timeout_ms of at least "
+                f"{4 * (self.heartbeat_ms + self.tick_ms)}, not {self.election_timeout_ms}; "
+                f"otherwise a lease would expire before the next heartbeat ({self.heartbeat_ms} "
+                "ms) renews it"
             )
         if not 1 <= self.payload_max_bytes <= PAYLOAD_MAX_BYTES:
             raise ValueError(
-                f"payload_max_bytes {self.payload_max_bytes}: 1 to {PAYLOAD_MAX_BYTES} are possible"
+                f"payload_max_bytes must be between 1 and {PAYLOAD_MAX_BYTES}, not "
+                f"{self.payload_max_bytes}"
             )
         if self.flush not in ("sync", "async"):
-            raise ValueError(f"flush {self.flush!r}: only 'sync' and 'async' exist")
+            raise ValueError(f"flush must be 'sync' or 'async', not {self.flush!r}")
         if self.scrub_max_bytes_per_s < 0:
-            raise ValueError(f"scrub_max_bytes_per_s {self.scrub_max_bytes_per_s}: 0 or more")
+            raise ValueError(
+                f"scrub_max_bytes_per_s must be 0 or more, not {self.scrub_max_bytes_per_s}"
+            )
         if self.fetch_max_bytes_per_s < FETCH_MIN_BYTES_PER_S:
             raise ValueError(
-                f"fetch_max_bytes_per_s {self.fetch_max_bytes_per_s}: at least"
-                f" {FETCH_MIN_BYTES_PER_S}, or members that wait for an answer give up"
+                f"fetch_max_bytes_per_s must be at least {FETCH_MIN_BYTES_PER_S}, not "
+                f"{self.fetch_max_bytes_per_s}; at a lower rate, fetching members time out"
             )
         if self.join and len(self.peers) < 2:
-            raise ValueError("a member that joins needs the address of another one in peers")
+            raise ValueError(
+                "a joining member needs the address of at least one other member in peers"
+            )
         for name, address in self.peers.items():
             split_address(address, of=name)
         if self.tls is not None:
-            self.tls.load(self.node)  # reports errors in the files at the start
+            self.tls.load(self.node)  # Report invalid TLS files at startup.
 
     @property
     def tls(self) -> TlsFiles | None:
-        """The files of this member's certificate; None without TLS. **Raises** ValueError."""
+        """The paths of this member's TLS files, or None if TLS is not configured.
+
+        **Raises** ValueError if only some of the three TLS settings are set.
+        """
         return TlsFiles.of(certificate=self.tls_certificate, key=self.tls_key, ca=self.tls_ca)
 
     @property
     def others(self) -> tuple[str, ...]:
-        """Every member but this one."""
+        """The ids of all members in `peers` except this one."""
         return tuple(name for name in self.peers if name != self.node)
 
 
 def split_address(address: str, *, of: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`. `of` names the member for the error. **Raises**
-    ValueError."""
+    """Split `host:port` or `[ipv6]:port` into a host and a port.
+
+    `of` is the name of the member, which is used in the error message.
+
+    **Raises** ValueError if the address has neither form.
+    """
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f"address {address!r} of {of!r}: host:port expected")
+        raise ValueError(f"address {address!r} of {of!r} must have the form host:port")
     return host.removeprefix("[").removesuffix("]"), int(port)

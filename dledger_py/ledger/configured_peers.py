@@ -1,24 +1,26 @@
-"""PURE. Compares what a member's settings say of the group with its log and with other members.
+"""Compares the peers in a member's settings with its log and with other members' settings.
 
-**Initial members.** While the log holds no configuration, the members are those in the settings.
-Two members with different settings could elect two leaders, each by a majority of its own. So the
-hello of such a member lists its initial members, and both sides compare. Once the log holds a
-configuration, the settings may be older, and are not compared. But a member without one must know
-at least one other member of the group that counts it, or it would start a second group.
+This module does no I/O.
 
-**Addresses.** The settings have an address for the members that they name, the log has one for each
-member. The settings come first, and the log's address is tried next: a member may have moved since
-the settings were written.
+**Initial members.** Until the log contains a configuration, the settings define the members. Two
+members with different settings could elect two leaders, each with a majority of its own list. A
+member without a configuration therefore lists its initial members in its hello, and both sides
+compare their lists. Once the log contains a configuration, the settings may be out of date and are
+not compared. However, a member without a configuration must list at least one other member of any
+existing group that contacts it, or it would start a second group.
+
+**Addresses.** The settings contain addresses for the members that they list, and the log contains
+an address for every member. The address from the settings is tried first. The address from the log
+is tried next, because the member may have moved since the settings were written.
 
 Invariants:
-
-- A member that joins (`ledger.join`) contradicts no other. A hello without initial members is
-  accepted.
-- A group that has moved does not dial the addresses in its log. If the settings and the log agree
-  on no address, neither this member's own nor any other's, all data directories were copied or
-  moved together. At the addresses in the log there may be the original members, under the same
-  names. So only the settings count until the first leader has written the new addresses into the
-  log.
+- A joining member (`ledger.join`) never conflicts with another member. A hello without initial
+  members is accepted.
+- A group that has moved does not connect to the addresses in its log. If the settings and the log
+  disagree on every address, including this member's own, all data directories must have been copied
+  or moved together. The original members may still be running at the old addresses under the same
+  names. Only the settings are therefore used until the first leader has written the new addresses
+  to the log.
 """
 
 from __future__ import annotations
@@ -34,28 +36,31 @@ from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import NodeId
 
 INITIAL_MEMBERS_MAX_BYTES: Final = 600
-"""Of the initial members in a hello, which has 1024 bytes at most. A longer list is sent without
-addresses."""
+"""The maximum encoded size of the initial members in a hello, which is limited to 1024 bytes.
+
+A longer list is sent without the addresses.
+"""
 
 _DIFFERENCE_PREFIX: Final = "the settings differ: "
-"""Begins the reason that a member with contradicting settings gets. It is part of the protocol: a
-member of a new group stops when it receives it."""
+"""The prefix of the rejection reason that is sent to a member with conflicting settings.
+
+It is part of the protocol, because a member of a new group stops when it receives it.
+"""
 
 
 @frozen(kw_only=True)
 class Side:
-    """What one member knows of the group."""
+    """One member's view of the group's membership."""
 
     node: str
     initial_members: Mapping[str, str]
-    """The members in its settings and their addresses, while its log has no configuration; else
-    empty."""
+    """The members and addresses in its settings, or empty if its log has a configuration."""
     members: tuple[str, ...]
-    """The members in its log's configuration; else empty."""
+    """The members in the configuration in its log, or empty if the log has no configuration."""
 
 
 def encode_initial_members(initial_members: Mapping[str, str]) -> bytes:
-    """For a hello; empty if they do not fit."""
+    """Encode the initial members for a hello. Return no bytes if they do not fit."""
     names = tuple(NodeId(name) for name in sorted(initial_members))
     if not names:
         return b""
@@ -70,61 +75,75 @@ def encode_initial_members(initial_members: Mapping[str, str]) -> bytes:
 
 
 def decode_side(node: str, index: int, configuration: bytes) -> Side:
-    """What a hello says of the group. **Raises** ValueError if it cannot be read."""
+    """Decode the sender's view of the membership from the fields of a hello.
+
+    **Raises** ValueError if the configuration is malformed.
+    """
     if not configuration:
         return Side(node=node, initial_members={}, members=())
     decoded = decode(configuration)
     if index:
         return Side(node=node, initial_members={}, members=decoded.members)
-    where = {name: details.decode(raw).address for name, raw in decoded.details}
+    addresses = {name: details.decode(raw).address for name, raw in decoded.details}
     return Side(
         node=node,
-        initial_members={name: where.get(name, "") for name in decoded.voters},
+        initial_members={name: addresses.get(name, "") for name in decoded.voters},
         members=(),
     )
 
 
-def contradiction(one: Side, other: Side) -> str | None:
-    """Why these two cannot belong to one group; None if they can, or if too little is known."""
-    if one.initial_members and other.initial_members:
-        if one.initial_members.keys() == other.initial_members.keys():
+def contradiction(first: Side, second: Side) -> str | None:
+    """Return the reason why the two members cannot belong to the same group.
+
+    Return None if they can, or if there is not enough information to decide.
+    """
+    if first.initial_members and second.initial_members:
+        if first.initial_members.keys() == second.initial_members.keys():
             return None
-        return f"{_DIFFERENCE_PREFIX}{_initial_members_of(one)}, and {_initial_members_of(other)}"
-    for initial_member, member in ((one, other), (other, one)):
+        return f"{_DIFFERENCE_PREFIX}{_describe_settings(first)}, and {_describe_settings(second)}"
+    for initial_member, member in ((first, second), (second, first)):
         if not (initial_member.initial_members and member.members):
             continue
         others = initial_member.initial_members.keys() - {initial_member.node}
         if others.isdisjoint(member.members):
             group = ", ".join(sorted(member.members))
-            settings = _initial_members_of(initial_member)
-            return f"{_DIFFERENCE_PREFIX}{settings}, and {member.node} is of the group {group}"
+            settings = _describe_settings(initial_member)
+            return (
+                f"{_DIFFERENCE_PREFIX}{settings}, but {member.node} belongs to a group with the "
+                f"members {group}"
+            )
     return None
 
 
-def other_addresses(one: Side, other: Side) -> dict[str, tuple[str, str]]:
-    """Members for which the two settings have different addresses. The two members themselves are
-    left out: the other one may reach them in another way."""
+def other_addresses(ours: Side, theirs: Side) -> dict[str, tuple[str, str]]:
+    """Return the members for which the two sides have different addresses in their settings.
+
+    The two members themselves are excluded, because a peer may reach them at a different address.
+    """
     return {
-        name: (address, other.initial_members[name])
-        for name, address in one.initial_members.items()
-        if name not in (one.node, other.node)
-        and other.initial_members.get(name)
-        and address != other.initial_members[name]
+        name: (address, theirs.initial_members[name])
+        for name, address in ours.initial_members.items()
+        if name not in (ours.node, theirs.node)
+        and theirs.initial_members.get(name)
+        and address != theirs.initial_members[name]
     }
 
 
 def says_settings_differ(reason: str) -> bool:
-    """Whether a connection was refused because the settings differ."""
+    """Check whether `reason` means that a connection was rejected for conflicting settings."""
     return reason.startswith(_DIFFERENCE_PREFIX)
 
 
-def _initial_members_of(side: Side) -> str:
-    return f"{side.node} is told of the members {', '.join(sorted(side.initial_members))}"
+def _describe_settings(side: Side) -> str:
+    return f"{side.node} is configured with the members {', '.join(sorted(side.initial_members))}"
 
 
 def has_moved(node: str, settings: Mapping[str, str], written: Mapping[str, str]) -> bool:
-    """Whether the settings and the log agree on no address, among `node` itself and at least one
-    other member. `settings` has the address at which `node` listens."""
+    """Check whether the settings and the log disagree on every address that both contain.
+
+    These addresses must include those of `node` and at least one other member. For `node`,
+    `settings` must contain the address at which it listens.
+    """
     known = [name for name in settings if written.get(name)]
     return (
         node in known and len(known) > 1 and all(settings[name] != written[name] for name in known)
@@ -134,6 +153,6 @@ def has_moved(node: str, settings: Mapping[str, str], written: Mapping[str, str]
 def addresses_of(
     name: str, settings: Mapping[str, str], written: Mapping[str, str], *, moved: bool
 ) -> tuple[str, ...]:
-    """The addresses of a member, best first; empty if none is known."""
+    """Return the known addresses of a member in order of preference. There may be none."""
     sources = (settings,) if moved else (settings, written)
-    return tuple(dict.fromkeys(found for each in sources if (found := each.get(name))))
+    return tuple(dict.fromkeys(found for source in sources if (found := source.get(name))))

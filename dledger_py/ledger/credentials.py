@@ -1,15 +1,16 @@
-"""How a member proves its name to the others, and checks theirs.
+"""Mutual TLS authentication between members.
 
-The CA decides who belongs to the cluster, and the certificate names the member. The dialling side
-expects the name of the member that it looks for, the listening side the name in the hello; so an
-intercepted hello is useless. Each member checks its own certificate when it starts, so later
-failures are the other side's.
+The CA determines who belongs to the cluster, and each certificate contains the name of its member.
+The connecting side checks for the name of the member that it wants to reach. The listening side
+checks for the name in the hello, so an intercepted hello cannot be reused. Each member validates
+its own certificate at startup, so a later failure points to the other side.
 
-Invariants: renewed files are used from the next connection on. If they cannot be used, that is
-logged, and the old ones stay in use. Open connections stay open.
+Invariants:
+- Renewed certificate files are used for new connections, and existing connections stay open.
+- If the renewed files are invalid, the error is logged and the previous certificate stays in use.
 
-See also: TLS itself (`dledger_py.runtime.tls`), when connections are refused (`peer_link`,
-`fetch_client`).
+See also: `dledger_py.runtime.tls` for TLS itself, and `peer_link` and `fetch_client` for how failed
+connections are handled.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dledger_py.runtime.tls import Contexts, TlsError, TlsFiles, TlsSocket, list
 
 @define(eq=False)
 class PeerCredentials:
-    """One member's certificate, read when it is first needed and whenever its files change."""
+    """A member's certificate, which is loaded on first use and whenever its files change."""
 
     node: str
     files: TlsFiles
@@ -36,17 +37,22 @@ class PeerCredentials:
 
     @classmethod
     def of(cls, config: LedgerConfig) -> PeerCredentials | None:
-        """None for a member without TLS."""
+        """Return the credentials for `config`, or None if TLS is not configured."""
         return cls(config.node, config.tls) if config.tls is not None else None
 
     @property
     def expires(self) -> Expiry | None:
-        """When the certificate in use expires; None before it is read."""
+        """The expiry of the current certificate, or None if it has not been loaded yet."""
         return self._watched.loaded.expires if self._watched.loaded else None
 
     async def meet(self, sock: Socket, peer: str, host: Host) -> TlsSocket:
-        """The TLS connection to a dialled member, once it has proved that it is `peer`. It has no
-        deadline of its own. On any error the socket is closed. **Raises** TlsError, OSError."""
+        """Perform the client side of the TLS handshake, and verify that the server is `peer`.
+
+        The caller must apply a timeout. The socket is closed on any error.
+
+        **Raises** TlsError if the handshake or the verification fails, and OSError if the
+        connection fails.
+        """
         try:
             contexts = await self._current(host)
             tls = TlsSocket(sock, contexts.dialling, server_side=False)
@@ -59,22 +65,26 @@ class PeerCredentials:
         return tls
 
     async def receive(self, sock: Socket, host: Host) -> TlsSocket:
-        """The TLS connection with a peer that has dialled and has a certificate of the CA; its
-        `names` say for which members. It has no deadline of its own, and the caller closes the
-        socket. **Raises** TlsError, OSError."""
+        """Perform the server side of the TLS handshake, which requires a certificate from the CA.
+
+        The `names` of the returned socket are the member names in the peer's certificate. The
+        caller must apply a timeout and close the socket.
+
+        **Raises** TlsError if the handshake fails, and OSError if the connection fails.
+        """
         contexts = await self._current(host)
         tls = TlsSocket(sock, contexts.listening, server_side=True)
         await tls.shake_hands(host)
         return tls
 
     async def watch(self, host: Host) -> None:
-        """Warn before the certificate expires, until cancelled."""
+        """Log warnings when the certificate is about to expire. This runs until it is cancelled."""
         await self._watched.watch(host)
 
     async def _current(self, host: Host) -> Contexts:
         await host.run_in_thread(self._watched.look, abandon_on_cancel=True)
         if self._watched.loaded is None:
-            raise TlsError("our own certificate cannot be used")
+            raise TlsError("this member's own TLS certificate could not be loaded")
         return self._watched.loaded
 
     def _load(self) -> Contexts:

@@ -1,15 +1,17 @@
-"""PURE. What the group's log says of each member: its address, its data directory and more.
+"""The encoding of the details that the log stores about each member, such as its address.
 
-    offset  size  field                          integers are big-endian and unsigned
+This module does no I/O. Integers are unsigned and big-endian.
+
+    offset  size  field
     0       1     version (1)
-    1       1     flags: 1 = stays a learner
-    2       8     id of its data directory, 0 if none is known yet
-    10      2     length of the peer address, then the address, host:port in UTF-8
-    …       2     length of the contact, then the contact in UTF-8
+    1       1     flags: 1 = the member is a permanent learner
+    2       8     data directory id, or 0 if it is not known yet
+    10      2     length of the peer address, followed by host:port in UTF-8
+    …       2     length of the contact, followed by the contact in UTF-8
 
-These are the `details` of a configuration (`dledger_py.raft.membership`) and part of its entry.
+These bytes are stored as the `details` of a configuration entry (see `dledger_py.raft.membership`).
 
-See also: who writes them, and what follows from them (`members`).
+See also: `members`, which explains how the details are collected and used.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from attrs import frozen
 
 VERSION: Final = 1
 TEXT_BYTES_MAX: Final = 300
-"""Of an address, and of a contact: a host name has 253 characters at most."""
+"""The maximum size of an address or a contact. A host name has at most 253 characters."""
 
 _FLAG_LEARNER: Final = 1
 _HEAD: Final = Struct(">BBQ")
@@ -31,36 +33,45 @@ _LENGTH: Final = Struct(">H")
 
 @frozen(kw_only=True)
 class Details:
-    """One member, as it described itself, or as a new one was announced."""
+    """The details of one member, as reported by the member or as given when it was added."""
 
     address: str
-    """Where it listens for its peers."""
+    """The address at which the member listens for its peers."""
     directory_id: int = 0
-    """Of its data directory (`dledger_py.storage.directory_id`); 0 if none is known."""
+    """The id of its data directory (see `dledger_py.storage.directory_id`), or 0 if unknown."""
     contact: str = ""
-    """What its user tells the other members; for a broker the address where clients reach it."""
+    """A string that the application publishes. A broker publishes its address for clients."""
     stays_learner: bool = False
-    """Whether it gets entries, but never a vote."""
+    """Whether the member is a permanent learner, which receives entries but is never promoted."""
 
 
 def encode(details: Details) -> bytes:
-    """**Raises** ValueError if a text is longer than `TEXT_BYTES_MAX`."""
+    """Encode the details of a member.
+
+    **Raises** ValueError if the address or the contact is longer than `TEXT_BYTES_MAX`.
+    """
     head = _HEAD.pack(VERSION, details.stays_learner * _FLAG_LEARNER, details.directory_id)
     return head + _encode_text(details.address) + _encode_text(details.contact)
 
 
 def decode(data: bytes) -> Details:
-    """**Raises** ValueError if these are not the bytes of details in this version."""
+    """Decode the details of a member.
+
+    **Raises** ValueError if the data is malformed or has an unsupported version.
+    """
     try:
         version, flags, directory_id = _HEAD.unpack_from(data)
         if version != VERSION or flags & ~_FLAG_LEARNER:
-            raise ValueError(f"details of version {version}, flags {flags}: only {VERSION} known")
-        address, at = _decode_text(data, _HEAD.size)
-        contact, at = _decode_text(data, at)
+            raise ValueError(
+                f"the member details have an unsupported format (version {version}, flags "
+                f"{flags}); this release supports version {VERSION}"
+            )
+        address, offset = _decode_text(data, _HEAD.size)
+        contact, offset = _decode_text(data, offset)
     except struct_error:
-        raise ValueError(f"details cut short at {len(data)} bytes") from None
-    if at != len(data):
-        raise ValueError(f"details end at byte {at} of {len(data)}")
+        raise ValueError(f"the member details are truncated after {len(data)} bytes") from None
+    if offset != len(data):
+        raise ValueError(f"the member details should be {offset} bytes long, but are {len(data)}")
     return Details(
         address=address,
         directory_id=directory_id,
@@ -72,11 +83,13 @@ def decode(data: bytes) -> Details:
 def _encode_text(text: str) -> bytes:
     raw = text.encode()
     if len(raw) > TEXT_BYTES_MAX:
-        raise ValueError(f"{text!r:.40}… has {len(raw)} bytes: {TEXT_BYTES_MAX} are possible")
+        raise ValueError(
+            f"{text!r:.40}… is too long: {len(raw)} bytes, but the limit is {TEXT_BYTES_MAX}"
+        )
     return _LENGTH.pack(len(raw)) + raw
 
 
-def _decode_text(data: bytes, at: int) -> tuple[str, int]:
-    (length,) = _LENGTH.unpack_from(data, at)
-    at += _LENGTH.size
-    return data[at : at + length].decode(), at + length
+def _decode_text(data: bytes, offset: int) -> tuple[str, int]:
+    (length,) = _LENGTH.unpack_from(data, offset)
+    offset += _LENGTH.size
+    return data[offset : offset + length].decode(), offset + length

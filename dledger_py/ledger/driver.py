@@ -1,23 +1,25 @@
-"""Feeds events to the Raft core and performs its effects, synchronously on the event loop.
+"""Passes events to the Raft core and performs its effects, synchronously on the event loop.
 
-`post` returns when the core has taken the event and all its effects are under way: entries are
-encoded and handed to the log writer, messages are handed to sockets, committed entries are applied.
-A proposal reaches the disk and the followers without a task switch.
-`docs/decisions/synchronous-driver.md` says why this is no mailbox.
+By the time `post` returns, the core has processed the event and all effects have been started. New
+entries have been encoded and submitted to the log writer, messages have been passed to the sockets,
+and committed entries have been applied. A proposal therefore reaches the disk and the followers
+without a task switch. `docs/decisions/synchronous-driver.md` explains why the driver does not use a
+mailbox.
 
 Invariants:
+- Events are processed one at a time. If an effect posts an event (for example, when a completion
+  callback makes another proposal), that event is queued and processed in the same iteration.
+- Messages and writes are flushed together at the end of an iteration, with one system call per
+  peer.
+- Within the effects of one event, entries are encoded before the messages that carry them are sent.
+- A completion callback is never called from within the `propose` or `read_barrier` call that
+  registered it.
+- An exception in the core, an effect, the state machine or a callback stops the process. The
+  iteration is aborted, the current call returns normally, and the driver's task raises FailStop.
+  Later events are ignored.
 
-- One event at a time. A `post` from inside an effect (a completed caller proposes again) is queued
-  and processed in the same iteration.
-- Messages and writes leave together at the end of an iteration: one system call per peer.
-- Within the effects of one event, entries are encoded before messages that carry them are sent.
-- No caller is completed inside its own call of `propose` or `read_barrier`.
-- An exception in the core, an effect, the machine or a callback ends the process: the iteration
-  stops, the call returns normally, and the driver's own task raises FailStop. Later events are
-  ignored.
-
-See also: what the events mean (`dledger_py.raft`), threads and sockets (`log_writer`, `peer_link`),
-completing callers (`pending_proposals`).
+See also: `dledger_py.raft` for the events and effects, `log_writer` and `peer_link` for disk and
+network I/O, and `pending_proposals` for completion callbacks.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 
 
 STEP_DOWN_S = 2.0
-"""Time for another member to take over: a transfer to an up-to-date member takes milliseconds."""
+"""How long to wait for another member to take over. An up-to-date member needs milliseconds."""
 
 _TICK = raft.Tick()
 
@@ -71,7 +73,10 @@ _VOTE_REQUESTS = frozenset((raft.PreVote, raft.RequestVote, raft.RequestVoteNow)
 
 
 class Driver:
-    """Owns the core. `run` only waits for a stop, or for a failure to report."""
+    """Owns the Raft core and performs its effects.
+
+    Events are processed in the caller's task. `run` only waits for shutdown or reports a failure.
+    """
 
     _writer: LogWriter
     _applier: Applier
@@ -94,7 +99,7 @@ class Driver:
         incarnation: int,
         on_role: Callable[[RoleView], None],
     ) -> None:
-        """`incarnation` tells this process from earlier ones of the same member."""
+        """Create a driver. `incarnation` distinguishes this run of the member from earlier runs."""
         self._config = config
         self._core = core
         self._node = config.node
@@ -113,7 +118,7 @@ class Driver:
         self._events: deque[tuple[raft.Event, bytes]] = deque()
         self._processing = False
         self._failure: Exception | None = None
-        self._over = trio.Event()
+        self._stopped = trio.Event()
         self._stepped_down = trio.Event()
         self._event: raft.Event = _TICK
         self._body = b""
@@ -123,12 +128,12 @@ class Driver:
         self._sent: raft.Message | None = None
         self._sent_parts: Sequence[bytes | memoryview] = ()
         self.view = RoleView(role="follower", term=hard.term, leader=None, ready=False)
-        # The term and commit index of the first append of this run.
-        self._first_heard: tuple[int, int] | None = None
+        # The term and commit index of the first append that was received since startup.
+        self._first_append: tuple[int, int] | None = None
         self._joining = True
         self.joined = trio.Event()
-        """Set once `current` has become true."""
-        # Any: each performer takes the one effect type it is listed under.
+        """An event that is set when `current` first becomes true."""
+        # The argument type is Any because each handler accepts only the effect type of its key.
         self._performers: dict[type[raft.Effect], Callable[[Any], None]] = {
             raft.Persist: self._persist,
             raft.Send: self._send,
@@ -151,7 +156,7 @@ class Driver:
         on_members: Callable[[], None],
         ticker: RaftTicker,
     ) -> None:
-        """Set the parts that the driver uses and that report to it. Call it before any event."""
+        """Set the components that the driver uses. Call this before posting any event."""
         self._writer = writer
         self._applier = applier
         self._links = links
@@ -161,33 +166,36 @@ class Driver:
         self._ticker = ticker
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """**Raises** FailStop once an event could not be processed."""
+        """Wait until the ledger is stopped.
+
+        **Raises** FailStop if processing an event fails.
+        """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._stop_when_closed, inbox)
             inbox.ready()
-            await self._over.wait()
+            await self._stopped.wait()
             nursery.cancel_scope.cancel()
         if self._failure is not None:
-            message = f"consensus cannot go on: {self._failure!r}"
+            message = f"the Raft driver failed: {self._failure!r}"
             raise as_fail_stop(self._failure, message) from self._failure
 
     async def _stop_when_closed(self, inbox: Inbox[Never]) -> None:
         await inbox.wait_closed()
-        self._over.set()
+        self._stopped.set()
 
     @property
     def current(self) -> bool:
-        """Whether everything is applied that was committed when this process first heard from a
-        leader.
+        """Whether this member has applied everything that was committed at its first leader
+        contact.
 
-        A new leader knows what is committed only once an entry of its own term is, so one message
-        from it is not enough.
+        A new leader knows the true commit index only after it has committed an entry from its own
+        term. This member must therefore also have applied an entry from that term.
         """
         if self.view.role == "leader":
             return self.view.ready
-        if self._first_heard is None:
+        if self._first_append is None:
             return False
-        term, commit = self._first_heard
+        term, commit = self._first_append
         return self._applier.applied_term >= term and self._applier.applied_index >= commit
 
     def _check_joined(self) -> None:
@@ -198,8 +206,10 @@ class Driver:
     # ---- events
 
     def post(self, event: raft.Event, body: bytes = b"") -> None:
-        """Process one event. `body` holds the bytes of the entries in it, if it has any. Never
-        raises."""
+        """Process one event. This method never raises an exception.
+
+        If the event contains entries, `body` must be their encoded bytes.
+        """
         self._events.append((event, body))
         if not self._processing:
             self._process_events()
@@ -222,13 +232,19 @@ class Driver:
         self._post_for_caller(raft.ReadBarrier(ticket=ticket))
 
     async def transfer_leadership(self, to: str) -> None:
-        """Hand leadership to this member and wait until it leads. **Raises** LedgerError."""
+        """Transfer the leadership to the member `to`, and wait until it is the leader.
+
+        **Raises** LedgerError if the transfer is rejected or fails.
+        """
         ticket, waiter = self._admit_waiter()
         self._post_for_caller(raft.TransferLeadership(ticket=ticket, to=raft.NodeId(to)))
         await waiter.wait()
 
     async def change_members(self, change: raft.Change) -> None:
-        """Change the membership and wait until that is committed. **Raises** LedgerError."""
+        """Change the membership, and wait until the change is committed.
+
+        **Raises** LedgerError if the change is rejected or its outcome is unknown.
+        """
         ticket, waiter = self._admit_waiter()
         self._post_for_caller(raft.ChangeMembers(ticket=ticket, change=change))
         await waiter.wait()
@@ -240,34 +256,36 @@ class Driver:
         return self._pending_proposals.admit_barrier(waiter.complete), waiter
 
     def is_caught_up(self, peer: str) -> bool:
-        """Whether this leader sends new entries to the peer as they come."""
-        found = self._core.statistics()
+        """Check whether this leader sends new entries to `peer` as soon as they are appended."""
+        statistics = self._core.statistics()
         return any(
-            each.peer == peer
+            follower.peer == peer
             and (
-                each.state == "streaming"
-                or (each.state == "catching-up" and each.match == found.last_index)
+                follower.state == "streaming"
+                or (follower.state == "catching-up" and follower.match == statistics.last_index)
             )
-            for each in found.peers
+            for follower in statistics.peers
         )
 
     @property
     def committed_configuration(self) -> tuple[int, bytes]:
-        """The index of the newest committed configuration, and its encoding."""
+        """The index and the encoding of the latest committed configuration."""
         index, configuration = self._core.log.committed_configuration(self._core.commit)
         return index, encode(configuration)
 
     def hello_to(self, peer: str) -> bytes:
-        """The first frame of a connection to this peer."""
+        """Return the encoded hello, which is the first frame of a connection to `peer`."""
         return encode_hello(self.hello(peer))
 
     def hello(self, peer: str) -> Hello:
-        """How this member introduces itself to the peer."""
+        """Return the hello with which this member identifies itself to `peer`."""
         return self._members.hello_to(peer, self._incarnation, self.committed_configuration)
 
     def trim_before(self, index: int) -> None:
-        """Trim the log before this entry, in whole files. The entries must be applied and covered
-        by a snapshot."""
+        """Delete the log files that contain only entries before `index`.
+
+        These entries must have been applied and must be covered by a snapshot.
+        """
         self._writer.trim(Trim(index, self.committed_configuration, self._trimmed))
 
     def _trimmed(self, first_index: int) -> None:
@@ -275,11 +293,11 @@ class Driver:
 
     @property
     def alone(self) -> bool:
-        """Whether no other member was heard from for an election timeout."""
+        """Whether no other member has been heard from for an election timeout."""
         return self._core.timer.is_alone(self._core.now)
 
     def set_electable(self, electable: bool) -> None:
-        """Allow or forbid this member to lead, as its user decides."""
+        """Set whether the application allows this member to be the leader."""
         self._user_electable = electable
         self._update_electability()
 
@@ -299,8 +317,10 @@ class Driver:
                 self._pending_proposals.deferring = False
 
     def receive(self, peer: str, frames: Sequence[tuple[bytes, bytes]]) -> None:
-        """Process the frames of one member. **Raises** FrameError; frames before the bad one were
-        processed."""
+        """Process frames that were received from `peer`.
+
+        **Raises** PeerFrameError if a frame is malformed. The frames before it are still processed.
+        """
         sender = raft.NodeId(peer)
         try:
             for header, body in frames:
@@ -308,11 +328,11 @@ class Driver:
                 if type(message) in _VOTE_REQUESTS and not self._members.has_vote:
                     continue
                 if (
-                    self._first_heard is None
+                    self._first_append is None
                     and type(message) is raft.AppendEntries
                     and message.term >= self._core.term
                 ):
-                    self._first_heard = (message.term, message.commit)
+                    self._first_append = (message.term, message.commit)
                 self._events.append((raft.Received(sender=sender, message=message), body))
         finally:
             if not self._processing:
@@ -321,7 +341,7 @@ class Driver:
                 self._check_joined()
 
     def found(self, hello: Hello) -> None:
-        """A peer has connected, so it can be dialled too."""
+        """Handle a new connection from a peer: record its details and connect back to it."""
         self._members.record_hello(hello)
         self._links.set_members(self._members.others())
         if hello.address:
@@ -333,17 +353,20 @@ class Driver:
         self._on_members()
 
     def found_unknown_directory(self, hello: Hello) -> None:
-        """A peer's data directory id differs from that in our log, so our configuration may be old.
-        If no leader is known, close the members' connections, once for each unknown id: their next
-        hellos carry the newest configuration."""
+        """Handle a peer whose data directory id differs from the id in the local log.
+
+        The local configuration may be out of date. If no leader is known, close the connections
+        from the other members, so that they reconnect and send the latest configuration in their
+        hellos. This is done once for each unknown id.
+        """
         unknown_peer = (hello.sender, hello.directory_id)
         if self._core.leader is None and unknown_peer != self._unknown_directory:
             self._unknown_directory = unknown_peer
-            for each in self._members.others():
-                self._acceptor.close_connection(self._config.group, each)
+            for member in self._members.others():
+                self._acceptor.close_connection(self._config.group, member)
 
     def lost(self, peer: str) -> None:
-        """A connection from or to a peer broke."""
+        """Handle a broken connection to or from `peer`."""
         self._links.remove_non_member(peer)
         self.post(raft.PeerUnreachable(peer=raft.NodeId(peer)))
 
@@ -351,30 +374,30 @@ class Driver:
         self.post(_TICK)
 
     def clock_stalled(self) -> None:
-        """A tick is late."""
+        """Notify the core that a tick is late."""
         self.post(raft.ClockStalled())
 
     def persisted(self, write: int) -> None:
         self.post(raft.Persisted(write=write))
 
     def end_slice(self) -> None:
-        """The applier's task has applied a part of its backlog: do what ends an iteration."""
+        """Run the end-of-iteration work after the applier has applied a slice of its backlog."""
         if not self._processing:
             self._process_events()
 
-    def guard(self, answer: Callable[[], None]) -> None:
-        """Run a function that answers callers outside of an iteration."""
+    def guard(self, run_callbacks: Callable[[], None]) -> None:
+        """Run completion callbacks outside an iteration, and treat any exception as fatal."""
         try:
-            answer()
+            run_callbacks()
         except Exception as error:
             self.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """Stop processing events; the driver's task reports the error to the supervisor."""
+        """Stop processing events. The driver's task then reports `error` to the supervisor."""
         if self._failure is None:
             self._failure = error
             self._events.clear()
-            self._over.set()
+            self._stopped.set()
 
     def _process_events(self) -> None:
         events = self._events
@@ -393,7 +416,8 @@ class Driver:
                     self._use_configuration()
                 if self._links_to_flush or self._writes:
                     self._flush()
-                # Last, so that a follower acknowledges a new entry before it applies older ones.
+                # Apply entries last, so that a follower acknowledges new entries before it spends
+                # time applying older ones.
                 if not events and self._committed > self._applier.target:
                     self._applier.advance(self._committed)
                     needed = min(self._core.log.tail_first, self._applier.applied_index + 1)
@@ -408,11 +432,11 @@ class Driver:
             self._processing = False
 
     def _flush(self) -> None:
-        """Send and write what the iteration produced: one system call per peer, one hand-over to
-        the writer.
+        """Send the messages and submit the writes that this iteration has produced.
 
-        Messages go first: the followers write meanwhile, and the writer thread would compete for
-        the interpreter.
+        This takes one system call per peer and one submission to the log writer. Messages are sent
+        first, so that the followers can write in parallel and the writer thread does not compete
+        for the GIL during the sends.
         """
         for link in self._links_to_flush:
             link.flush()
@@ -422,7 +446,7 @@ class Driver:
             self._writes = []
 
     def _use_configuration(self) -> None:
-        """The log ends with another configuration than before."""
+        """Update the members and their connections after the configuration has changed."""
         self._configuration = self._core.configuration
         index = self._core.log.configuration_index
         for announced in self._members.use(self._configuration, index):
@@ -432,7 +456,7 @@ class Driver:
         self._on_members()
 
     async def step_down(self) -> None:
-        """Stop leading: let another member take over, if one does so within `STEP_DOWN_S`."""
+        """Give up the leadership, and wait up to `STEP_DOWN_S` for the role to change."""
         stepped_down = self._stepped_down = trio.Event()
         self.post(raft.ElectableChanged(electable=False))
         if self.view.role == "leader":
@@ -457,8 +481,11 @@ class Driver:
         self._writes.append(Write(effect.write, hard, truncation, batch))
 
     def _encode(self, entries: tuple[raft.Entry, ...]) -> Batch:
-        """Entries proposed here are encoded. A leader's entries are written as received, without
-        those at the front that are in the log already."""
+        """Return the entries as a batch for the log writer.
+
+        Local proposals are encoded here. Entries from the leader are written exactly as they were
+        received, except for any leading entries that are already in the log.
+        """
         event = self._event
         if type(event) is not raft.Received or type(event.message) is not raft.AppendEntries:
             return self._log.encode(entries)
@@ -470,17 +497,21 @@ class Driver:
 
     def _send(self, effect: raft.Send) -> None:
         message = effect.message
-        if message is not self._sent:  # one append for several followers is encoded once
+        if message is not self._sent:  # Encode an append only once for all followers.
             body = self._body_of(message) if type(message) is raft.AppendEntries else ()
             self._sent = message
             self._sent_parts = (encode_head(message, sum(map(len, body))), *body)
         link = self._links.get(effect.to)
-        if link is not None:  # else its connection broke meanwhile
+        if link is not None:  # The link may have been removed in the meantime.
             link.send(self._sent_parts)
             self._links_to_flush[link] = None
 
     def _body_of(self, message: raft.AppendEntries) -> Sequence[bytes | memoryview]:
-        """The entries' bytes: from this event's body if they were read for it, else from memory."""
+        """Return the encoded entries of an append.
+
+        If the entries were just read from disk, the bytes come from the current event. Otherwise
+        they come from the log tail.
+        """
         entries = message.entries
         if not entries:
             return ()
@@ -504,7 +535,10 @@ class Driver:
             case raft.NotLeader(leader=leader):
                 self._pending_proposals.lost(effect.ticket, errors.NotLeader(leader))
             case raft.Busy():
-                self._pending_proposals.lost(effect.ticket, errors.Busy("too much is uncommitted"))
+                self._pending_proposals.lost(
+                    effect.ticket,
+                    errors.Busy("too many proposals are waiting to be committed; try again later"),
+                )
             case raft.Transferring(to=to):
                 self._pending_proposals.lost(effect.ticket, errors.NotLeader(to))
             case raft.Transferred():
@@ -517,25 +551,28 @@ class Driver:
                 refusal = errors.ChangeRefused(reason, passing=passing)
                 self._pending_proposals.lost(effect.ticket, refusal)
             case raft.Lost(index=index, term=term):
-                message = f"leadership was lost after entry {index} of term {term} was appended"
+                message = (
+                    f"this member lost its leadership after it appended entry {index} in term "
+                    f"{term}; the entry may or may not be committed"
+                )
                 self._pending_proposals.lost(effect.ticket, errors.Indefinite(message))
 
     def _role_changed(self, effect: raft.RoleChanged) -> None:
         role = _ROLE_NAMES[effect.role]
-        same = role == "leader" == self.view.role and effect.term == self.view.term
-        ready = same and self.view.ready
+        still_leader = role == "leader" == self.view.role and effect.term == self.view.term
+        ready = still_leader and self.view.ready
         self._update_view(RoleView(role=role, term=effect.term, leader=effect.leader, ready=ready))
 
     def _read(self, effect: raft.ReadEntries) -> None:
         if not self._read_entries(effect):
-            # Unreadable for now: the core asks again with a later heartbeat.
+            # Report an empty read. The core retries with a later heartbeat.
             self.post(raft.EntriesRead(peer=effect.peer, first=effect.first, entries=()))
 
     def _read_entries(self, request: raft.ReadEntries) -> bool:
         try:
             self._entry_reader.tell_nowait(request)
         except (trio.WouldBlock, ActorDown):
-            return False  # it has too many requests (a peer came and went), or the ledger stops
+            return False  # The reader is overloaded after peer changes, or is stopping.
         return True
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
@@ -548,16 +585,19 @@ class Driver:
         )
         self.fail(
             FellBehind(
-                f"{self._node} has entries up to {self._log.last_index}, but its leader only those"
-                f" from {effect.first_index} on: a copy of another member's log is needed"
+                f"the log of {self._node} ends at entry {self._log.last_index}, but the leader's "
+                f"log starts at entry {effect.first_index}, so {self._node} must copy the log "
+                "from another member"
             )
         )
 
-    # ---- what the applier reports
+    # ---- callbacks from the applier
 
     def applied(self, index: int, term: int, kind: int, applied: Applied | None) -> None:
-        """One entry was applied: complete its proposal. The first entry of a new leader makes it
-        ready."""
+        """Complete the proposal for an entry that has been applied.
+
+        A new leader becomes ready when the no-op entry of its term is applied.
+        """
         if self._joining:
             self._check_joined()
         if applied is not None:
@@ -565,7 +605,7 @@ class Driver:
                 self._pending_proposals.changed = True
             self._pending_proposals.applied(index, term, applied.reply)
             return
-        self._pending_proposals.changed = True  # the applied index has
+        self._pending_proposals.changed = True  # The applied index has changed.
         self._pending_proposals.applied(index, term, None)
         view = self.view
         if kind == KIND_NOOP and view.role == "leader" and view.term == term:

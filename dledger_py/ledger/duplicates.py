@@ -1,20 +1,22 @@
-"""Finds two live processes that are one member, because the data directory of one is a copy.
+"""Detects two live processes that run as the same member because a data directory was copied.
 
-Both have the name, the log and the votes of the member at the time of the copy. If both were
-accepted, they could vote for two leaders in one term, and acknowledge entries that only one of them
-has.
+Both processes have the name, the log and the votes that the member had when the copy was made. If
+both were accepted, they could vote for two different leaders in one term, and could acknowledge
+entries that only one of them has.
 
-A member that was restarted looks the same at first: it connects from a new process, while the old
-connection may still seem open (after a power failure, for example). So the listener checks: it
-closes the older connection. A live process dials again at once, with the incarnation that it had;
-then it keeps its place, and the second one is refused with the reason. A process that does not come
-back within `ANSWER_S` is dead or unreachable, and the newer one takes over.
+A restarted member initially looks the same. It connects from a new process while its old connection
+may still appear to be open, for example after a power failure. To distinguish the two cases, the
+listener closes the older connection. If the older process is alive, it reconnects immediately with
+the same incarnation and remains the member, and the newer process is rejected. If it does not
+reconnect within `ANSWER_S`, it is dead or unreachable, and the newer process takes over.
 
-Invariants: a process is refused only if the other one has connected *after* the check began and
-stays connected. Each second process causes one check, however often it dials: later refusals do not
-disturb the first process.
+Invariants:
+- A process is rejected only if the older process has reconnected *after* the check started and has
+  stayed connected.
+- A duplicate process triggers only one check, no matter how often it connects. Later rejections do
+  not disturb the older process.
 
-See also: what a refused process does (`admission`).
+See also: `admission` for what a rejected process does.
 """
 
 from __future__ import annotations
@@ -27,32 +29,44 @@ from attrs import define, field, frozen
 from dledger_py.ledger.peer_frames import Hello
 
 ANSWER_S: Final = 3.0
-"""Time for a live process to dial again: its pause between two dials is a second at most
-(`redial_max_ms`), and a few milliseconds after a connection that lasted."""
+"""How long to wait for a live process to reconnect.
+
+A process waits at most one second between attempts (`redial_max_ms`), and only a few milliseconds
+after a long-lived connection has closed.
+"""
 
 RETURNS_S: Final = 0.05
-"""The same for a process whose connection has just ended by itself: a live process reconnects after
-some milliseconds."""
+"""How long to wait for a process to reconnect if its connection has just closed by itself.
+
+A live process reconnects within a few milliseconds.
+"""
 
 ENDS_S: Final = 0.1
-"""When the next process connects, the end of a killed one may not be read yet: wait this long
-before the older connection is closed."""
+"""How long to wait for the older connection to close by itself before the listener closes it.
+
+When a killed process is restarted, the listener may not have read the end of the old stream yet.
+"""
 
 LASTS_S: Final = 0.2
-"""A connection that is still open after this time is not a leftover of a dead process."""
+"""How long a connection must stay open to prove that its process is still alive."""
 
 _DUPLICATE_PREFIX: Final = "another process is "
-"""Begins the reason that the second process gets. It is part of the protocol: a member stops when
-it receives it."""
+"""The prefix of the rejection reason that is sent to a duplicate process.
+
+It is part of the protocol, because a member stops when it receives it.
+"""
 
 PeerKey = tuple[str, str]
-"""A group, and the member of it whose newest connection is read."""
+"""The group name and member name that identify a peer."""
 
 
 @frozen
 class Process:
-    """One process of a member. Two copies of a suspended virtual machine have the same incarnation,
-    so the machine counts too."""
+    """Identifies one process of a member.
+
+    The machine is part of the identity, because two clones of a suspended virtual machine have the
+    same incarnation.
+    """
 
     incarnation: int
     machine: str
@@ -60,13 +74,13 @@ class Process:
 
 @define(eq=False)
 class PeerConnection:
-    """The connection that is read for a member, and its process."""
+    """An incoming connection from a member, and the process that opened it."""
 
     process: Process
     hello: Hello
     scope: trio.CancelScope = field(factory=trio.CancelScope)
     ended: trio.Event = field(factory=trio.Event)
-    """Set once the connection has ended."""
+    """An event that is set when the connection closes."""
     ended_at: float = -1.0
 
 
@@ -74,66 +88,71 @@ class PeerConnection:
 class _LivenessCheck:
     older: Process
     newer: Process
-    answered: trio.Event = field(factory=trio.Event)
+    reconnected: trio.Event = field(factory=trio.Event)
 
-    def is_answer(self, process: Process) -> bool:
-        """Whether this is the older process, perhaps from another address than before."""
+    def is_older_process(self, process: Process) -> bool:
+        """Check whether `process` is the older process, which may now have a different address."""
         return process.incarnation == self.older.incarnation and process != self.newer
 
 
 @define(eq=False)
 class PeerConnections:
-    """The newest connection of each member."""
+    """Tracks the current incoming connection of each member."""
 
     _current: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
     _former: dict[PeerKey, PeerConnection] = field(factory=dict, init=False)
-    """The last connection that ended by itself."""
+    """For each member, the last connection that closed by itself."""
     _checks: dict[PeerKey, _LivenessCheck] = field(factory=dict, init=False)
     _refused: dict[PeerKey, tuple[Process, Process]] = field(factory=dict, init=False)
-    """The process that was kept, and the last one that was refused for it."""
+    """For each member, the process that was kept and the last duplicate that was rejected."""
 
     def get(self, key: PeerKey) -> PeerConnection | None:
         return self._current.get(key)
 
     def close_group(self, group: str) -> None:
-        """Close the connections of this group's members."""
+        """Close the connections from all members of `group`."""
         for key in [key for key in self._current if key[0] == group]:
             self._current.pop(key).scope.cancel()
 
     def ended(self, key: PeerKey, connection: PeerConnection) -> bool:
-        """This connection has ended. Whether it was the member's newest."""
+        """Record that a connection has closed, and return whether it was the current one."""
         connection.ended.set()
         connection.ended_at = trio.current_time()
-        counted = self._current.get(key) is connection
-        if counted:
+        was_current = self._current.get(key) is connection
+        if was_current:
             self._former[key] = self._current.pop(key)
-        return counted
+        return was_current
 
     def clear(self) -> None:
         self._current.clear()
 
     async def refusal(self, key: PeerKey, newer: PeerConnection) -> str | None:
-        """Why this process is refused: another live process is the same member. Waits for the older
-        process if that has to be checked."""
-        question = self._checks.get(key)
-        if question is not None:
-            if question.is_answer(newer.process):
-                question.answered.set()
+        """Return the reason to reject `newer` as a duplicate process, or None to accept it.
+
+        This waits for the older process to reconnect if its liveness has to be checked.
+        """
+        check = self._checks.get(key)
+        if check is not None:
+            if check.is_older_process(newer.process):
+                check.reconnected.set()
                 return None
-            return f"the processes that claim to be {key[1]!r} are being checked"
+            return (
+                f"several processes claim to be {key[1]!r}, and a check for duplicates is in "
+                "progress"
+            )
         older = self._current.get(key) or self._just_ended(key)
         if older is None or older.process == newer.process:
             return None
         if self._refused.get(key) != (older.process, newer.process):
-            living = await self._check_liveness(key, older, newer.process)
-            if living is None:
+            survivor = await self._check_liveness(key, older, newer.process)
+            if survivor is None:
                 return None
-            self._refused[key] = (living, newer.process)
-        at = older.hello.address or older.process.machine
-        return f"{_DUPLICATE_PREFIX}{key[1]!r} already, at {at}"
+            self._refused[key] = (survivor, newer.process)
+        address = older.hello.address or older.process.machine
+        return f"{_DUPLICATE_PREFIX}already running as {key[1]!r} at {address}"
 
     def replace(self, key: PeerKey, connection: PeerConnection) -> None:
-        """Read this connection from now on, and close the older one."""
+        """Make `connection` the member's current connection, and close the previous one."""
         if (older := self._current.get(key)) is not None:
             older.scope.cancel()
         self._current[key] = connection
@@ -146,27 +165,31 @@ class PeerConnections:
     async def _check_liveness(
         self, key: PeerKey, older: PeerConnection, newer: Process
     ) -> Process | None:
-        """The older process, if it is alive."""
-        question = self._checks[key] = _LivenessCheck(older.process, newer)
+        """Return the older process if it is still alive, and None otherwise."""
+        check = self._checks[key] = _LivenessCheck(older.process, newer)
         try:
             with trio.move_on_after(ENDS_S):
                 await older.ended.wait()
             timeout_s = RETURNS_S
             if self._current.get(key) is older:
                 timeout_s = ANSWER_S
-                del self._current[key]  # so that it is not reported lost
+                del self._current[key]  # Do not report the peer as lost.
                 older.scope.cancel()
             with trio.move_on_after(timeout_s):
-                await question.answered.wait()
+                await check.reconnected.wait()
         finally:
             del self._checks[key]
-        if not question.answered.is_set():
+        if not check.reconnected.is_set():
             return None
         await trio.sleep(LASTS_S)
-        found = self._current.get(key)
-        return found.process if found is not None and question.is_answer(found.process) else None
+        current = self._current.get(key)
+        return (
+            current.process
+            if current is not None and check.is_older_process(current.process)
+            else None
+        )
 
 
 def says_duplicate(reason: str) -> bool:
-    """Whether a connection was refused because another process is the same member."""
+    """Check whether `reason` means that another process is already running as this member."""
     return reason.startswith(_DUPLICATE_PREFIX)

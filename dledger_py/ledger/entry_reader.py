@@ -1,4 +1,4 @@
-"""Reads entries for followers from the disk, once they have left the memory."""
+"""Reads entries from disk for followers that need entries which have been dropped from memory."""
 
 from __future__ import annotations
 
@@ -12,23 +12,26 @@ from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log
 
 READ_NOW_BYTES = 64 << 10
-"""One read of this size from the page cache blocks the event loop for some 20 µs."""
+"""The size of a read on the event loop. From the page cache, it blocks for about 20 µs."""
 
 
 class EntryReader:
-    """Answers `ReadEntries` with `EntriesRead` and the entries' bytes.
+    """Responds to each `ReadEntries` effect with `EntriesRead` and the encoded entries.
 
-    One thread for all followers: catching up must not take the disk and the processor from new
-    writes.
+    All followers share one thread, so that catching up does not compete too much with new writes
+    for the disk and the CPU.
     """
 
-    def __init__(self, log: Log, answer: Callable[[EntriesRead, bytes], None], host: Host) -> None:
+    def __init__(self, log: Log, on_read: Callable[[EntriesRead, bytes], None], host: Host) -> None:
         self._log = log
         self._run_in_thread = host.run_in_thread
-        self._answer = answer
+        self._on_read = on_read
 
     async def run(self, inbox: Inbox[ReadEntries]) -> None:
-        """**Raises** FailStop when the log cannot be read."""
+        """Serve read requests until the inbox is closed.
+
+        **Raises** FailStop if the log cannot be read.
+        """
         async for request in inbox:
             try:
                 entries, body = await self._run_in_thread(
@@ -37,25 +40,28 @@ class EntryReader:
             except (Corrupt, OSError) as error:
                 message = f"reading the log for {request.peer} failed: {error}"
                 raise as_fail_stop(error, message) from error
-            self._answer(EntriesRead(peer=request.peer, first=request.first, entries=entries), body)
+            self._on_read(
+                EntriesRead(peer=request.peer, first=request.first, entries=entries), body
+            )
 
     def _read(self, first: Index, max_bytes: int) -> tuple[tuple[Entry, ...], bytes]:
         try:
             stored = self._log.read(first, max_bytes)
         except LookupError:
-            return (), b""  # truncated since the request: the core does not need it any more
+            return (), b""  # The entries were removed, so the core does not need them.
         entries = tuple(
-            Entry(index=each.index, term=each.term, kind=each.kind, payload=each.payload)
-            for each in stored
+            Entry(index=entry.index, term=entry.term, kind=entry.kind, payload=entry.payload)
+            for entry in stored
         )
-        return entries, b"".join([each.raw for each in stored])
+        return entries, b"".join([entry.raw for entry in stored])
 
 
 def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes | memoryview]:
-    """The bytes of entries some of which have left the tail. Event loop.
+    """Return the encoded entries from `first` to `last`, reading from disk if necessary.
 
-    The core still has them: it learns later than the tail what is on the disk. This is rare, and
-    shortly after the write they are in the page cache.
+    This function runs on the event loop. It is needed when the tail has already dropped entries
+    that the core still has in memory, because the core learns later than the tail that they are
+    durable. That is rare, and such recently written entries are still in the page cache.
     """
     parts: list[bytes | memoryview] = []
     index = first
@@ -64,7 +70,7 @@ def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes
             parts += tail.raw(index, last - index + 1) or ()
             break
         stored = log.read(index, READ_NOW_BYTES)
-        assert stored, f"entry {index} is neither in memory nor on the disk"
+        assert stored, f"entry {index} is neither in memory nor on disk"
         stored = stored[: last - index + 1]
         parts += [entry.raw for entry in stored]
         index += len(stored)

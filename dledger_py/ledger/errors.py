@@ -1,8 +1,10 @@
-"""The errors of the ledger, by what the caller may conclude.
+"""The ledger's exceptions, grouped by what they mean to the caller.
 
-- *Refused*: it did not happen and will not; the caller may try again, or elsewhere.
-- *Indefinite*: it may have happened; try again only if a repetition can be recognised.
-- *Fatal*: this process, or at least this ledger, must stop. These are kinds of
+- *Refused*: the operation did not happen and never will. The caller may retry it, possibly on
+  another member.
+- *Indefinite*: the operation may or may not have happened. Retry it only if duplicates can be
+  detected.
+- *Fatal*: the process, or at least this ledger, must stop. These errors are subclasses of
   `dledger_py.actors.FailStop`.
 """
 
@@ -13,38 +15,53 @@ from dledger_py.storage import Corrupt
 
 
 class LedgerError(Exception):
-    """What a proposal or a read barrier can end with instead of a reply."""
+    """The base class of the errors with which a proposal, a read barrier or another request fails.
+
+    Every such error is either `Refused` or `Indefinite`.
+    """
 
 
 class Refused(LedgerError):
-    """Refused: it did not happen and will not."""
+    """The request was refused. It had no effect and never will, so it is safe to retry."""
 
 
 class NotLeader(Refused):
-    """Refused: this member does not lead. `leader` does, if known."""
+    """The request was refused because this member is not the leader.
+
+    The `leader` attribute is the id of the member to try instead, or None if no leader is known.
+    """
 
     def __init__(self, leader: str | None) -> None:
-        super().__init__(f"not the leader; the leader is {leader or 'not known'}")
+        super().__init__(f"this member is not the leader; the leader is {leader or 'not known'}")
         self.leader = leader
 
 
 class Busy(Refused):
-    """Refused: too much is waiting for the log already. Try again after a pause."""
+    """The proposal was refused because too much data is waiting to be committed.
+
+    Retry it after a short delay. The limit is `LedgerConfig.uncommitted_max_bytes`.
+    """
 
 
 class TooLarge(Refused, ValueError):
-    """Refused: no entry can hold so many bytes."""
+    """The proposal was refused because it is larger than `LedgerConfig.payload_max_bytes`."""
 
     def __init__(self, size: int, largest: int) -> None:
-        super().__init__(f"payload of {size} bytes: {largest} are possible")
+        super().__init__(f"the payload is too large: {size} bytes, but the limit is {largest}")
 
 
 class TransferFailed(Refused):
-    """Refused: the member asked for did not take over leadership. No entry was affected."""
+    """The leadership transfer was refused or aborted, and the target did not become the leader.
+
+    No log entry was affected.
+    """
 
 
 class ChangeRefused(Refused):
-    """Refused: the membership was not changed. `passing`: a later attempt may succeed."""
+    """The membership change was refused, and the membership is unchanged.
+
+    The `passing` attribute is true if the cause is temporary, so that a retry may succeed.
+    """
 
     def __init__(self, reason: str, *, passing: bool = False) -> None:
         super().__init__(reason)
@@ -52,25 +69,32 @@ class ChangeRefused(Refused):
 
 
 class Indefinite(LedgerError):
-    """Indefinite: leadership or the process was lost after the entry was appended."""
+    """The outcome of the request is indefinite: its entry may or may not be committed.
+
+    The member lost its leadership or stopped after it had appended the entry. Retry the request
+    only if the state machine can detect duplicates.
+    """
 
 
 class Reopen(FailStop):
-    """Fatal for this ledger, but the data directory can be opened again: opening repairs it with
-    the other members' data.
+    """A fatal error that can be repaired by reopening the data directory.
 
-    A machine cannot undo what it has applied. So the owner of the ledger makes a new one with a new
-    machine and runs that, or ends the process, whose next start does the same.
+    Opening the directory repairs it with data from the other members. A state machine cannot undo
+    the commands that it has applied, so the application must either run a new ledger with a new
+    state machine, or exit and let the next startup do so.
     """
 
 
 class FellBehind(Reopen):
-    """This member lacks entries that no other member keeps any more: it needs a copy of another
-    member's log."""
+    """The leader has trimmed entries that this member needs, so it must copy a peer's log."""
 
 
 class MemberRejected(FailStop):
-    """Fatal: an operator has to decide. `lasting`: the next start must end here, too."""
+    """A fatal conflict between this member and its group, which an operator must resolve.
+
+    If `lasting` is true, the error is recorded in the data directory, so that the next startup also
+    fails.
+    """
 
     exit_code = 78  # EX_CONFIG
 
@@ -80,11 +104,14 @@ class MemberRejected(FailStop):
 
 
 def as_fail_stop(error: BaseException, message: str) -> FailStop:
-    """The FailStop to raise for an error, or for a nursery's group of them: one that it contains,
-    `Reopen` for corrupt files, which opening may repair, or else a FailStop with this message."""
-    found = fail_stop_in(error)
-    if found is not None:
-        return found
+    """Return the FailStop to raise for `error`, which may be an exception group.
+
+    If `error` is or contains a FailStop, return that. If it reports corrupt files, return `Reopen`,
+    because reopening may repair them. Otherwise return a plain FailStop with `message`.
+    """
+    fail_stop = fail_stop_in(error)
+    if fail_stop is not None:
+        return fail_stop
     damaged = isinstance(error, Corrupt) or (
         isinstance(error, BaseExceptionGroup) and error.subgroup(Corrupt) is not None
     )

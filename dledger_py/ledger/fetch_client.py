@@ -1,11 +1,12 @@
-"""Fetches committed log and snapshots from another member, to repair or replace this member's log.
+"""Fetches committed log data and snapshots from another member, to repair or replace a log.
 
-One connection, one request at a time. Every failure (no answer, a refusal, bytes that are no
-answer, an answer to another request) is `FetchFailed`: the caller tries another member, or this one
-again later, and goes on at the byte that it has reached.
+The client sends one request at a time over one connection. It reports every failure as
+`FetchFailed`, including timeouts, rejections, malformed responses and mismatched responses. The
+caller can then try another member, or the same member later, and resume from the position that it
+has reached.
 
-See also: what is done with the bytes (`log_repairer`, `log_installer`), the answering side
-(`fetch_server`).
+See also: `log_repairer` and `log_installer`, which use the data, and `fetch_server`, which serves
+it.
 """
 
 from __future__ import annotations
@@ -48,47 +49,59 @@ from dledger_py.runtime.host import Host, Socket
 
 DIAL_S = 5.0
 ANSWER_S = 30.0
-"""The other side limits its rate, and with a low setting an answer can take seconds."""
+"""The timeout for a response. With a low rate limit on the server, a response can take seconds."""
 
 ANSWER_LIMIT_BYTES = PIECE_MAX_BYTES + (64 << 10)
-"""Largest answer: a piece, or a configuration, and the numbers before it."""
+"""The maximum size of a response, which is a header followed by a chunk or a configuration."""
 
 
 class FetchFailed(Exception):
-    """Refused: this member gave nothing. Another one may have it, or this one later."""
+    """A fetch request was refused or failed. Another member or a later attempt may succeed."""
 
 
 @define(eq=False)
 class Fetch:
-    """A connection to one member's fetch channel. Made by `open_fetch`."""
+    """A connection to another member's fetch channel. Use `open_fetch` to create one."""
 
     peer: str
     _stream: FrameStream
 
     async def describe(self) -> LogDescribed:
-        """What the member can send. **Raises** FetchFailed."""
-        answer = await self._ask(DescribeLog())
-        if isinstance(answer, LogDescribed):
-            return answer
-        raise self._wrong(answer)
+        """Return a description of the log and the snapshot that the member can send.
+
+        **Raises** FetchFailed if the request fails.
+        """
+        response = await self._request(DescribeLog())
+        if isinstance(response, LogDescribed):
+            return response
+        raise self._unexpected_response(response)
 
     async def read_log(self, position: int) -> bytes:
-        """Committed log bytes from `position` on, at least one. **Raises** FetchFailed."""
-        answer = await self._ask(ReadLog(position=position, max_bytes=PIECE_MAX_BYTES))
-        if isinstance(answer, LogRead) and answer.position == position:
-            return answer.raw
-        raise self._wrong(answer)
+        """Return at least one byte of the committed log, starting at `position`.
+
+        **Raises** FetchFailed if the request fails.
+        """
+        response = await self._request(ReadLog(position=position, max_bytes=PIECE_MAX_BYTES))
+        if isinstance(response, LogRead) and response.position == position:
+            return response.raw
+        raise self._unexpected_response(response)
 
     async def read_snapshot(self, index: int, offset: int) -> bytes:
-        """A piece of a snapshot's body, at least one byte. **Raises** FetchFailed."""
-        answer = await self._ask(
+        """Return at least one byte of the body of snapshot `index`, starting at `offset`.
+
+        **Raises** FetchFailed if the request fails.
+        """
+        response = await self._request(
             ReadSnapshot(index=index, offset=offset, max_bytes=PIECE_MAX_BYTES)
         )
-        if isinstance(answer, SnapshotRead) and (answer.index, answer.offset) == (index, offset):
-            return answer.piece
-        raise self._wrong(answer)
+        if isinstance(response, SnapshotRead) and (response.index, response.offset) == (
+            index,
+            offset,
+        ):
+            return response.piece
+        raise self._unexpected_response(response)
 
-    async def _ask(self, request: Request) -> Answer:
+    async def _request(self, request: Request) -> Answer:
         try:
             with trio.fail_after(ANSWER_S):
                 await self._stream.send(encode_request(request))
@@ -97,14 +110,14 @@ class Fetch:
                 raise FetchFailed(f"{self.peer} closed the connection")
             return decode_answer(*frame)
         except trio.TooSlowError as error:
-            raise FetchFailed(f"{self.peer} did not answer within {ANSWER_S:g} s") from error
+            raise FetchFailed(f"{self.peer} did not respond within {ANSWER_S:g} s") from error
         except (PeerFrameError, OSError) as error:
             raise FetchFailed(f"{self.peer}: {error}") from error
 
-    def _wrong(self, answer: Answer) -> FetchFailed:
-        if isinstance(answer, Unavailable):
-            return FetchFailed(f"{self.peer}: {answer.reason}")
-        return FetchFailed(f"{self.peer} answered another request")
+    def _unexpected_response(self, response: Answer) -> FetchFailed:
+        if isinstance(response, Unavailable):
+            return FetchFailed(f"{self.peer}: {response.reason}")
+        return FetchFailed(f"{self.peer} sent a response that does not match the request")
 
 
 @asynccontextmanager
@@ -114,8 +127,10 @@ async def open_fetch(
     host: Host,
     credentials: PeerCredentials | None = None,
 ) -> AsyncIterator[Fetch]:
-    """A connection to the fetch channel of `hello.receiver`, at the first of these addresses that
-    answers. **Raises** FetchFailed."""
+    """Connect to the fetch channel of `hello.receiver`, trying `addresses` in order.
+
+    **Raises** FetchFailed if the member cannot be reached at any of them.
+    """
     with closing(await dial_channel(hello, addresses, host, credentials)) as stream:
         yield Fetch(hello.receiver, stream)
 
@@ -126,8 +141,10 @@ async def dial_channel(
     host: Host,
     credentials: PeerCredentials | None,
 ) -> FrameStream:
-    """Connect to the channel that the hello names. The caller closes the stream. **Raises**
-    FetchFailed."""
+    """Connect to the channel that `hello` specifies. The caller must close the stream.
+
+    **Raises** FetchFailed if the member cannot be reached.
+    """
     sock = await _dial(hello.receiver, addresses, host, credentials)
     stream = FrameStream(sock, host, FrameReader(ANSWER_LIMIT_BYTES, first=False))
     with ExitStack() as on_failure:
@@ -162,29 +179,30 @@ async def _dial(
 
 @frozen(kw_only=True)
 class FetchSources:
-    """The members that can be asked before the ledger runs, and their addresses.
+    """The members to fetch from before the ledger is running, and their addresses.
 
-    While it runs, `members` knows the group from the log. Before that there is what can be read of
-    the log, and the settings, which may be older.
+    A running ledger gets this information from `members`. Before that, the only sources are the
+    readable part of the log and the settings, which may be out of date.
     """
 
     config: LedgerConfig
     directory_id: int
     addresses: dict[str, tuple[str, ...]]
-    """Of each member, best first: those of the settings before those of the log, as in
-    `members`."""
+    """The addresses of each member. As in `members`, the settings take precedence over the log."""
     credentials: PeerCredentials | None = field(init=False)
 
     @credentials.default
-    def _own(self) -> PeerCredentials | None:
+    def _default_credentials(self) -> PeerCredentials | None:
         return PeerCredentials.of(self.config)
 
     @classmethod
     def of(
         cls, config: LedgerConfig, directory_id: int, configuration: bytes | None
     ) -> FetchSources:
-        """The members in `configuration`, as it is in the log; without one, those of the settings.
-        `directory_id` is that of this member's data directory."""
+        """Create the sources from an encoded `configuration`, or from the settings if it is None.
+
+        `directory_id` is the id of this member's data directory.
+        """
         names: tuple[str, ...] = tuple(config.peers)
         written: dict[str, str] = {}
         if configuration is not None:
@@ -192,12 +210,12 @@ class FetchSources:
             names = members.members
             written = {node: details.decode(raw).address for node, raw in members.details}
         moved = has_moved(config.node, config.peers, written)
-        found = {
+        candidates = {
             name: addresses_of(name, config.peers, written, moved=moved)
             for name in names
             if name != config.node
         }
-        addresses = {name: of_name for name, of_name in found.items() if of_name}
+        addresses = {name: known for name, known in candidates.items() if known}
         return cls(config=config, directory_id=directory_id, addresses=addresses)
 
     @property
@@ -205,7 +223,10 @@ class FetchSources:
         return tuple(self.addresses)
 
     def fetch_from(self, peer: str, host: Host) -> AbstractAsyncContextManager[Fetch]:
-        """A connection to this member's fetch channel. **Raises** FetchFailed."""
+        """Connect to the fetch channel of `peer`.
+
+        **Raises** FetchFailed if the member cannot be reached.
+        """
         config = self.config
         hello = Hello(
             cluster=config.cluster,
@@ -216,5 +237,5 @@ class FetchSources:
             incarnation=host.random.getrandbits(62),
             directory_id=self.directory_id,
         )
-        addresses = [split_address(each, of=peer) for each in self.addresses[peer]]
+        addresses = [split_address(address, of=peer) for address in self.addresses[peer]]
         return open_fetch(hello, addresses, host, self.credentials)

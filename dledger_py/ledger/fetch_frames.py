@@ -1,21 +1,24 @@
-"""PURE. Requests and answers on the fetch channel, byte by byte.
+"""The wire format of the requests and responses on the fetch channel.
 
-Frames are those of `peer_frames`: after the hello, which names the channel "fetch", the dialling
-member sends requests and gets one answer to each, in order, on the same connection. A header is one
-canonical CBOR array of integers, a tag first; everything that is not a number is in the body.
+This module does no I/O. The framing is defined in `peer_frames`. After a hello for the "fetch"
+channel, the connecting member sends requests and receives one response to each, in order and on the
+same connection. Each header is a canonical CBOR array of integers that starts with a tag. All other
+data is in the body.
 
-    request                                     answer
+    request                                     response
     DescribeLog ()                              LogDescribed (…), body: a configuration
     ReadLog (position, max bytes)               LogRead (position), body: log bytes
-    ReadSnapshot (index, offset, max bytes)     SnapshotRead (index, offset, crc), body: a piece
-    any of them                                 Unavailable (), body: the reason, for a log line
+    ReadSnapshot (index, offset, max bytes)     SnapshotRead (index, offset, crc), body: a chunk
+    any request                                 Unavailable (), body: the reason, for logging
 
-Invariants: log bytes are those of committed entries only, exactly as they are on every member's
-disk, and may end anywhere; so a reader can go on at any byte, at any member, and verifies them by
-the chain of the entries. A piece of a snapshot has its own CRC, the whole body another one.
-Encoding and decoding are inverse, and lengths are checked before they are used.
+Invariants:
+- Only committed entries are sent. Their bytes are identical on every member's disk, and a response
+  may end in the middle of an entry. A client can therefore resume at any byte and with any member.
+  It verifies the data with the checksum chain of the entries.
+- Each snapshot chunk has a CRC, and so does the complete snapshot body.
+- Decoding is the inverse of encoding, and every length is validated before it is used.
 
-See also: the answering side (`fetch_server`), the asking side (`fetch_client`).
+See also: `fetch_server` and `fetch_client`.
 """
 
 from __future__ import annotations
@@ -35,23 +38,23 @@ from dledger_py.ledger.peer_frames import (
 from dledger_py.storage.formats import End
 
 PIECE_MAX_BYTES = 256 << 10
-"""Largest part of the log or of a snapshot in one answer: a millisecond of work for either side."""
+"""The maximum size of a log or snapshot chunk. Each side processes one in about a millisecond."""
 
 REASON_MAX_BYTES = 512
-"""A reason is one line."""
+"""The maximum size of a reason, which is a single line of text."""
 
 REFUSAL_MAX_BYTES = REASON_MAX_BYTES + 64
-"""A reason, and the lengths and the tag before it."""
+"""The maximum size of a rejection frame, including its lengths and its tag."""
 
 
 @frozen(kw_only=True)
 class DescribeLog:
-    """Asks what the member can send."""
+    """Requests a description of the data that the member can send."""
 
 
 @frozen(kw_only=True)
 class ReadLog:
-    """Asks for committed log bytes from a position on."""
+    """Requests committed log bytes, starting at `position`."""
 
     position: int
     max_bytes: int
@@ -59,7 +62,7 @@ class ReadLog:
 
 @frozen(kw_only=True)
 class ReadSnapshot:
-    """Asks for a piece of a snapshot's body."""
+    """Requests a chunk of a snapshot's body."""
 
     index: int
     offset: int
@@ -68,13 +71,16 @@ class ReadSnapshot:
 
 @frozen(kw_only=True)
 class LogDescribed:
-    """What a member can send at this moment.
+    """Describes the data that a member can currently send.
 
-    The first four fields are the entry before the first one kept (zeros: the log was never
-    trimmed). Then come the last entry known to be committed, and the position behind it. Then the
-    newest snapshot (zeros: none), with the CRC of its last entry and of its body. `configuration`
-    is the newest committed one as it is in the log, and its index; 0 with no bytes stands for the
-    initial members.
+    - The `start_*` fields describe the entry before the first retained entry. They are zero if the
+      log has never been trimmed.
+    - The `commit_*` fields describe the last entry that is known to be committed, and the position
+      after it.
+    - The `snapshot_*` fields describe the latest snapshot, including the CRCs of its last entry and
+      of its body. They are zero if there is no snapshot.
+    - `configuration` is the latest committed configuration as it is encoded in the log, and
+      `configuration_index` is its index. Index 0 with no bytes means the initial members.
     """
 
     start_index: int
@@ -95,13 +101,13 @@ class LogDescribed:
 
     @property
     def start(self) -> End:
-        """The entry before the first one kept."""
+        """The entry before the first retained entry."""
         return End(self.start_index, self.start_term, self.start_position, self.start_crc)
 
 
 @frozen(kw_only=True)
 class LogRead:
-    """Bytes of the log, at least one, from this position on."""
+    """At least one byte of the log, starting at `position`."""
 
     position: int
     raw: bytes
@@ -109,7 +115,7 @@ class LogRead:
 
 @frozen(kw_only=True)
 class SnapshotRead:
-    """A piece of a snapshot's body, at least one byte."""
+    """At least one byte of a snapshot's body, starting at `offset`."""
 
     index: int
     offset: int
@@ -119,8 +125,10 @@ class SnapshotRead:
 
 @frozen(kw_only=True)
 class Unavailable:
-    """The answer is not available here, or not at the moment. On either channel it also tells why a
-    connection is refused."""
+    """The member cannot provide the requested data, at least for now.
+
+    On any channel, this frame is also used to explain why a connection is rejected.
+    """
 
     reason: str
 
@@ -129,84 +137,95 @@ Request: TypeAlias = DescribeLog | ReadLog | ReadSnapshot
 Answer: TypeAlias = LogDescribed | LogRead | SnapshotRead | Unavailable
 
 _REQUESTS: dict[int, type[Request]] = {1: DescribeLog, 2: ReadLog, 3: ReadSnapshot}
-_ANSWERS: dict[int, type[Answer]] = {11: LogDescribed, 12: LogRead, 13: SnapshotRead}
+_RESPONSES: dict[int, type[Answer]] = {11: LogDescribed, 12: LogRead, 13: SnapshotRead}
 _UNAVAILABLE_TAG = 14
-# Numbers are on the wire and are never reused for another meaning.
+# Tags are part of the wire format. Never reuse one for a different message.
 _TAGS: dict[type[Request | Answer], int] = {
-    kind: tag for tag, kind in (*_REQUESTS.items(), *_ANSWERS.items())
+    kind: tag for tag, kind in (*_REQUESTS.items(), *_RESPONSES.items())
 }
-_NUMBERS = {kind: tuple(each.name for each in fields(kind) if each.type == "int") for kind in _TAGS}
+_NUMBERS = {
+    kind: tuple(field.name for field in fields(kind) if field.type == "int") for kind in _TAGS
+}
 _BODIES: dict[type[Request | Answer], str] = {
-    kind: each.name for kind in _TAGS for each in fields(kind) if each.type == "bytes"
+    kind: field.name for kind in _TAGS for field in fields(kind) if field.type == "bytes"
 }
 
 
 def encode_request(request: Request) -> bytes:
-    """The whole frame: a request has no body."""
+    """Encode a request as a complete frame. Requests have no body."""
     kind = type(request)
     return encode_array([_TAGS[kind], *(getattr(request, name) for name in _NUMBERS[kind])])
 
 
 def decode_request(header: bytes, body: bytes) -> Request:
-    """**Raises** FrameError."""
-    values = _numbers(header)
+    """Decode a request.
+
+    **Raises** PeerFrameError if the frame is not a valid request.
+    """
+    values = _decode_numbers(header)
     kind = _REQUESTS.get(values[0])
     if kind is None or body or len(values) != 1 + len(_NUMBERS[kind]):
         raise PeerFrameError(
-            f"no request of the fetch channel: {values!r:.80}, {len(body)} bytes behind"
+            f"invalid fetch request: header {values!r:.80} with a body of {len(body)} bytes"
         )
     return kind(**dict(zip(_NUMBERS[kind], values[1:], strict=True)))
 
 
-def encode_answer(answer: Answer) -> tuple[bytes, bytes]:
-    """Head and body of the frame, separate so that the body is not copied."""
-    if isinstance(answer, Unavailable):
-        reason = answer.reason.encode()[:REASON_MAX_BYTES]
+def encode_answer(response: Answer) -> tuple[bytes, bytes]:
+    """Encode a response as a head and a body, which are separate to avoid copying the body."""
+    if isinstance(response, Unavailable):
+        reason = response.reason.encode()[:REASON_MAX_BYTES]
         return encode_array([_UNAVAILABLE_TAG], len(reason)), reason
-    kind = type(answer)
-    body: bytes = getattr(answer, _BODIES[kind])
-    numbers = [_TAGS[kind], *(getattr(answer, name) for name in _NUMBERS[kind])]
+    kind = type(response)
+    body: bytes = getattr(response, _BODIES[kind])
+    numbers = [_TAGS[kind], *(getattr(response, name) for name in _NUMBERS[kind])]
     return encode_array(numbers, len(body)), body
 
 
 def decode_answer(header: bytes, body: bytes) -> Answer:
-    """**Raises** FrameError, also where a piece of a snapshot does not match its CRC."""
-    values = _numbers(header)
+    """Decode a response.
+
+    **Raises** PeerFrameError if the frame is not a valid response, or if a snapshot chunk does not
+    match its CRC.
+    """
+    values = _decode_numbers(header)
     if values == [_UNAVAILABLE_TAG]:
         return Unavailable(reason=body[:REASON_MAX_BYTES].decode(errors="replace"))
-    kind = _ANSWERS.get(values[0])
+    kind = _RESPONSES.get(values[0])
     if kind is None or len(values) != 1 + len(_NUMBERS[kind]):
-        raise PeerFrameError(f"no answer of the fetch channel: {values!r:.80}")
-    # Any: numbers and bytes side by side.
+        raise PeerFrameError(f"invalid fetch response: header {values!r:.80}")
+    # The value type is Any because the fields include both integers and bytes.
     named: dict[str, Any] = dict(zip(_NUMBERS[kind], values[1:], strict=True))
     named[_BODIES[kind]] = body
-    answer = kind(**named)
-    if isinstance(answer, LogRead | SnapshotRead) and not 0 < len(body) <= PIECE_MAX_BYTES:
+    response = kind(**named)
+    if isinstance(response, LogRead | SnapshotRead) and not 0 < len(body) <= PIECE_MAX_BYTES:
         raise PeerFrameError(
-            f"{len(body)} bytes in one answer: 1 to {PIECE_MAX_BYTES} are possible"
+            f"a fetch response must contain 1 to {PIECE_MAX_BYTES} bytes, not {len(body)}"
         )
-    if isinstance(answer, SnapshotRead) and crc32c(body) != answer.crc:
-        raise PeerFrameError(f"a piece of snapshot {answer.index} at {answer.offset}: wrong crc")
-    return answer
+    if isinstance(response, SnapshotRead) and crc32c(body) != response.crc:
+        raise PeerFrameError(
+            f"the chunk at offset {response.offset} of snapshot {response.index} has a wrong crc"
+        )
+    return response
 
 
 def encode_refusal(reason: str) -> bytes:
-    """What a listener sends before it closes a connection that it refuses."""
+    """Encode the frame that a listener sends before it closes a rejected connection."""
     return b"".join(encode_answer(Unavailable(reason=reason)))
 
 
 def decode_refusal(content: bytes) -> str:
-    """The reason in the last bytes of a connection; empty if there is none. Never raises."""
+    """Return the rejection reason in `content`, or an empty string. This function never raises."""
     try:
         frames = FrameReader(REFUSAL_MAX_BYTES, first=False).feed(memoryview(content))
-        answer = decode_answer(*frames[0]) if frames else None
+        response = decode_answer(*frames[0]) if frames else None
     except PeerFrameError:
         return ""
-    return answer.reason if isinstance(answer, Unavailable) else ""
+    return response.reason if isinstance(response, Unavailable) else ""
 
 
-def _numbers(header: bytes) -> list[int]:
+def _decode_numbers(header: bytes) -> list[int]:
     values = decode_array(header)
     if not values or not are_integers(values):
-        raise PeerFrameError(f"a tag and integers were expected, not {values!r:.80}")
+        raise PeerFrameError(f"a frame header must contain a tag and integers, not {values!r:.80}")
     return values

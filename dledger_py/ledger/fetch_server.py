@@ -1,17 +1,14 @@
-"""Sends the log and snapshots to members that repair or replace theirs.
+"""Serves the log and snapshots to members that are repairing or replacing their logs.
 
 Invariants:
+- Only entries that this member has applied are sent, because an entry that could still be
+  overwritten must not reach another member's log. This member does not have to be the leader.
+- Bytes are sent exactly as they are on disk, without verification. The receiver verifies them with
+  the checksum chain of the entries.
+- Client traffic has priority. All fetching members share one rate limit, and each connection
+  performs one read at a time in a worker thread. Raft messages use separate connections.
 
-- Only committed entries are sent, and only what is applied here counts as committed: an entry that
-  may still be overwritten must not reach another member's log. Whether this member leads does not
-  matter.
-- Bytes are sent as they are on the disk, unchecked: the receiver verifies them by the chain of the
-  entries.
-- Clients come first. All fetching members share one rate, and each connection has one read at a
-  time, in a worker thread. The connections that carry Raft are separate.
-
-See also: the bytes of requests and answers (`fetch_frames`), which members are accepted
-(`admission`).
+See also: `fetch_frames` for the wire format, and `admission` for which peers are accepted.
 """
 
 from __future__ import annotations
@@ -48,29 +45,29 @@ from dledger_py.storage.snapshots import NO_SNAPSHOT
 log = structlog.get_logger()
 
 FETCHERS_MAX = 2
-"""Members that fetch at the same time. More would share the same rate, and take memory."""
+"""The maximum number of concurrent fetches. More would only share the same rate and use memory."""
 
 IDLE_S = 30.0
-"""A connection without requests, or that takes no data, is closed after this time."""
+"""The timeout after which a connection is closed if the peer sends no request or reads no data."""
 
 
 @define(eq=False)
 class Pace:
-    """A rate that several connections share, in order of their requests."""
+    """A rate limiter that several connections share on a first-come-first-served basis."""
 
     bytes_per_s: int
     _free_at: float = field(default=0.0, init=False)
 
     async def wait(self, size_bytes: int) -> None:
-        """Wait until this many more bytes may be sent."""
-        begin = max(self._free_at, trio.current_time())
-        self._free_at = begin + size_bytes / self.bytes_per_s
-        await trio.sleep_until(begin)
+        """Wait until the rate limit allows another `size_bytes` to be sent."""
+        start = max(self._free_at, trio.current_time())
+        self._free_at = start + size_bytes / self.bytes_per_s
+        await trio.sleep_until(start)
 
 
 @define(eq=False)
 class FetchServer:
-    """Answers the members that fetch from this one."""
+    """Serves fetch requests from other members."""
 
     _log: Log
     _snapshots: Snapshots | None
@@ -86,10 +83,14 @@ class FetchServer:
         return Pace(self._config.fetch_max_bytes_per_s)
 
     async def serve(self, hello: Hello, stream: FrameStream) -> None:
-        """Answer until the other side closes. **Raises** FrameError to have the connection closed,
-        OSError."""
+        """Serve requests until the peer closes the connection.
+
+        **Raises** PeerFrameError if the connection must be closed, and OSError if it fails.
+        """
         if self._fetchers >= FETCHERS_MAX:
-            raise PeerFrameError(f"{self._fetchers} members are fetching already")
+            raise PeerFrameError(
+                f"too many concurrent fetches: {self._fetchers} members are already fetching"
+            )
         self._fetchers += 1
         log.info("fetch.began", peer=hello.sender)
         sent_bytes = 0
@@ -100,18 +101,20 @@ class FetchServer:
                     request = await stream.receive()
                 if request is None:
                     break
-                head, body = encode_answer(await self._answer(decode_request(*request)))
+                head, body = encode_answer(await self._respond(decode_request(*request)))
                 await self._pace.wait(len(body))
                 with trio.move_on_after(IDLE_S) as timeout:
                     await stream.send(head, body)
                 if timeout.cancelled_caught:
-                    raise PeerFrameError(f"{hello.sender!r} reads nothing")
+                    raise PeerFrameError(
+                        f"{hello.sender!r} did not read the response within {IDLE_S:g} s"
+                    )
                 sent_bytes += len(body)
         finally:
             self._fetchers -= 1
             log.info("fetch.ended", peer=hello.sender, sent_bytes=sent_bytes)
 
-    async def _answer(self, request: Request) -> Answer:
+    async def _respond(self, request: Request) -> Answer:
         applier = self._applier
         applied = StatePlace(
             index=applier.applied_index,
@@ -119,29 +122,36 @@ class FetchServer:
             position=applier.applied_position,
         )
         try:
-            return await self._host.run_in_thread(self._look_up, request, applied)
+            return await self._host.run_in_thread(self._read_response, request, applied)
         except LookupError as error:
             return Unavailable(reason=str(error))
         except (Corrupt, OSError) as error:
-            # Other readers of this entry stop or repair this member. The fetching member asks
-            # another one.
+            # Other readers of this entry will stop or repair this member. The fetching member tries
+            # another peer.
             log.warning("fetch.read_failed", reason=str(error))
-            return Unavailable(reason=f"unreadable: {error}")
+            return Unavailable(reason=f"the requested data could not be read: {error}")
 
-    def _look_up(self, request: Request, applied: StatePlace) -> Answer:
-        """Worker thread. **Raises** LookupError, Corrupt, OSError."""
+    def _read_response(self, request: Request, applied: StatePlace) -> Answer:
+        """Read the data for a request. This method blocks, so call it in a worker thread.
+
+        **Raises** LookupError if the data does not exist, and Corrupt or OSError if it cannot be
+        read.
+        """
         match request:
             case DescribeLog():
                 return self._describe(applied)
             case ReadLog(position=position, max_bytes=max_bytes):
                 size = min(max_bytes, PIECE_MAX_BYTES, applied.position - position)
                 if size <= 0:
-                    reason = f"position {position}: committed up to {applied.position} here"
+                    reason = (
+                        f"position {position} is not available: this member's log is committed "
+                        f"only up to position {applied.position}"
+                    )
                     return Unavailable(reason=reason)
                 raw = self._log.read_bytes(position, size)
                 return LogRead(position=position, raw=bytes(raw))
             case ReadSnapshot(index=index, offset=offset, max_bytes=max_bytes):
-                return self._piece(index, offset, min(max_bytes, PIECE_MAX_BYTES))
+                return self._read_snapshot_chunk(index, offset, min(max_bytes, PIECE_MAX_BYTES))
 
     def _describe(self, applied: StatePlace) -> LogDescribed:
         snapshots = self._snapshots
@@ -166,9 +176,9 @@ class FetchServer:
             configuration=configuration,
         )
 
-    def _piece(self, index: int, offset: int, max_bytes: int) -> Answer:
+    def _read_snapshot_chunk(self, index: int, offset: int, max_bytes: int) -> Answer:
         snapshots = self._snapshots
         if snapshots is None:
-            return Unavailable(reason="this member's machine has no snapshots")
+            return Unavailable(reason="this member's state machine does not support snapshots")
         piece = snapshots.read_piece(index, offset, max_bytes)
         return SnapshotRead(index=index, offset=offset, crc=crc32c(piece), piece=piece)

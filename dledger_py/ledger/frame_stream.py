@@ -1,9 +1,9 @@
-"""A connection between two members on which one side sends requests and the other answers.
+"""A request-response connection between two members.
 
-On the Raft channel, frames go in one direction and may be dropped. Here each side waits for the
-other, and no frame is dropped.
+On the Raft channel, frames flow in one direction and may be dropped. On a `FrameStream`, each side
+waits for the other, and frames are never dropped.
 
-See also: requests and answers (`fetch_frames`).
+See also: `fetch_frames` for the requests and responses of the fetch channel.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ RECEIVE_BYTES = 64 << 10
 
 
 class FrameStream:
-    """Frames in order, both ways."""
+    """An ordered, bidirectional stream of frames."""
 
     def __init__(
         self,
@@ -27,20 +27,22 @@ class FrameStream:
         reader: FrameReader,
         received: Iterable[tuple[bytes, bytes]] = (),
     ) -> None:
-        """`received` are frames that `reader` has completed already."""
+        """Wrap a connected socket. `received` contains the frames that were already parsed."""
         self._socket = sock
         self._host = host
         self._reader = reader
         self._received = deque(received)
 
     def close(self) -> None:
-        """Close the socket. The dialling side calls this; a listener closes its own sockets."""
+        """Close the socket. Only the connecting side calls this; a listener closes its own."""
         self._host.notify_closing(self._socket)
         self._socket.close()
 
     async def send(self, *parts: bytes) -> None:
-        """Send the parts of a frame; returns once the system has taken all of it. **Raises**
-        OSError."""
+        """Send the parts of one frame, and return once the kernel has accepted all of them.
+
+        **Raises** OSError if the connection fails.
+        """
         for part in parts:
             rest = memoryview(part)
             while rest:
@@ -50,12 +52,14 @@ class FrameStream:
                     await self._host.wait_writable(self._socket)
 
     async def receive(self) -> tuple[bytes, bytes] | None:
-        """The next frame's header and body; None when the other side has closed. **Raises**
-        FrameError, OSError."""
+        """Return the header and body of the next frame, or None if the peer has closed the stream.
+
+        **Raises** PeerFrameError if the frame is malformed, and OSError if the connection fails.
+        """
         while not self._received:
             try:
-                # Read before waiting: TLS may hold data for which the socket never becomes
-                # readable.
+                # Read before waiting, because the TLS layer may have buffered data even though the
+                # socket is not readable.
                 content = self._socket.recv(RECEIVE_BYTES)
             except BlockingIOError:
                 await self._host.wait_readable(self._socket)

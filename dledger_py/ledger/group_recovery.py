@@ -1,22 +1,23 @@
-"""Makes new groups from the log of an old one: restored from a backup, or rescued by one member.
+"""Creates a new group from an old group's log, by restoring a backup or rescuing one member.
 
-Both append a configuration to a log, in a new term, and treat everything up to there as committed.
-After a restore that is true, since all members of the new group begin with the same bytes. For a
-rescue it is an operator's decision: entries that only the lost members had are gone, and entries of
-this member stay, whether they were acknowledged or not.
+Both operations append a configuration entry in a new term and treat the entire log as committed.
+For a restore, this is correct because all members of the new group start with identical logs. For a
+rescue, the operator accepts the risk. Entries that only the lost members had are lost, and all
+entries of the surviving member are kept, whether or not they were acknowledged.
 
 Invariants:
+- *The old and the new group reject each other's connections.* The data directories get new ids,
+  which do not match the ids that members of the old group send in their hellos (see `members`). The
+  only exception is an old group that has not yet recorded its members, which it does within seconds
+  of its creation.
+- *Only one member may be rescued.* Two members with different logs would append conflicting
+  entries. The other members are added afterwards with empty data directories, and they receive the
+  log from the rescued member.
+- *A rescue can be interrupted at any point and repeated.* Between the steps, the member is either
+  unchanged or has a directory id that differs from the one in the log. In the second case, it can
+  neither vote nor become the leader.
 
-- *The old and the new group do not accept each other's connections.* The data directories get new
-  ids. So members of the old group are refused, and their hellos show that they know other
-  directories (see `members`). Only a group that has not written its members down, in its first
-  seconds, cannot tell.
-- *One member rescues.* Two members with different logs would each append something else to theirs.
-  The others are added afterwards, with empty data directories, and get the log.
-- *A rescue can be interrupted anywhere and repeated.* Between its steps the member is unchanged, or
-  a voter whose directory id is not the one in the log, which neither votes nor leads.
-
-All functions block, and are for data directories that no process has open.
+The functions in this module block, and they require that no process has the data directory open.
 """
 
 from __future__ import annotations
@@ -44,31 +45,34 @@ RandomBits = Callable[[int], int]
 
 
 class InvalidMembers(ValueError):
-    """Refused: a group cannot have these members. Nothing was changed."""
+    """The operation was refused because the member list is invalid. Nothing was changed."""
 
 
 @frozen(kw_only=True)
 class RecoveredMember:
-    """A data directory that is ready to be started."""
+    """A restored or rescued member whose data directory is ready to use."""
 
     identity: Identity
     voters: tuple[str, ...]
     end: End
-    """Its last entry, which is the configuration."""
+    """The last entry of its log, which is the new configuration."""
 
 
 @frozen(kw_only=True)
 class LogReach:
-    """How far a stopped member's log reaches: the greatest (last term, last index) is the best."""
+    """The extent of a stopped member's log.
+
+    The most up-to-date log is the one with the highest `(last_term, last_index)`.
+    """
 
     directory: str
     identity: Identity
     last_term: int
     last_index: int
     committed: int
-    """The last entry known to be committed; there may be more."""
+    """The last index that is known to be committed. Later entries may also be committed."""
     members: tuple[str, ...]
-    """Of the group, as this log has it; empty if it has no configuration."""
+    """The members of the group according to this log, or empty if it has no configuration."""
 
     @property
     def others(self) -> tuple[str, ...]:
@@ -76,7 +80,7 @@ class LogReach:
 
 
 def members_of(payload: bytes) -> tuple[str, ...]:
-    """The members in an encoded configuration."""
+    """Return the names of the members in an encoded configuration."""
     return decode(payload).members
 
 
@@ -93,25 +97,28 @@ def restore_member(
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
 ) -> RecoveredMember:
-    """Make the data directory of one initial member of a new group, in a new or empty directory.
+    """Restore a backup into a new or empty directory, as one initial member of a new group.
 
-    The cluster and the group are those of the backup unless given. Call it once for each member
-    with the same `members`.
+    The cluster and group names default to those in the backup. Call this function once for each
+    member, with the same `members`.
 
-    **Durability**: on disk on return. **Raises** InvalidMembers, and as `storage.restore.restore`.
+    **Durability**: the data directory is on disk when this function returns.
+
+    **Raises** InvalidMembers if `members` is invalid or does not include `member`. It also raises
+    the same errors as `storage.restore.restore`.
     """
     manifest = read_manifest(files, backup)
-    known = manifest.identity
+    original = manifest.identity
     try:
         identity = Identity(
-            cluster=cluster or known.cluster, group=group or known.group, member=member
+            cluster=cluster or original.cluster, group=group or original.group, member=member
         )
         configuration = Configuration(voters=tuple(NodeId(name) for name in sorted(members)))
         payload = encode(configuration)
     except ValueError as error:
         raise InvalidMembers(str(error)) from error
     if not all(members):
-        raise InvalidMembers(f"{', '.join(members)}: a member without a name")
+        raise InvalidMembers(f"the member list {', '.join(members)} contains an empty name")
     if member not in members:
         raise InvalidMembers(f"{member!r} is not among the members {', '.join(members)}")
     directory_id = 1 + random_bits(DIRECTORY_ID_BITS)
@@ -120,24 +127,25 @@ def restore_member(
 
 
 def reach(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> LogReach:
-    """What would be kept if this member rescued the group. Changes nothing.
+    """Return the extent of the log that a rescue would keep, without changing anything.
 
-    **Raises** NoLog; DirectoryInUse; Corrupt if the member would not start; OSError.
+    **Raises** NoLog if the directory has no log, DirectoryInUse if a process has it open, Corrupt
+    if the damage would prevent the member from starting, and OSError if a read fails.
     """
-    found = inspect(files, directory, progress)
-    damage = found.first_damage
+    inspection = inspect(files, directory, progress)
+    damage = inspection.first_damage
     if damage is not None:
         raise Corrupt(damage.file, damage.offset, damage.reason)
-    if found.identity is None or found.hard_state is None or not found.segments:
-        raise NoLog(f"{directory}: no entry in it")
-    last = found.segments[-1]
-    configuration = found.configuration
+    if inspection.identity is None or inspection.hard_state is None or not inspection.segments:
+        raise NoLog(f"{directory} does not contain any log entries")
+    last = inspection.segments[-1]
+    configuration = inspection.configuration
     return LogReach(
         directory=directory,
-        identity=found.identity,
-        last_term=_last_term(found),
+        identity=inspection.identity,
+        last_term=_last_term(inspection),
         last_index=last.last_index,
-        committed=found.hard_state.commit,
+        committed=inspection.hard_state.commit,
         members=members_of(configuration) if configuration is not None else (),
     )
 
@@ -145,19 +153,25 @@ def reach(files: FileSystem, directory: str, progress: ProgressReporter = SILENT
 def rescue_member(
     files: FileSystem, directory: str, random_bits: RandomBits, progress: ProgressReporter = SILENT
 ) -> RecoveredMember:
-    """Make this member the only one of its group, with the log it has.
+    """Make this member the only member of its group, keeping its current log.
 
-    **Durability**: on disk on return. **Raises** as `reach`.
+    **Durability**: the change is on disk when this function returns.
+
+    **Raises** the same errors as `reach`.
     """
-    found = reach(files, directory, progress)
-    identity = found.identity
+    extent = reach(files, directory, progress)
+    identity = extent.identity
     recovered = recover(files, directory, identity, random_bits=random_bits)
     try:
         log, hard = recovered.log, recovered.hard_state_file
-        known = [decode(payload) for _index, payload in recovered.configurations]
+        configurations = [decode(payload) for _index, payload in recovered.configurations]
         directory_id = DirectoryId(1 + random_bits(DIRECTORY_ID_BITS), older=False)
         payload = encode(
-            _alone(NodeId(identity.member), known[-1] if known else None, directory_id)
+            _single_member_configuration(
+                NodeId(identity.member),
+                configurations[-1] if configurations else None,
+                directory_id,
+            )
         )
         state = hard.load()
         term = max(state.term, log.last_term) + 1
@@ -173,13 +187,15 @@ def rescue_member(
     return RecoveredMember(identity=identity, voters=(identity.member,), end=end)
 
 
-def _alone(me: NodeId, before: Configuration | None, directory_id: DirectoryId) -> Configuration:
-    told = dict(before.details).get(me) if before is not None else None
-    details = decode_details(told) if told is not None else Details(address="")
+def _single_member_configuration(
+    node: NodeId, before: Configuration | None, directory_id: DirectoryId
+) -> Configuration:
+    encoded = dict(before.details).get(node) if before is not None else None
+    details = decode_details(encoded) if encoded is not None else Details(address="")
     details = evolve(details, directory_id=directory_id.number, stays_learner=False)
-    return Configuration(voters=(me,), details=((me, encode_details(details)),))
+    return Configuration(voters=(node,), details=((node, encode_details(details)),))
 
 
-def _last_term(found: Inspection) -> int:
-    terms = [segment.last_term for segment in found.segments if segment.entries]
+def _last_term(inspection: Inspection) -> int:
+    terms = [segment.last_term for segment in inspection.segments if segment.entries]
     return terms[-1] if terms else 0

@@ -1,16 +1,17 @@
-"""The replicated log as the rest of the program uses it.
+"""The `Ledger` class, which is the public interface of the replicated log.
 
     ledger = Ledger(config, machine, perform=dispatch)
-    ledger.propose(payload, complete)       # never blocks; `complete` is called once, later
-    reply = await ledger.commit(payload)    # the same, awaited
-    await ledger.read_barrier()             # the machine shows all that was acknowledged before
+    ledger.propose(payload, on_complete=callback)  # Returns immediately.
+    reply = await ledger.commit(payload)           # Proposes and waits for the reply.
+    await ledger.read_barrier()                    # Waits until reads are up to date.
 
-Run a `Ledger` under a supervisor without restarts (its machine cannot apply a log twice), or with
-`open_ledger`. It opens the data directory, applies what is committed behind the newest snapshot,
-and runs the tasks in `assembly`. What endangers a guarantee ends in FailStop; failed connections
-are retried.
+Run a `Ledger` with `open_ledger`, or under a supervisor that does not restart it, because a state
+machine cannot apply the same log twice. The ledger opens the data directory, replays the committed
+entries after the latest snapshot, and runs the tasks in `assembly`. It retries failed connections,
+and raises FailStop for any error that could violate a guarantee.
 
-See also: what callers are told, and when (`pending_proposals`), consensus (`dledger_py.raft`).
+See also: `pending_proposals` for when callbacks are called, and `dledger_py.raft` for the consensus
+algorithm.
 """
 
 from __future__ import annotations
@@ -66,41 +67,63 @@ from dledger_py.storage import (
 log = structlog.get_logger()
 
 CHANGE_WAIT_S = 5.0
-"""How long a change of members waits for another one to end: the time of a few elections."""
+"""How long a membership change waits for the previous one. This allows for a few elections."""
 
 CHANGE_PAUSE_S = 0.05
-"""Pause between two attempts."""
+"""The delay between two attempts at a membership change."""
 
 SILENT_HEARTBEATS = 3
-"""A member counts as silent after this many heartbeats without an answer. Fewer could be a stall of
-this process or its machine."""
+"""The number of heartbeat intervals without a response after which a member counts as silent.
+
+A shorter silence could be caused by a stall of this process or its machine.
+"""
 
 
 @frozen(kw_only=True)
 class LedgerStatistics:
-    """A snapshot for metrics and operators."""
+    """The state of a ledger at one moment, as returned by `Ledger.statistics`."""
 
     view: RoleView
+    """The member's role and term, and the leader that it knows of."""
     applied_index: int
+    """The index of the last entry that has been applied."""
     applied_position: int
+    """The log position after the last applied entry."""
     committed_index: int
+    """The index of the last entry that is known to be committed and is stored locally."""
     snapshot_index: int
-    """Of the newest snapshot; 0 if there is none."""
+    """The index of the last entry in the latest snapshot, or 0 if there is no snapshot."""
     proposals_waiting: int
+    """The number of proposals on this member that have no outcome yet."""
     proposals_waiting_bytes: int
+    """The total payload size of the pending proposals."""
     tail_entries: int
+    """The number of recent entries that are cached in memory."""
     tail_bytes: int
+    """The total size of the cached entries."""
     loop_stalls: int
+    """The number of ticks that were late by more than a tenth of the election timeout."""
     loop_delays_s: Distribution = Histogram().statistics()
+    """The distribution of tick delays in seconds, which measures the event loop's latency."""
     snapshots_taken: int = 0
+    """The number of snapshots that have been taken since startup."""
     raft: RaftStatistics
+    """The state of the Raft core, including the progress of each follower on a leader."""
     log: LogStatistics
+    """The statistics of the log files."""
     writer: WriterStatistics
+    """The statistics of disk writes and syncs."""
     links: tuple[LinkStatistics, ...]
+    """The state of the outgoing connection to each peer."""
 
 
 class Ledger:
-    """One member of one replicated log, and the machine it drives."""
+    """One member of a replicated log, which applies the committed commands to a state machine.
+
+    A new ledger does nothing until it is run. The simplest way to create and run one is
+    `open_ledger`. A ledger can be run only once, and it must be used only from the Trio event loop
+    that runs it.
+    """
 
     def __init__(
         self,
@@ -113,11 +136,21 @@ class Ledger:
         host: Host | None = None,
         reception: PeerAcceptor | None = None,
     ) -> None:
-        """`perform` gets each command that had effects, on every member, in log order, before its
-        proposer is answered. `listener` is a listening socket to use instead of opening one; the
-        ledger closes it. With a `reception`, the acceptor that members of several groups share, the
-        ledger has no listener. Tests and simulations pass other `files` and another `host`.
-        **Raises** ValueError if the acceptor knows the group already."""
+        """Create a ledger for the member that `config` describes, without starting it.
+
+        - `machine` is the state machine, which must not have applied any command yet.
+        - `perform` is called for each applied command that has effects. It is called on every
+          member, in log order, before the proposer receives the reply.
+        - `listener` is a listening socket for peer connections, which is used instead of opening a
+          new one. The ledger closes it when it stops.
+        - `peer_acceptor` lets ledgers of several groups share one peer port. If it is given, the
+          ledger has no listener of its own. `reception` is an older name for this argument.
+        - `files` and `host` replace the file system and the operating system in tests and
+          simulations.
+
+        **Raises** ValueError if another ledger of the same group is waiting to register with the
+        acceptor, and TypeError if both `peer_acceptor` and `reception` are given.
+        """
         self.config = config
         self._machine = machine
         self._perform = perform
@@ -137,12 +170,24 @@ class Ledger:
     # ---- writing and reading
 
     def propose(self, payload: bytes, settle: Callable[[Any], None]) -> None:
-        """Append `payload` to the group's log. Event loop only; never blocks.
+        """Propose appending `payload` to the log, without blocking.
 
-        `settle` is called once, after this call has returned, with the machine's reply, or with
-        `NotLeader`, `Busy` or `TooLarge` (definite: it did not happen), or with `Indefinite`.
-        **Durability**: with a reply, the entry is committed; under flush "sync" it is on the disks
-        of a majority.
+        Pass the callback as `on_complete` or as the second positional argument. `settle` is an
+        older name for it. The callback is called exactly once, and never before this method has
+        returned. Its argument is one of the following:
+
+        - The state machine's reply, if the command was committed and applied.
+        - A `NotLeader`, `Busy` or `TooLarge` exception, if the command was definitely not
+          committed.
+        - An `Indefinite` exception, if the command may or may not be committed.
+
+        The callback runs on the event loop and must not block. If it raises an exception, the
+        ledger stops with FailStop.
+
+        **Durability**: a reply means that the entry is committed. With `flush="sync"`, the entry is
+        then on disk on a majority of the voters.
+
+        **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
         size, largest = len(payload), self.config.payload_max_bytes
         if size > largest:
@@ -153,20 +198,26 @@ class Ledger:
             self._parts.driver.propose(payload, settle)
 
     async def commit(self, payload: bytes) -> Any:
-        """Propose, and wait for the reply. **Raises** the LedgerError that `propose` completes
-        with.
+        """Propose `payload`, wait until it has been applied, and return the state machine's reply.
 
-        Cancelling it only ends the wait: the entry may still be committed.
+        Cancelling the call only stops the wait. The entry may still be committed.
+
+        **Raises** `NotLeader`, `Busy` or `TooLarge` if the command was definitely not committed,
+        and `Indefinite` if the outcome is unknown.
         """
         waiter = Waiter()
         self.propose(payload, waiter.complete)
         return await waiter.wait()
 
     def read_barrier_nowait(self, settle: Callable[[LedgerError | None], None]) -> None:
-        """Call `settle` once the machine here shows every write acknowledged before this call.
+        """Start a read barrier (see `read_barrier`) without blocking.
 
-        `settle` gets None, or `NotLeader`: only a leader can tell. It is called after this call has
-        returned.
+        Pass the callback as `on_complete` or as the first positional argument. `settle` is an older
+        name for it. The callback is called exactly once, and never before this method has returned.
+        It receives None once the state machine is up to date, or a `NotLeader` exception if this
+        member is not the leader.
+
+        **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
         if self._parts is None:
             self._pending_proposals.refuse(settle, NotLeader(None))
@@ -174,63 +225,80 @@ class Ledger:
         self._parts.driver.read_barrier(settle)
 
     async def read_barrier(self) -> None:
-        """Wait until the machine here shows every write acknowledged before this call. **Raises**
-        NotLeader."""
+        """Wait until the local state machine reflects every write acknowledged before this call.
+
+        A read of the state machine after this call is linearizable.
+
+        **Raises** `NotLeader` if this member is not the leader or loses its leadership.
+        """
         waiter = Waiter()
         self.read_barrier_nowait(waiter.complete)
         await waiter.wait()
 
     async def transfer_leadership(self, to: str) -> None:
-        """Hand leadership to another member, and wait until it leads.
+        """Transfer the leadership to the voter `to`, and wait until it is the leader.
 
-        Proposals are refused meanwhile, for at most an election timeout. **Raises** NotLeader if
-        another member leads, TransferFailed if `to` did not take over; then this member may still
-        lead.
+        The leader rejects proposals during the transfer, for at most one election timeout.
+
+        **Raises** `NotLeader` if this member is not the leader, and `TransferFailed` if `to` did
+        not take over. After a failed transfer, this member may still be the leader.
         """
         if self._parts is None:
             raise NotLeader(None)
         await self._parts.driver.transfer_leadership(to)
 
     def best_successor(self, among: Collection[str] | None = None) -> str | None:
-        """The member that could lead soonest: this leader has heard from it lately, and its log is
-        the closest. None if this member does not lead, or hears from no voter. `among` restricts
-        the choice to these members."""
+        """Return the voter that could take over the leadership most quickly.
+
+        This is the voter with the most complete log among those that have responded recently. If
+        `among` is given, only those members are considered. Return None if this member is not the
+        leader or if no voter qualifies.
+        """
         statistics = self.statistics()
         if statistics is None:
             return None
-        heard = [name for name in self._heard_lately() if among is None or name in among]
+        responsive = [name for name in self._heard_lately() if among is None or name in among]
         alive = [
-            p for p in statistics.raft.peers if p.peer in heard and p.peer in self.members.voters
+            peer
+            for peer in statistics.raft.peers
+            if peer.peer in responsive and peer.peer in self.members.voters
         ]
         return max(alive, key=lambda peer: peer.match).peer if alive else None
 
     async def add_member(self, name: str, address: str, *, stays_learner: bool = False) -> None:
-        """Add a new member, with an empty data directory, to the group, and wait until that is
-        committed.
+        """Add a new member to the group, and wait until the change is committed.
 
-        It gets the log as a learner, and becomes a voter once it has caught up, unless it is to
-        stay a learner. `address` is where it listens for its peers. **Raises** NotLeader,
-        ChangeRefused, Indefinite (look at `members`), ValueError for an invalid address.
+        The new member must have an empty data directory and listen for its peers at `address`
+        (`host:port`). It joins as a learner and is promoted to a voter once it has caught up,
+        unless `stays_learner` is true.
+
+        **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
+        not allowed, and ValueError if the address is invalid. It raises `Indefinite` if the outcome
+        is unknown, in which case `members` shows whether the member was added.
         """
         split_address(address, of=name)
         details = Details(address=address, stays_learner=stays_learner)
-        me = raft.NodeId(self.config.node)
+        node = raft.NodeId(self.config.node)
         if self.members.is_alone_and_unknown:
-            # Once any directory id is in the log, a member without one has no vote: this one comes
-            # first.
-            await self._change(raft.Describe(details=((me, encode(self.members.own)),)))
+            # Once the log contains any directory id, a member without a recorded id cannot vote.
+            # This member's id must therefore be recorded first.
+            await self._change(raft.Describe(details=((node, encode(self.members.own)),)))
         await self._change(raft.AddLearner(node=raft.NodeId(name), details=encode(details)))
 
     async def remove_member(self, name: str, *, only_silent: bool = False) -> None:
-        """Remove a member from the group, and wait until that is committed.
+        """Remove a member from the group, and wait until the change is committed.
 
-        A leader that removes itself hands over leadership first. With `only_silent` the change is
-        refused if the member follows or leads. **Raises** as `add_member`, and ChangeRefused if the
-        rest would have no majority that can be reached, or if the member is not silent.
+        A leader that removes itself hands over the leadership once the change is committed. If
+        `only_silent` is true, the member is removed only if it has stopped responding.
+
+        **Raises** `NotLeader` if this member is not the leader, and `Indefinite` if the outcome is
+        unknown. It raises `ChangeRefused` if the change is not allowed, if a majority of the
+        remaining voters is not reachable, or if `only_silent` is true and the member is still
+        active.
         """
         if self._parts is None:
             raise NotLeader(None)
-        # In ticks, not by the clock: a stall of this process is no silence of the member.
+        # Measure time in ticks, so that a stall of this process does not count as silence.
         config, ticker, writer = self.config, self._parts.ticker, self._parts.writer
         silent_ticks = SILENT_HEARTBEATS * config.heartbeat_ms // config.tick_ms
         refused_at = ticker.ticks
@@ -238,17 +306,19 @@ class Ledger:
         while True:
             if writer.ended:
                 raise NotLeader(None)
-            if reason := self._needs(name) or (self._hears(name) if only_silent else None):
+            if reason := self._quorum_loss_reason(name) or (
+                self._still_active_reason(name) if only_silent else None
+            ):
                 refused_at = ticker.ticks
-                if refused_at >= deadline:  # a dead member would be silent by now
+                if refused_at >= deadline:  # A dead member would be silent by now.
                     raise ChangeRefused(reason)
             elif not only_silent or ticker.ticks - refused_at >= silent_ticks:
                 break
-            await trio.sleep(CHANGE_PAUSE_S)  # a new leader has not heard from all members yet
+            await trio.sleep(CHANGE_PAUSE_S)  # A new leader may not have heard from all members.
         await self._change(raft.Remove(node=raft.NodeId(name)))
 
     async def _change(self, change: raft.Change) -> None:
-        """Make one change at a time: wait up to `CHANGE_WAIT_S` for the one under way."""
+        """Make a membership change, waiting up to `CHANGE_WAIT_S` if another one is in progress."""
         deadline = trio.current_time() + CHANGE_WAIT_S
         while True:
             if self._parts is None:
@@ -261,174 +331,217 @@ class Ledger:
                     raise
             await trio.sleep(CHANGE_PAUSE_S)
 
-    def _needs(self, name: str) -> str | None:
-        """Why the group could not go on without this member; None if it can."""
+    def _quorum_loss_reason(self, name: str) -> str | None:
+        """Return the reason why the group would lose its quorum without `name`, or None."""
         statistics = self.statistics()
         if statistics is None or not statistics.raft.peers:
             return None
-        rest = [each for each in self.members.voters if each != name]
-        alive = [each for each in rest if each == self.config.node or each in self._heard_lately()]
-        if 2 * len(alive) > len(rest) or name not in self.members.voters:
+        remaining = [voter for voter in self.members.voters if voter != name]
+        alive = [
+            voter
+            for voter in remaining
+            if voter == self.config.node or voter in self._heard_lately()
+        ]
+        if 2 * len(alive) > len(remaining) or name not in self.members.voters:
             return None
-        gone = ", ".join(each for each in rest if each not in alive)
-        return f"without {name} there would be no majority: {gone} cannot be reached"
+        unreachable = ", ".join(voter for voter in remaining if voter not in alive)
+        return (
+            f"removing {name} would leave the group with no majority, because {unreachable} "
+            "cannot be reached"
+        )
 
-    def _hears(self, name: str) -> str | None:
-        """Why this member still has its data directory; None if it may have lost it."""
-        leads = name == self.config.node
-        if not leads and name not in self._heard_lately():
+    def _still_active_reason(self, name: str) -> str | None:
+        """Return a message if `name` is active and so still has its data directory, or None."""
+        is_leader = name == self.config.node
+        if not is_leader and name not in self._heard_lately():
             return None
-        does = "leads" if leads else "follows"
-        return f"{name} {does}, so its data folder is there (replaceMember --force replaces it)"
+        role = "the leader" if is_leader else "an active follower"
+        return (
+            f"{name} is {role}, so it still has its data directory (use replaceMember --force to "
+            "replace it anyway)"
+        )
 
     def _heard_lately(self) -> tuple[str, ...]:
-        """The members that have told this leader lately that they follow it. A new leader counts
-        all members as heard from, so that it leads for an election timeout at least; that is not
-        enough here."""
+        """Return the members that have recently acknowledged an append from this leader.
+
+        The time of the last contact is not sufficient on its own. A new leader initialises it for
+        all members, so that it stays the leader for at least one election timeout.
+        """
         statistics = self.statistics()
         if statistics is None:
             return ()
         timeout_ticks = self.config.election_timeout_ms // self.config.tick_ms
         peers = statistics.raft.peers
         return tuple(
-            each.peer for each in peers if each.match and each.ticks_since_contact < timeout_ticks
+            follower.peer
+            for follower in peers
+            if follower.match and follower.ticks_since_contact < timeout_ticks
         )
 
     def trim(self, index: int) -> None:
-        """The machine needs no entry up to `index` any more: trim them. Event loop only.
+        """Allow the entries up to and including `index` to be deleted.
 
-        Call it when an entry is applied, on every member, so that all trim the same. Each member
-        removes whole files, once a snapshot of what is being applied at the moment is on its disk.
+        The state machine must support snapshots and must not need these entries any more. Call this
+        method on every member while a command is being applied, so that all members trim the same
+        entries. Each member deletes only complete log files, and only after it has saved a snapshot
+        that includes the command that is being applied.
         """
         snapshotter = self.parts.snapshotter
         assert snapshotter is not None, "a machine without snapshots needs all entries"
         snapshotter.trim(index)
 
     def furthest_behind(self) -> tuple[str, int]:
-        """The follower with the shortest log, and its last entry; this member itself if it follows
-        or is alone."""
+        """Return the name and the last replicated index of the follower that is furthest behind.
+
+        If this member is not the leader or has no followers, return its own name and last index.
+        """
         core = self.parts.core.statistics()
         matches = [(peer.match, peer.peer) for peer in core.peers]
         index, name = min(matches, default=(core.last_index, core.node))
         return name, index
 
-    # ---- further channels between members
+    # ---- application-defined channels
 
     def serve_channel(
         self, channel: str, serve: Callable[[Hello, FrameStream], Awaitable[None]]
     ) -> None:
-        """Have `serve` handle each connection that another member opens to this channel of the
-        peer port. It may raise FrameError or OSError to close the connection."""
+        """Register `serve` as the handler for an application-defined channel on the peer port.
+
+        For each connection that another member opens with `dial_channel`, the handler is called
+        with the peer's hello and the stream. It may raise PeerFrameError or OSError to close the
+        connection.
+        """
         self._channels[channel] = RequestServer(serve)
 
     async def dial_channel(self, peer: str, channel: str) -> FrameStream:
-        """Connect to a channel of another member. The caller closes the stream. **Raises**
-        FetchFailed."""
+        """Connect to a channel that the member `peer` has registered with `serve_channel`.
+
+        The caller must close the returned stream.
+
+        **Raises** FetchFailed if the member cannot be reached.
+        """
         hello = evolve(self.parts.driver.hello(peer), channel=channel)
         addresses = [split_address(address, of=peer) for address in self.members.addresses_of(peer)]
         return await dial_channel(hello, addresses, self._host, self.parts.links.credentials)
 
     def is_connected_to(self, peer: str) -> bool:
-        """Whether the Raft connection to this member is open."""
+        """Check whether this member's outgoing Raft connection to `peer` is open."""
         link = self.parts.links.get(peer)
         return link is not None and link.statistics().connected
 
-    # ---- what others watch
+    # ---- state and notifications
 
     @property
     def view(self) -> RoleView:
-        """This member's role."""
+        """This member's current role and term, and the leader that it knows of."""
         if self._parts is None:
             return RoleView(role="follower", term=0, leader=None, ready=False)
         return self._parts.driver.view
 
     @property
     def members(self) -> Members:
-        """The members of the group, as far as this member knows. Once the ledger is open."""
+        """The members of the group according to the local log. The ledger must be open."""
         return self.parts.members
 
     @property
     def has_pending_proposals(self) -> bool:
-        """Whether a proposal of this member has no outcome yet."""
+        """Whether any proposal that was made on this member is still waiting for its outcome."""
         return bool(self._pending_proposals.waiting)
 
     @property
     def current(self) -> bool:
-        """Whether the machine here can be read.
+        """Whether the local state machine has caught up after startup and can be read.
 
-        False from the start until this member has applied what its leader said was committed when
-        it first spoke, or leads and is ready: until then its state may be older than anything a
-        caller has seen. It stays true afterwards, though a follower may lag by a moment.
+        This becomes true once the member has applied everything that was committed when it first
+        heard from a leader, or once it is a ready leader itself. Until then, its state may be older
+        than a state that callers have already seen. Afterwards, a follower may still lag slightly
+        behind the leader.
         """
         return self._parts is not None and self._parts.driver.current
 
     @property
     def alone(self) -> bool:
-        """Whether no other member was heard from for an election timeout: this member is cut off or
-        the others are down, and no leader is to be expected."""
+        """Whether no other member has been heard from for an election timeout.
+
+        If so, this member is cut off or the others are down, and a leader is unlikely to be elected
+        soon.
+        """
         return self._parts is not None and self._parts.driver.alone
 
     def set_electable(self, electable: bool) -> None:
-        """Allow or forbid this member to lead. One that must not lead steps down and does not stand
-        for election; it goes on voting and replicating.
+        """Allow or forbid this member to be the leader.
 
-        For reasons that only its user knows, such as a disk that is nearly full.
+        An unelectable member steps down and does not stand for election, but it continues to vote
+        and to replicate entries. Use this for conditions that only the application knows about,
+        such as a nearly full disk. The call has no effect before the ledger is open.
         """
         if self._parts is not None:
             self._parts.driver.set_electable(electable)
 
     async def wait_current(self) -> None:
-        """Wait until `current` is true. This never ends while the group has no majority."""
+        """Wait until `current` is true. This blocks for as long as the group has no quorum."""
         await self._opened.wait()
         await self.parts.driver.joined.wait()
 
     def on_role_change(self, callback: Callable[[RoleView], None]) -> None:
-        """Have `callback` called with every new view. It must not block, and may propose."""
+        """Register `callback` to be called with the new `RoleView` whenever `view` changes.
+
+        The callback must not block. It may make proposals.
+        """
         self._role_callbacks.append(callback)
 
     def after_turn(self, callback: Callable[[], None]) -> None:
-        """Have `callback` called once after each event-loop iteration with answers or effects."""
+        """Register `callback` to run at the end of each event-loop iteration that produced results.
+
+        The results are completed requests and performed effects. A server can use the callback to
+        flush all of its responses together.
+        """
         self._pending_proposals.on_iteration_end(callback)
 
     async def wait_replayed(self) -> None:
-        """Wait until everything known as committed when the data directory was opened is
-        applied."""
+        """Wait until all entries that were known to be committed at startup have been applied."""
         await self._opened.wait()
         await self.parts.applier.replayed.wait()
 
     @property
     def log(self) -> Log:
-        """The log, for reading bodies by position: `ledger.log.read_bytes(…)`. Once it is open."""
+        """The local log. The ledger must be open.
+
+        Use `ledger.log.read_bytes(...)` to read a payload by its position.
+        """
         return self.parts.log
 
     @property
     def first_position(self) -> int:
-        """The log position of the first byte kept."""
+        """The log position of the first byte that has not been trimmed, or 0 before the ledger
+        opens.
+        """
         return self._parts.log.first_position if self._parts is not None else 0
 
     @property
     def committed_position(self) -> int:
-        """The log position behind the last entry applied here."""
+        """The log position after the last applied entry, or 0 before the ledger opens."""
         return self._parts.applier.applied_position if self._parts is not None else 0
 
     @property
     def applied_index(self) -> int:
+        r"""The index of the last applied entry, or 0 before the ledger opens."""
         return self._parts.applier.applied_index if self._parts is not None else 0
 
     @property
     def peer_address(self) -> tuple[str, int]:
-        """Where this member listens for its peers. Once it is open."""
+        """The host and port at which this member listens for its peers. The ledger must be open."""
         host, port = self.parts.listener.getsockname()[:2]
         return host, port
 
     @property
     def parts(self) -> Parts:
-        """What a running ledger is made of. For tests and metrics, not for users."""
+        """The internal components of the running ledger, exposed only for tests and metrics."""
         assert self._parts is not None, "the ledger is not open yet"
         return self._parts
 
     def statistics(self) -> LedgerStatistics | None:
-        """A snapshot; None while the data directory is being opened."""
+        """Return the current statistics, or None if the data directory is not open yet."""
         parts = self._parts
         if parts is None:
             return None
@@ -452,16 +565,24 @@ class Ledger:
         )
 
     def tree(self) -> TreeNode:
-        """The ledger's tasks and their state."""
+        """Return the supervision tree, which shows the ledger's tasks and their states."""
         return self.parts.supervisor.tree()
 
     # ---- running
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """Open the data directory, then take part until a stop is requested. **Raises**
-        FailStop."""
+        """Open the data directory, and participate in the group until `inbox` is closed.
+
+        A supervisor calls this method, and it may be called only once. Most applications use
+        `open_ledger` instead.
+
+        **Raises** FailStop if the ledger cannot start or cannot continue safely, for example after
+        a failed disk write.
+        """
         config = self.config
-        assert not self._ran, "a machine that has applied a log cannot apply it again"
+        assert not self._ran, (
+            "a ledger can be run only once; create a new ledger with a new state machine"
+        )
         self._ran = True
         recovered = await self._open(inbox)
         if recovered is None:
@@ -472,7 +593,7 @@ class Ledger:
                 listener = listener or self._listen()
             else:
                 listener = self._peer_acceptor.listener
-            memory = await restore_machine(
+            restored = await restore_machine(
                 config, self._files, self._machine, recovered.log, self._host
             )
             self._parts = parts = assemble(
@@ -480,10 +601,10 @@ class Ledger:
                 self._machine,
                 recovered,
                 listener,
-                memory,
+                restored,
                 perform=self._perform,
                 pending_proposals=self._pending_proposals,
-                on_role=self._tell_role,
+                on_role=self._notify_role_change,
                 peer_acceptor=self._peer_acceptor,
                 channels=self._channels,
                 host=self._host,
@@ -493,7 +614,7 @@ class Ledger:
         except RestartsExhausted as error:
             raise FailStop(f"{self.config.node} cannot reach its peers: {error}") from error
         except FellBehind:
-            # Raft has ended, and the data directory is still locked by this ledger.
+            # Raft has stopped, but this ledger still holds the lock on the data directory.
             await self._host.run_in_thread(want_installation, self._files, config.data_dir)
             raise
         except MemberRejected as error:
@@ -509,26 +630,26 @@ class Ledger:
             if listener is not None and self._peer_acceptor is None:
                 listener.close()
             if self._parts is None or self._parts.writer.ended:
-                # Otherwise the disk hangs, and closing would hang too.
+                # If the writer has not finished, the disk is hung and closing would also hang.
                 with trio.CancelScope(shield=True):
                     await self._host.run_in_thread(recovered.close)
 
     async def _open(self, inbox: Inbox[Never]) -> Recovered | None:
-        """The open data directory; None if a stop was requested before that."""
+        """Open the data directory. Return None if the ledger is stopped before that completes."""
         recovered: Recovered | None = None
-        opening = LogOpener(
+        opener = LogOpener(
             config=self.config, files=self._files, host=self._host, on_delay=self._refuse_peers
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_when_closed, inbox, nursery.cancel_scope)
-            recovered = await opening.open()
+            recovered = await opener.open()
             nursery.cancel_scope.cancel()
         return recovered
 
     def _refuse_peers(self) -> None:
-        """Let the other groups' peers connect meanwhile; this group's peers dial again."""
+        """Reject this group's peers, so that a shared acceptor can start serving other groups."""
         if self._peer_acceptor is not None:
-            self._peer_acceptor.open(self.config.group, _not_yet)
+            self._peer_acceptor.open(self.config.group, _reject_while_opening)
 
     def _listen(self) -> Socket:
         config = self.config
@@ -540,7 +661,7 @@ class Ledger:
                 f"{config.node} cannot listen for its peers at {address}: {error}"
             ) from error
 
-    def _tell_role(self, view: RoleView) -> None:
+    def _notify_role_change(self, view: RoleView) -> None:
         for callback in self._role_callbacks:
             callback(view)
 
@@ -550,8 +671,8 @@ async def _cancel_when_closed(inbox: Inbox[Never], scope: trio.CancelScope) -> N
     scope.cancel()
 
 
-def _not_yet(hello: Hello) -> str:
-    return f"{hello.sender!r} comes too early: the log is being opened"
+def _reject_while_opening(hello: Hello) -> str:
+    return f"{hello.sender!r} connected while this member is still opening its log"
 
 
 @asynccontextmanager
@@ -563,9 +684,13 @@ async def open_ledger(
     files: FileSystem | None = None,
     listener: Socket | None = None,
 ) -> AsyncIterator[Ledger]:
-    """Run a ledger for the time of an `async with` block, which begins once its tasks are up.
+    """Create a `Ledger` and run it for the duration of an `async with` block.
 
-    **Raises** FailStop, inside an exception group if the block was running.
+    The block is entered once the ledger's tasks have started, which may be before a leader has been
+    elected. Leaving the block stops the ledger. The arguments are the same as for `Ledger`.
+
+    **Raises** FailStop if the ledger fails. If the block has already been entered, the error is
+    wrapped in an exception group.
     """
     ledger = Ledger(config, machine, perform=perform, files=files, listener=listener)
     supervisor = Supervisor(f"around {config.node}", (essential("ledger", ledger),))

@@ -1,11 +1,13 @@
-"""The connections to the other members, as members come and go.
+"""Maintains the set of outgoing connections as members are added and removed.
 
-There is a link to every member of the current configuration whose address is known, and to each
-non-member that has connected here and said where it listens: a leader that this member's log does
-not know yet, or a member that was removed. The link to a non-member ends with its connection.
+There is one link to each member of the current configuration whose address is known. There is also
+a link to each non-member that has connected and reported its address. A non-member may be a leader
+that is not yet in this member's log, or a member that has been removed. The link to a non-member is
+removed when its connection closes.
 
-Invariants: the set of links changes at once, and frames for other peers are dropped; the links'
-tasks start and stop a little later.
+Invariants:
+- The set of links is updated immediately, and frames for peers without a link are dropped. The
+  links' tasks are started and stopped shortly afterwards.
 """
 
 from __future__ import annotations
@@ -27,15 +29,18 @@ from dledger_py.runtime.host import Host
 log = structlog.get_logger()
 
 NON_MEMBERS_MAX: Final = 16
-"""Groups change one member at a time; further non-members get no answer."""
+"""The maximum number of links to non-members. Further non-members receive no responses.
+
+The limit can be small, because a group changes one member at a time.
+"""
 
 RESTARTS_MAX: Final = 10
-"""Links that crash more often than this in a minute have a bug."""
+"""The number of link restarts that is allowed per minute. More frequent crashes indicate a bug."""
 
 
 @define(eq=False)
 class Links(SupervisedTask):
-    """Starts and stops links as their set changes. The set may be used before the task runs."""
+    """Starts and stops the peer links. The set of links can be used before this task is running."""
 
     config: LedgerConfig
     hello_to: Callable[[str], bytes]
@@ -49,12 +54,12 @@ class Links(SupervisedTask):
             "links", lambda: DynamicSupervisor("links", max_restarts=RESTARTS_MAX)
         ),
     )
-    """Runs the links. It must start before this task."""
+    """The supervisor that runs the links. It must be started before this task."""
     _links: dict[str, PeerLink] = field(factory=dict, init=False)
     _addresses: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _non_members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
-    _news: trio.Event = field(factory=trio.Event, init=False)
+    _changed: trio.Event = field(factory=trio.Event, init=False)
 
     def get(self, peer: str) -> PeerLink | None:
         return self._links.get(peer)
@@ -63,52 +68,57 @@ class Links(SupervisedTask):
         return self._links.values()
 
     def set_members(self, addresses: Mapping[str, tuple[str, ...]]) -> None:
-        """Set the other members and their addresses. Former members stay as non-members, so that
-        their last requests are answered."""
-        for name in [each for each in self._members if each not in addresses]:
+        """Set the other members and their addresses.
+
+        Removed members are kept as non-members, so that their last requests still receive
+        responses.
+        """
+        for name in [member for member in self._members if member not in addresses]:
             self._non_members[name] = self._members[name]
         self._members = dict(addresses)
         for name in addresses:
             self._non_members.pop(name, None)
-        self._choose()
+        self._update_links()
 
     def add_non_member(self, peer: str, address: str) -> None:
-        """A peer that is no member has connected, and listens at this address."""
+        """Add a link to a non-member that has connected and listens at `address`."""
         if peer in self._members:
             return
         if len(self._non_members) >= NON_MEMBERS_MAX:
             log.warning("peer.not_answered", peer=peer, reason="too many non-members")
             return
         self._non_members[peer] = (address,)
-        self._choose()
+        self._update_links()
 
     def remove_non_member(self, peer: str) -> None:
-        """The connection of a peer broke; a non-member's link ends with it."""
+        """Remove the link to `peer` after its connection broke, if it is not a member."""
         if self._non_members.pop(peer, None) is not None:
-            self._choose()
+            self._update_links()
 
-    def _choose(self) -> None:
+    def _update_links(self) -> None:
         wanted = self._non_members | self._members
-        for peer in [each for each in self._links if not self._is_kept(each, wanted)]:
+        for peer in [name for name in self._links if not self._can_keep_link(name, wanted)]:
             del self._links[peer], self._addresses[peer]
         for peer, addresses in wanted.items():
             if self._addresses.get(peer) == addresses:
                 continue
             try:
-                places = tuple(split_address(address, of=peer) for address in addresses)
+                endpoints = tuple(split_address(address, of=peer) for address in addresses)
             except ValueError as error:
                 log.warning("peer.not_answered", peer=peer, reason=str(error))
                 continue
             if peer in self._links:
-                self._links[peer].use(places)
+                self._links[peer].use(endpoints)
             else:
-                self._links[peer] = self._link_to(peer, places)
+                self._links[peer] = self._link_to(peer, endpoints)
             self._addresses[peer] = addresses
-        self._news.set()
+        self._changed.set()
 
-    def _is_kept(self, peer: str, wanted: Mapping[str, tuple[str, ...]]) -> bool:
-        """Whether the link to this peer goes on: if all its addresses are still valid and come
-        first."""
+    def _can_keep_link(self, peer: str, wanted: Mapping[str, tuple[str, ...]]) -> bool:
+        """Check whether the link to `peer` can be kept.
+
+        It can be kept if its current addresses are a prefix of the new addresses.
+        """
         before = self._addresses[peer]
         return before == wanted.get(peer, ())[: len(before)]
 
@@ -130,21 +140,21 @@ class Links(SupervisedTask):
     async def work(self) -> None:
         running: dict[str, PeerLink] = {}
         while True:
-            self._news = trio.Event()
+            self._changed = trio.Event()
             wanted = dict(self._links)
-            for peer in [each for each, link in running.items() if wanted.get(each) is not link]:
+            for peer in [name for name, link in running.items() if wanted.get(name) is not link]:
                 del running[peer]
-                await self.supervisor.ref.ask(StopChild(_name(peer)))
+                await self.supervisor.ref.ask(StopChild(_child_name(peer)))
             for peer, link in wanted.items():
                 if peer not in running:
                     running[peer] = link
                     await self.supervisor.ref.ask(StartChild(_child(peer, link)))
-            await self._news.wait()
+            await self._changed.wait()
 
 
-def _name(peer: str) -> str:
+def _child_name(peer: str) -> str:
     return f"link to {peer}"
 
 
 def _child(peer: str, link: PeerLink) -> Child[Any]:
-    return Child(_name(peer), lambda: link)
+    return Child(_child_name(peer), lambda: link)

@@ -1,4 +1,4 @@
-"""Reads committed commands from the log's files."""
+"""Reads committed commands from the log files."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
 READ_BYTES = 1 << 20
 
 Payload = tuple[bytearray, int, int, int]
-"""A buffer, the start and the end of a command's payload in it, and the log position of its byte
-0."""
+"""A command's payload, as (buffer, start offset, end offset, log position of the payload)."""
 
 
-def commands_between(of: Log, first_index: int, last_index: int) -> Iterator[Committed]:
-    """The commands between two entries, which are both committed and in the files. Any thread.
-    **Blocks.**
+def commands_between(log: Log, first_index: int, last_index: int) -> Iterator[Committed]:
+    """Yield the commands from `first_index` to `last_index` inclusive.
 
-    **Raises** LookupError for entries that the log does not have; Corrupt, OSError.
+    The entries must be committed and written to the log files. This function blocks, and may be
+    called from any thread.
+
+    **Raises** LookupError if the log does not contain an entry, and Corrupt or OSError if an entry
+    cannot be read.
     """
     index = first_index
     while index <= last_index:
-        entries = of.read(index, READ_BYTES)
+        entries = log.read(index, READ_BYTES)
         if not entries:
-            raise LookupError(f"entry {index} is not written yet")
+            raise LookupError(f"entry {index} has not been written yet")
         for entry in entries:
             index = entry.index + 1
             if index <= last_index + 1 and entry.kind == KIND_COMMAND:
@@ -37,18 +39,22 @@ def commands_between(of: Log, first_index: int, last_index: int) -> Iterator[Com
                 )
 
 
-def payloads_between(of: Log, first_index: int, last_index: int) -> Iterator[Payload]:
-    """The same for many small commands: only their payloads, without a record for each."""
+def payloads_between(log: Log, first_index: int, last_index: int) -> Iterator[Payload]:
+    """Yield only the payloads of the commands from `first_index` to `last_index` inclusive.
+
+    This is faster than `commands_between` for many small commands, because it does not create a
+    `Committed` record for each.
+    """
     index = first_index
     while index <= last_index:
-        run = of.read_run(index, READ_BYTES)
+        run = log.read_run(index, READ_BYTES)
         if not run.entries:
-            raise LookupError(f"entry {index} is not written yet")
+            raise LookupError(f"entry {index} has not been written yet")
         data = run.data
-        behind = run.position + ENTRY_HEADER_BYTES
+        payload_base = run.position + ENTRY_HEADER_BYTES
         for index, _term, kind, start, stop in run.entries:
             if index > last_index:
                 return
             if kind == KIND_COMMAND:
-                yield data, start + ENTRY_HEADER_BYTES, stop, behind + start
+                yield data, start + ENTRY_HEADER_BYTES, stop, payload_base + start
         index += 1

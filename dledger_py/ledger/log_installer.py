@@ -1,24 +1,24 @@
-"""Replaces this member's log by a copy of another one's, where appends cannot bring what is
-missing.
+"""Replaces this member's log with a copy of another member's when replication cannot catch it up.
 
-Members trim their logs. A member that was away for too long, or is new, then lacks entries that no
-append can bring. It copies another member's log, from its first entry up to the last one known to
-be committed, and a snapshot to go with it.
+Members trim their logs, so a member that is new or has been down for too long may need entries that
+the leader cannot send. Such a member copies another member's log, from its first entry to its last
+committed entry, together with a matching snapshot.
 
-Raft does not run meanwhile, so this member never leads, votes or acknowledges with a state whose
-messages are missing, or with half a log. It keeps its term and its vote.
-`dledger_py.raft.far_behind` says why its log may be replaced; that is checked when the copy begins,
-and the log does not change until the copy takes its place.
+Raft does not run during the copy, so the member never leads, votes or acknowledges entries with
+incomplete data. It keeps its term and its vote. `dledger_py.raft.far_behind` explains when the log
+may safely be replaced. That condition is checked when the copy starts, and the log does not change
+until the copy replaces it.
 
-A damaged log cannot be checked. It may be replaced by a copy that ends behind everything it ever
-held: at each position below that the committed log has an entry. Either that is the one that was
-here, or it proves that the one here was not committed and never will be.
+The condition cannot be checked for a corrupt log. A corrupt log may be replaced by a copy that
+extends past every position that the log has ever contained. The copy then has a committed entry at
+each of those positions. That entry is either identical to the old one, or proves that the old one
+was not committed and never will be.
 
-The copy survives crashes, and goes on at the byte it has reached, at any member that still has what
-comes next. It is begun anew only when none has.
+A partial copy survives crashes. It resumes at the byte that it has reached, from any member that
+still has the following data. It starts over only if no member has that data.
 
-See also: the files (`storage.incoming`, `storage.log_replacement`), the connection
-(`fetch_client`), how a member finds out that it fell behind (`dledger_py.raft`).
+See also: `storage.incoming` and `storage.log_replacement` for the files, `fetch_client` for the
+connection, and `dledger_py.raft` for how a member detects that it has fallen behind.
 """
 
 from __future__ import annotations
@@ -53,27 +53,30 @@ from dledger_py.storage.recovery import LOCK_NAME
 log = structlog.get_logger()
 
 RETRY_S = 1.0
-"""Pause after all other members were asked without success."""
+"""The delay before the next attempt, after all other members have been tried without success."""
 
 LOG_DELAY_S = 5.0
-"""How often a waiting copy is logged."""
+"""The interval between warnings while the copy cannot make progress."""
 
 
 class Outcome(Enum):
-    """The result of asking one member."""
+    """The result of an attempt to copy the log from one member."""
 
     INSTALLED = auto()
     NOT_BEHIND = auto()
-    """It has all that this member lacks: appends are enough."""
+    """The member still has all the missing entries, so normal replication is sufficient."""
     TOO_LATE = auto()
-    """It has trimmed what the copy needs next."""
+    """The member has already trimmed the data that the copy needs next."""
     FAILED = auto()
 
 
 @define(eq=False, kw_only=True)
 class LogInstaller:
-    """One copy into one data directory. `of` is the log to replace or, if that is damaged, the
-    position below which all of it is."""
+    """Copies another member's log into this member's data directory.
+
+    `of` is the log to replace. If that log is corrupt, `of` is instead an upper bound on its end
+    position.
+    """
 
     config: LedgerConfig
     identity: Identity
@@ -83,14 +86,19 @@ class LogInstaller:
     of: LogView | int
     _incoming: Incoming | None = field(init=False, default=None)
     _reasons: list[str] = field(init=False, factory=list)
-    _body_of: tuple[int, int] | None = field(init=False, default=None)
-    """Index and crc of the snapshot whose body is being fetched."""
+    _snapshot_id: tuple[int, int] | None = field(init=False, default=None)
+    """The index and CRC of the snapshot whose body is being fetched."""
 
     async def run(self) -> None:
-        """Run until the data directory holds the copy, or no copy is needed any more.
+        """Copy the log, and return once the copy is installed or turns out to be unnecessary.
 
-        The data directory must be closed. **Durability**: on disk on return. If it is interrupted,
-        the next start goes on with it. **Raises** OSError, Corrupt, DirectoryInUse.
+        The data directory must be closed.
+
+        **Durability**: the copy is on disk when this method returns. An interrupted copy is resumed
+        at the next startup.
+
+        **Raises** DirectoryInUse if the directory is locked, and Corrupt or OSError if the local
+        files cannot be used.
         """
         directory = self.config.data_dir
         lock = self.files.lock(f"{directory}/{LOCK_NAME}")
@@ -102,28 +110,28 @@ class LogInstaller:
                 self.identity,
                 self.config.segment_size_bytes,
             )
-            await self._ask_all()
+            await self._try_all_peers()
         finally:
             if self._incoming is not None:
                 self._incoming.close()
             lock.release()
 
-    async def _ask_all(self) -> None:
+    async def _try_all_peers(self) -> None:
         logged_at = trio.current_time()
         while True:
             self._reasons = []
             outcomes = [Outcome.FAILED]
             for peer in self.others.names:
-                outcomes.append(await self._try(peer))
+                outcomes.append(await self._try_peer(peer))
                 if outcomes[-1] is Outcome.INSTALLED:
-                    self._incoming = None  # it has become the log
+                    self._incoming = None  # The copy has replaced the log.
                     return
-            answered = set(outcomes) - {Outcome.FAILED}
-            if answered == {Outcome.NOT_BEHIND}:
+            results = set(outcomes) - {Outcome.FAILED}
+            if results == {Outcome.NOT_BEHIND}:
                 log.info("log.install_dropped", node=self.config.node)
                 await self.host.run_in_thread(drop_installation, self.files, self.config.data_dir)
                 return
-            if answered == {Outcome.TOO_LATE} and self._incoming is not None:
+            if results == {Outcome.TOO_LATE} and self._incoming is not None:
                 self._incoming.close()
                 self._incoming = None
                 continue
@@ -132,7 +140,7 @@ class LogInstaller:
                 log.warning("log.install_delayed", node=self.config.node, reasons=self._reasons)
             await trio.sleep(RETRY_S)
 
-    async def _try(self, peer: str) -> Outcome:
+    async def _try_peer(self, peer: str) -> Outcome:
         try:
             async with self.others.fetch_from(peer, self.host) as fetch:
                 return await self._copy_from(fetch)
@@ -146,13 +154,19 @@ class LogInstaller:
             if not self._may_replace(described):
                 return Outcome.NOT_BEHIND
             if described.snapshot_index < described.start_index:
-                raise FetchFailed(f"its snapshot is of {described.snapshot_index}, before its log")
+                raise FetchFailed(
+                    f"its latest snapshot (index {described.snapshot_index}) is older than the "
+                    "start of its log"
+                )
             self._incoming = await self._begin(fetch.peer, described)
         incoming = self._incoming
         if incoming.wanted < described.start_position:
             return Outcome.TOO_LATE
         if described.snapshot_index < incoming.start.index:
-            raise FetchFailed(f"its snapshot is of {described.snapshot_index}, before the copy")
+            raise FetchFailed(
+                f"its latest snapshot (index {described.snapshot_index}) is older than the start "
+                "of the partial copy"
+            )
         # The snapshot may have been taken after the commit index was read.
         target = max(described.commit_index, described.snapshot_index)
         first_byte, progress = incoming.start.position, LoggedProgress(peer=fetch.peer)
@@ -178,13 +192,17 @@ class LogInstaller:
         return Outcome.INSTALLED
 
     def _may_replace(self, described: LogDescribed) -> bool:
-        """**Raises** FetchFailed if the answer may change later."""
+        """Check whether the described log may replace the local log.
+
+        **Raises** FetchFailed if it may not replace the log yet, but may later.
+        """
         if isinstance(self.of, LogView):
             first, last = described.start_index + 1, described.commit_index
             return may_replace(self.of, first, described.start_term, last)
         if described.commit_position < self.of:
             raise FetchFailed(
-                f"it knows {described.commit_position} bytes to be committed, {self.of} were here"
+                f"its log is committed only up to position {described.commit_position}, but the "
+                f"local log reached position {self.of}"
             )
         return True
 
@@ -210,21 +228,21 @@ class LogInstaller:
     async def _copy_snapshot(
         self, fetch: Fetch, incoming: Incoming, described: LogDescribed
     ) -> None:
-        which = (described.snapshot_index, described.snapshot_crc)
-        if self._body_of not in (
-            None,
-            which,
-        ):  # after a crash the body's snapshot is unknown: go on with it
+        snapshot_id = (described.snapshot_index, described.snapshot_crc)
+        # After a crash, the partial body's snapshot is unknown, so try to resume it.
+        if self._snapshot_id not in (None, snapshot_id):
             await self.host.run_in_thread(incoming.drop_body)
-        self._body_of = which
+        self._snapshot_id = snapshot_id
         progress = LoggedProgress(peer=fetch.peer)
         progress.begin("copying the snapshot", described.snapshot_bytes)
-        while (at := await self.host.run_in_thread(incoming.body_bytes)) < described.snapshot_bytes:
-            piece = await fetch.read_snapshot(described.snapshot_index, at)
-            await self.host.run_in_thread(incoming.take_body, at, piece)
-            progress.update(at + len(piece))
+        while (
+            offset := await self.host.run_in_thread(incoming.body_bytes)
+        ) < described.snapshot_bytes:
+            piece = await fetch.read_snapshot(described.snapshot_index, offset)
+            await self.host.run_in_thread(incoming.take_body, offset, piece)
+            progress.update(offset + len(piece))
         progress.finish()
-        announced = SnapshotSummary(
+        expected = SnapshotSummary(
             place=SnapshotPlace(
                 index=described.snapshot_index,
                 term=described.snapshot_term,
@@ -234,4 +252,4 @@ class LogInstaller:
             body_bytes=described.snapshot_bytes,
             body_crc=described.snapshot_crc,
         )
-        await self.host.run_in_thread(incoming.finish_body, announced)
+        await self.host.run_in_thread(incoming.finish_body, expected)

@@ -1,7 +1,7 @@
-"""Opens a data directory: recovers the log and, where needed, repairs it or replaces it by a copy.
+"""Opens a data directory and recovers the log, repairing or replacing the log if necessary.
 
-See also: what recovery accepts (`dledger_py.storage`), how damage is repaired (`log_repairer`), how
-a member that fell behind gets a copy (`log_installer`).
+See also: `dledger_py.storage` for recovery, `log_repairer` for repairing corruption, and
+`log_installer` for copying the log from another member.
 """
 
 from __future__ import annotations
@@ -44,13 +44,15 @@ class LogOpener:
     files: FileSystem
     host: Host
     on_delay: Callable[[], None]
-    """Called when other members have to be asked, which may take long."""
+    """Called before data is fetched from other members, which may take a long time."""
 
     async def open(self) -> Recovered:
-        """The data directory, locked and complete.
+        """Lock the data directory, and return its recovered and intact contents.
 
-        Takes as long as the other members need to send what is corrupt here. If it is cancelled,
-        the next start goes on with it. **Raises** FailStop.
+        If the log is corrupt, this waits until other members have sent the missing data. If the
+        call is cancelled, the repair continues at the next startup.
+
+        **Raises** FailStop if the directory cannot be opened or repaired.
         """
         node, directory = self.config.node, self.config.data_dir
         try:
@@ -59,7 +61,7 @@ class LogOpener:
                 raise MemberRejected(refusal, lasting=False)
             recovered = await self._recover()
         except (Corrupt, WrongIdentity, DirectoryInUse, OSError) as error:
-            raise FailStop(f"the data folder of {node} cannot be opened: {error}") from error
+            raise FailStop(f"the data directory of {node} cannot be opened: {error}") from error
         if recovered.torn_tail is not None:
             log.warning("log.torn_tail_truncated", report=recovered.torn_tail)
         log.info(
@@ -77,7 +79,7 @@ class LogOpener:
     async def _recover(self) -> Recovered:
         config = self.config
         identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
-        recovering = partial(
+        run_recovery = partial(
             recover,
             self.files,
             config.data_dir,
@@ -87,46 +89,46 @@ class LogOpener:
             random_bits=self.host.random.getrandbits,
         )
         try:
-            recovered = await self._recover_whole(recovering, identity)
+            recovered = await self._recover_or_repair(run_recovery, identity)
         except NeedsCopy as needed:
             await self.host.run_in_thread(want_installation, self.files, config.data_dir)
-            await self._installing(identity, needed.others, needed.end_position).run()
-            return await self.host.run_in_thread(recovering)
+            await self._new_installer(identity, needed.others, needed.end_position).run()
+            return await self.host.run_in_thread(run_recovery)
         if await self.host.run_in_thread(installation_wanted, self.files, config.data_dir):
             await self._install(recovered, identity)
-            recovered = await self.host.run_in_thread(recovering)
+            recovered = await self.host.run_in_thread(run_recovery)
         return recovered
 
-    async def _recover_whole(
-        self, recovering: Callable[[], Recovered], identity: Identity
+    async def _recover_or_repair(
+        self, run_recovery: Callable[[], Recovered], identity: Identity
     ) -> Recovered:
         try:
-            return await self.host.run_in_thread(recovering)
+            return await self.host.run_in_thread(run_recovery)
         except Corrupt as error:
             damage = error
         self.on_delay()
-        repairing = LogRepairer(
+        repairer = LogRepairer(
             config=self.config, identity=identity, files=self.files, host=self.host
         )
-        await repairing.run(damage)
-        return await self.host.run_in_thread(recovering)
+        await repairer.run(damage)
+        return await self.host.run_in_thread(run_recovery)
 
     async def _install(self, recovered: Recovered, identity: Identity) -> None:
-        of = recovered.log
+        local_log = recovered.log
         view = LogView(
-            first_index=of.first_index,
-            last_index=of.last_index,
-            terms=of.terms,
-            previous_term=of.start.term,
+            first_index=local_log.first_index,
+            last_index=local_log.last_index,
+            terms=local_log.terms,
+            previous_term=local_log.start.term,
         )
         newest = recovered.configurations[-1][1] if recovered.configurations else None
         others = FetchSources.of(self.config, recovered.directory_id.number, newest)
         await self.host.run_in_thread(recovered.close)
         self.on_delay()
-        await self._installing(identity, others, view).run()
+        await self._new_installer(identity, others, view).run()
 
-    def _installing(
-        self, identity: Identity, others: FetchSources, of: LogView | int
+    def _new_installer(
+        self, identity: Identity, others: FetchSources, replaced: LogView | int
     ) -> LogInstaller:
         return LogInstaller(
             config=self.config,
@@ -134,5 +136,5 @@ class LogOpener:
             files=self.files,
             host=self.host,
             others=others,
-            of=of,
+            of=replaced,
         )

@@ -1,19 +1,21 @@
-"""Repairs a corrupt log with the other members' data.
+"""Repairs a corrupt log with data from the other members.
 
-It runs before the rest of the ledger, without Raft: this member neither votes nor leads nor
-acknowledges while its log has a hole, since it has acknowledged entries there. For the same reason
-it waits as long as it takes, and never shortens the log.
+The repair runs before Raft is started. A member must not vote, lead or acknowledge entries while
+its log has a gap, because it has already acknowledged the entries in that gap. For the same reason,
+the repair waits as long as necessary and never shortens the log.
 
-Only committed bytes are requested, from any member. A member that does not have them committed may
-have them soon: as long as a majority of the others runs, they elect a leader, which commits what
-this member is missing, or something later that proves that it was never committed.
+Only committed data is fetched, and it can come from any member. Data that is not yet committed on
+another member may be committed soon. As long as the other members form a majority, they elect a
+leader. That leader either commits the missing entries, or commits other entries and so proves that
+the missing ones were never committed.
 
-A repair needs bytes that continue the good ones here and are continued by them. If these were never
-committed, and others have committed something else in their place, there are none. Then, and where
-all others have trimmed what is missing, the whole log is replaced by a copy of theirs.
+The fetched data must fit the intact entries on both sides of the gap. No such data exists if the
+local entries were never committed and the group has committed different entries instead. In that
+case, or if all other members have trimmed the missing entries, the entire log is replaced with a
+copy.
 
-See also: what is good and when a file is complete (`storage.repair`), the copy (`log_installer`),
-the connection (`fetch_client`).
+See also: `storage.repair` for how files are checked and completed, `log_installer` for copying the
+log, and `fetch_client` for the connection.
 """
 
 from __future__ import annotations
@@ -40,29 +42,34 @@ log = structlog.get_logger()
 
 
 class NeedsCopy(Exception):
-    """Refused: no other member can repair this log. They have trimmed the missing entries, or have
-    committed others in their place. Nothing was changed."""
+    """No other member can repair this log, so it must be replaced with a copy.
+
+    The other members have either trimmed the missing entries or committed different ones. This
+    error is of the refused kind, so nothing was changed.
+    """
 
     def __init__(self, others: FetchSources, end_position: int) -> None:
         self.others = others
         self.end_position = end_position
-        super().__init__(f"no other member has what would repair the log below {end_position}")
+        super().__init__(
+            f"no other member has the data needed to repair the log before position {end_position}"
+        )
 
 
-class _Dropped(FetchFailed):
-    """This member has trimmed it."""
+class _AlreadyTrimmed(FetchFailed):
+    """The other member has already trimmed the requested data."""
 
 
 RETRY_S = 1.0
-"""Pause after all other members were asked without success: an election takes about as long."""
+"""The delay after all other members have been tried without success, about one election long."""
 
 LOG_DELAY_S = 5.0
-"""How often a waiting repair is logged."""
+"""The interval between warnings while the repair cannot make progress."""
 
 
 @define(eq=False, kw_only=True)
 class LogRepairer:
-    """The repair of one member's data directory."""
+    """Repairs the log in one member's data directory."""
 
     config: LedgerConfig
     identity: Identity
@@ -71,11 +78,14 @@ class LogRepairer:
     _others: FetchSources = field(init=False)
 
     async def run(self, error: Corrupt) -> None:
-        """Repair what made recovery raise `error`, however long that takes.
+        """Repair the corruption that made recovery raise `error`, waiting as long as necessary.
 
-        **Durability**: what was repaired is on disk. If it is interrupted, the next start begins it
-        again. **Raises** Corrupt if the others cannot help: `error` itself, or the damage of which
-        they have no copy; NeedsCopy; OSError.
+        **Durability**: the repaired data is on disk when this method returns. An interrupted repair
+        is restarted at the next startup.
+
+        **Raises** NeedsCopy if the log must be replaced instead, and OSError if a disk operation
+        fails. It raises Corrupt, which may be `error` itself, if the other members have no copy of
+        the damaged data.
         """
         repair = await self.host.run_in_thread(
             open_repair, self.files, self.config.data_dir, self.identity
@@ -107,26 +117,25 @@ class LogRepairer:
             )
 
     async def _fetch(self, segment_repair: SegmentRepair, end_position: int) -> list[str]:
-        """Fetch until it is complete; returns the members that sent something."""
+        """Fetch data until the segment is complete, and return the members that supplied it."""
         sources: dict[str, None] = {}
         logged_at = trio.current_time()
         if segment_repair.complete:
             return []
         while True:
             reasons: list[str] = []
-            hopeless = 0
+            permanent_failures = 0
             for peer in self._others.names:
-                failure = await self._try(peer, segment_repair, sources)
+                failure = await self._try_peer(peer, segment_repair, sources)
                 if failure is None:
                     return list(sources)
-                if isinstance(
-                    failure, Contradicted
-                ):  # by committed entries, which all members share
+                # All members have the same committed entries, so no other peer can help.
+                if isinstance(failure, Contradicted):
                     raise NeedsCopy(self._others, end_position)
                 reasons.append(f"{peer}: {failure}")
-                # Bytes that do not continue this log may be corrupt there, but not on every member.
-                hopeless += isinstance(failure, _Dropped | BadBatch)
-            if hopeless == len(reasons):
+                # Data that does not fit this log may be corrupt on one peer, but not on all.
+                permanent_failures += isinstance(failure, _AlreadyTrimmed | BadBatch)
+            if permanent_failures == len(reasons):
                 raise NeedsCopy(self._others, end_position)
             if trio.current_time() - logged_at >= LOG_DELAY_S:
                 logged_at = trio.current_time()
@@ -141,10 +150,10 @@ class LogRepairer:
                 )
             await trio.sleep(RETRY_S)
 
-    async def _try(
+    async def _try_peer(
         self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
     ) -> FetchFailed | BadBatch | Contradicted | None:
-        """Fetch what this member has; returns why that was not all."""
+        """Fetch what `peer` can supply. Return the error that ended the attempt, or None."""
         try:
             await self._fetch_from(peer, segment_repair, sources)
         except (FetchFailed, BadBatch, Contradicted) as error:
@@ -157,7 +166,9 @@ class LogRepairer:
         async with self._others.fetch_from(peer, self.host) as fetch:
             described = await fetch.describe()
             if segment_repair.wanted < described.start_position:
-                raise _Dropped(f"it keeps nothing before {described.start_position}")
+                raise _AlreadyTrimmed(
+                    f"it has trimmed its log before position {described.start_position}"
+                )
             while not segment_repair.complete:
                 raw = await fetch.read_log(segment_repair.wanted)
                 await self.host.run_in_thread(segment_repair.take, raw)

@@ -1,12 +1,15 @@
-"""The newest entries of the log in memory, as the bytes that are on the disk.
+"""An in-memory cache of the most recent log entries, in their on-disk encoding.
 
-It saves reading what was just written: the peer links send an entry's bytes, and the applier needs
-its payload. Entries are not encoded again and hardly copied: an entry is a range of the batch that
-it was encoded in.
+The cache avoids reading back data that has just been written. The peer links send the encoded
+entries, and the applier reads their payloads. Entries are never re-encoded and rarely copied,
+because each entry refers to a range of the batch in which it was encoded.
 
-Invariants: indices are contiguous. The oldest entries leave once they are on the disk, and are no
-longer needed or the byte limit is passed; readers that miss an entry read it from there. Memory is
-at most the limit plus what else was in the oldest batch still referred to.
+Invariants:
+- The indices of the cached entries are consecutive.
+- An entry is dropped only after it has been written to disk, and only if it is not needed any more
+  or the size limit is exceeded. Readers that miss the cache read from disk.
+- Memory use is at most the size limit plus the remainder of the oldest batch that is still
+  referenced.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from dledger_py.storage.formats import ENTRY_HEADER_BYTES, EntryLike
 
 
 class TailEntry(Struct, eq=False, gc=False):
-    """One entry: where it is in the log, and where its bytes are in memory."""
+    """A cached entry, with its position in the log and the range of its bytes in memory."""
 
     index: int
     term: int
@@ -41,10 +44,10 @@ class Written(Protocol):
 
 
 class LogTail:
-    """A bounded, contiguous run of entries that ends where the log ends."""
+    """A size-limited sequence of consecutive entries that ends with the last entry of the log."""
 
     def __init__(self, max_bytes: int, written: Written) -> None:
-        """`written` tells what can be read from the disk."""
+        """Create an empty tail. `written` reports which entries can be read from disk."""
         self._max_bytes = max_bytes
         self._written = written
         self._entries: deque[TailEntry] = deque()
@@ -62,16 +65,16 @@ class LogTail:
         return self._entries[0].index if self._entries else None
 
     def extend(self, entries: Iterable[EntryLike], batch: Batch) -> None:
-        """Add the entries that the batch was encoded from."""
+        """Append `entries`, whose encoded bytes are in `batch`."""
         data, position, end = batch.data, batch.before.position, 0
-        for each in entries:
-            start, end = end, end + ENTRY_HEADER_BYTES + len(each.payload)
-            place = position + start
-            self.append(TailEntry(each.index, each.term, each.kind, place, data, start, end))
+        for entry in entries:
+            start, end = end, end + ENTRY_HEADER_BYTES + len(entry.payload)
+            offset = position + start
+            self.append(TailEntry(entry.index, entry.term, entry.kind, offset, data, start, end))
         assert end == len(data)
 
     def append(self, entry: TailEntry) -> None:
-        """Add the entry after the last one, and drop the oldest beyond the limit."""
+        """Append an entry, and drop the oldest entries if the size limit is exceeded."""
         entries = self._entries
         assert not entries or entry.index == entries[-1].index + 1
         entries.append(entry)
@@ -80,42 +83,44 @@ class LogTail:
             oldest = entries[0]
             length = oldest.end - oldest.start
             if oldest.position + length > self._written.durable_position:
-                break  # it cannot be read from the disk yet
+                break  # This entry cannot be read from disk yet.
             entries.popleft()
             self._size_bytes -= length
 
     def trim_before(self, first_index: int) -> None:
-        """Drop the entries before this one, which must be readable from the disk."""
+        """Drop the entries before `first_index`, which must all be readable from disk."""
         entries = self._entries
         while entries and entries[0].index < first_index:
             oldest = entries.popleft()
             self._size_bytes -= oldest.end - oldest.start
 
     def truncate(self, first_index: int) -> None:
-        """Drop `first_index` and everything after it."""
+        """Drop the entry at `first_index` and all later entries."""
         entries = self._entries
         while entries and entries[-1].index >= first_index:
             newest = entries.pop()
             self._size_bytes -= newest.end - newest.start
 
     def get(self, index: int) -> TailEntry | None:
-        """The entry at `index`; None if it has left, or is not here yet."""
+        """Return the entry at `index`, or None if it is not in the tail."""
         entries = self._entries
         if not entries or not entries[0].index <= index <= entries[-1].index:
             return None
-        # Counted from the end: a deque is fast there, and most readers want the newest.
+        # Index from the end, where a deque is fast and where most lookups are.
         return entries[index - entries[-1].index - 1]
 
     def raw(self, first_index: int, count: int) -> list[memoryview] | None:
-        """The bytes of `count` entries as they lie on disk, in as few parts as they have in
-        memory."""
+        """Return the bytes of `count` entries from `first_index` on, in as few buffers as possible.
+
+        Return None unless all of these entries are in the tail.
+        """
         entries = self._entries
         if not entries or not entries[0].index <= first_index <= entries[-1].index - count + 1:
             return None
-        at, parts = first_index - entries[-1].index - 1, []
-        first = entries[at]
+        first_offset, parts = first_index - entries[-1].index - 1, []
+        first = entries[first_offset]
         data, start, end = first.data, first.start, first.end
-        for offset in range(at + 1, at + count):
+        for offset in range(first_offset + 1, first_offset + count):
             entry = entries[offset]
             if entry.data is data and entry.start == end:
                 end = entry.end

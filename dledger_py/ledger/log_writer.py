@@ -1,29 +1,35 @@
-"""Writes the log and the hard state: everything queued in one write, one sync and one report.
+"""Writes the log and the hard state to disk, using group commit.
 
-Group commit needs no timer: the next group gathers while one is being synced. The writer has its
-own thread because handing a call to Trio's pool and back costs more than a sync on a fast disk.
+All queued writes form one group, which is written, synced and reported together. No timer is
+needed, because the next group accumulates while the current one is being synced. The writer has a
+dedicated thread, because a round trip through Trio's thread pool takes longer than a sync on a fast
+disk.
 
-The event loop never syncs. But the hand-over to the thread and back costs more than a small write
-on a fast disk. So while groups take less than `FAST_DISK_S` on average and none is queued:
-
-- With `flush = "sync"` the loop waits for the thread, for at most `WAIT_MAX_S`.
-- With `flush = "async"` the loop copies the group into the page cache itself (an inline write).
-  After one that stalled, the thread takes over for `PAUSE_FACTOR` times as long.
+The event loop never calls sync. However, on a fast disk even the handoff to the dedicated thread
+costs more than a small write. If groups take less than `FAST_DISK_S` on average and no group is
+queued, the writer therefore uses a fast path:
+- With `flush = "sync"`, the event loop waits for the thread, for at most `WAIT_MAX_S`.
+- With `flush = "async"`, the event loop writes the group to the page cache itself. This is called
+  an inline write. If an inline write stalls, the thread takes over for `PAUSE_FACTOR` times the
+  duration of the stall.
 
 Invariants:
+- The event loop and the thread never write to the log at the same time. Each holds the lock while
+  it writes, and the event loop never waits for the lock. The thread does not need the lock for the
+  hard state, which only it uses. Nor does it need the lock for the delayed sync of
+  `flush = "async"`, because only the thread closes or truncates files.
+- Truncations and batches are applied to the log in the order in which they were queued. A group's
+  term and vote are durable before its entries are written, and both happen before any write of the
+  group is reported.
+- Reports are cumulative. If write n is reported as durable, all earlier writes are also durable.
+- A failure is final, and the writer raises FailStop. It neither retries the write nor performs
+  later ones, because the kernel may have discarded the dirty pages, and a second sync would then
+  wrongly report success.
 
-- The loop or the thread writes to the log, never both: the writer holds the lock, and the loop
-  never waits for it. The thread needs no lock for the hard state, which is its alone, nor for the
-  delayed sync of `flush = "async"`, as only the thread itself closes or truncates a file.
-- Truncations and batches reach the log in the order in which they were queued; a group's term and
-  vote are durable before its entries are written, and both before any of its writes is reported.
-- Reports are cumulative: write number n is durable, so all before it are.
-- A failure is final. No write is repeated or follows it: the kernel may have dropped the very pages
-  that a second sync would report as safe. The writer raises FailStop.
+The event loop runs `submit`, `trim` and `run`, and the thread runs `_work` and the methods after
+it. They share the queue, the lock and the state that it protects, and the recorded failure.
 
-The loop's side (`submit`, `trim`, `run`) and the thread's side (`_work` and below) share the queue,
-the lock and what it guards, and the failure. See also: the files (`dledger_py.storage`), what must
-be durable (`dledger_py.raft`).
+See also: `dledger_py.storage` for the files, and `dledger_py.raft` for what must be durable.
 """
 
 from __future__ import annotations
@@ -44,56 +50,78 @@ from dledger_py.runtime.host import Host, Work, Worker
 from dledger_py.storage import Batch, HardStateFile, Log, Truncation
 
 GROUP_LIMIT_BYTES = 8 << 20
-"""Largest group: beyond a few MiB a sync takes longer for each byte, and acknowledgements wait for
-it."""
+"""The maximum size of a group.
+
+Beyond a few MiB, the time of a sync grows with its size and delays the acknowledgements.
+"""
 
 COMMIT_HINT_S = 1.0
-"""Greatest age of the commit index on disk. After a crash, later entries are applied only once a
-leader has been heard from, and a copy of a running member's files ends there. One small write a
-second costs nothing noticeable."""
+"""The interval at which the commit index is saved to disk.
+
+After a crash, entries after the saved index are not applied until the member hears from a leader. A
+backup of a running member's files also ends at the saved index. The cost of one small write per
+second is negligible.
+"""
 
 LAST_WRITE_S = 2.0
-"""How long a ledger that stops waits for the write under way. The process must end even if the disk
-hangs."""
+"""How long shutdown waits for the current write. The process must exit even if the disk hangs."""
 
 AWAITED_BYTES_MAX = 96 << 10
-"""Largest group whose sync the loop waits for: 64 messages of 1 KiB. While the thread syncs a
-larger one, the loop can prepare the next."""
+"""The maximum size of a group that the event loop waits for, enough for 64 messages of 1 KiB.
+
+For a larger group, it is better to prepare the next group while the thread syncs.
+"""
 
 WAIT_MAX_S = 0.005
-"""Then the loop goes on, and the thread reports later."""
+"""The longest time that the event loop waits for the thread, which otherwise reports later."""
 
 INLINE_BYTES_MAX = 1 << 20
-"""Largest group that the loop copies into the page cache."""
+"""The maximum size of an inline write."""
 
 INLINE_BACKLOG_BYTES_MAX = 32 << 20
-"""With more unsynced bytes the disk is slower than the load, and the kernel may soon block the
-writer."""
+"""The amount of unsynced data above which inline writes are suspended.
+
+A larger backlog means that the disk cannot keep up, and the kernel may soon block the writer.
+"""
 
 UNSYNCED_BYTES = 4 << 20
-"""With `flush = "async"` the thread syncs after so much, beside the loop's writes. A full segment
-is synced while all writes wait: with little left to write, that takes milliseconds."""
+"""With `flush = "async"`, the amount of unsynced data that triggers a background sync.
+
+All writes must wait while a full segment is synced. If little data is left to flush, that takes
+only milliseconds.
+"""
 
 FAST_DISK_S = 0.002
-"""A disk is fast if its groups take less than this on average: the loop must not be blocked longer
-each time. Single groups may take longer where other threads want the processor."""
+"""The average write time per group below which a disk counts as fast.
+
+The event loop must not be blocked for longer than this regularly. Individual groups may take longer
+when other threads compete for the CPU.
+"""
 
 STALL_S = 0.02
-"""An inline write that took longer has kept clients waiting."""
+"""The duration above which an inline write counts as a stall, because it has delayed clients."""
 
 PAUSE_FACTOR = 20
-"""A disk that stalls repeatedly thus takes less than a twentieth of the loop's time."""
+"""How long inline writes are suspended after a stall, as a multiple of the stall's duration.
+
+A disk that stalls repeatedly therefore uses less than a twentieth of the event loop's time.
+"""
 
 MEASURED_GROUPS = 32
-"""The average covers about this many groups, and is unknown before."""
+"""The approximate number of groups in the moving average, and the minimum before it is used."""
 
 WATERMARK_IDLE_S = 0.1
-"""Idle time after which the durable watermark is written at the end of the log, so that later
-damage is not taken for a torn write."""
+"""The idle time after which the durable watermark is written at the end of the log.
+
+The watermark prevents later corruption from being mistaken for a torn write.
+"""
 
 
 class Write(Struct, frozen=True):
-    """One `Persist` of the core. `hard` is (term, vote, commit hint) when term or vote changed."""
+    """The disk operations for one `Persist` effect.
+
+    `hard` is (term, vote, commit hint) if the term or the vote has changed, and None otherwise.
+    """
 
     number: int
     hard: tuple[int, str | None, int] | None
@@ -103,10 +131,10 @@ class Write(Struct, frozen=True):
 
 @frozen
 class Trim:
-    """Trim the log before entry `first_index`, in whole files.
+    """A request to delete the log files that contain only entries before `first_index`.
 
-    `configuration` is what `Log.trim_before` needs; `done` is called on the loop with the new first
-    index.
+    `configuration` is passed to `Log.trim_before`. `done` is called on the event loop with the new
+    first index.
     """
 
     first_index: int
@@ -116,7 +144,10 @@ class Trim:
 
 @frozen(kw_only=True)
 class WriterStatistics:
-    """How the disk was used since the start. Writes per group show what group commit saves."""
+    """The log writer's activity since startup.
+
+    The ratio of `writes` to `groups` shows how effective group commit is.
+    """
 
     writes: int
     groups: int
@@ -124,13 +155,13 @@ class WriterStatistics:
     stalled_ms: int
     longest_group_ms: int
     inline: int
-    """Groups that the event loop wrote itself."""
+    """The number of groups that the event loop wrote itself."""
     syncs_s: Distribution
-    """How long syncs took; with `flush = "sync"`, including the write of their group."""
+    """The durations of syncs. With `flush = "sync"`, they include the time to write the group."""
 
 
 class LogWriter:
-    """Owns the writer thread and, through it, the files of the log and of the hard state."""
+    """Owns the writer thread, which writes the log files and the hard state file."""
 
     def __init__(
         self,
@@ -144,8 +175,12 @@ class LogWriter:
         host: Host,
         inline: bool,
     ) -> None:
-        """`on_durable(number)` is called on the loop, also from within `submit`; `commit_hint()` in
-        the thread. `inline` lets the loop write or wait: not where several logs share it."""
+        """Create a log writer without starting its thread.
+
+        `on_durable(number)` is called on the event loop, possibly from within `submit`.
+        `commit_hint()` is called in the thread. `inline` enables the fast path, and should be false
+        if several logs share the event loop.
+        """
         self._log = log
         self._hard_state = hard_state
         self._sync = sync
@@ -163,22 +198,23 @@ class LogWriter:
         self._longest_group_s = 0.0
         self._mean_s = 0.0
         self._syncs_s = Histogram()
-        # Guarded by the lock, like the files: the number of inline groups, and whether the thread
-        # knows that it has to sync and mark what the loop wrote.
+        # The lock protects the files, the number of inline groups, and `_thread_informed`. That
+        # flag shows whether the thread knows that it must sync the inline writes and write the
+        # watermark.
         self._lock = threading.Lock()
         self._inline = inline
         self._inline_groups = 0
         self._inline_paused_until_s = 0.0
         self._thread_informed = False
-        self._sync_asked = False  # set by the loop, cleared by the thread
+        self._sync_requested = False  # The event loop sets this flag, and the thread clears it.
         self._disk_is_fast = host.disk_is_fast
 
-    # ---- the loop's side
+    # ---- methods that run on the event loop
 
     def submit(self, writes: list[Write]) -> None:
-        """Have these written; the core bounds how much can be waiting."""
-        short = self._is_short(writes)
-        if short and not self._sync and self._lock.acquire(blocking=False):
+        """Submit writes. The queue needs no limit, because the core limits the pending data."""
+        fast_path = self._can_use_fast_path(writes)
+        if fast_path and not self._sync and self._lock.acquire(blocking=False):
             try:
                 self._write_inline(writes)
             finally:
@@ -187,19 +223,22 @@ class LogWriter:
                 self._on_durable(writes[-1].number)
             return
         self._waiting.append((writes[-1].number, self._monotonic()))
-        if short and self._sync:
+        if fast_path and self._sync:
             self._thread.put_and_wait(writes, WAIT_MAX_S)
         else:
             self._thread.put(writes)
 
     def trim(self, trim: Trim) -> None:
-        """Queue the removal of old files. Never blocks."""
+        """Queue the deletion of old log files, without blocking."""
         self._thread.put([trim])
 
-    def _is_short(self, writes: list[Write]) -> bool:
-        """Whether these are a few bytes for the open file, on a fast disk."""
-        known = self._groups >= MEASURED_GROUPS
-        if self._waiting or not known or self._mean_s >= FAST_DISK_S or not self._inline:
+    def _can_use_fast_path(self, writes: list[Write]) -> bool:
+        """Check whether `writes` qualify for the fast path.
+
+        They must be small appends to the current file, and the disk must be fast.
+        """
+        measured = self._groups >= MEASURED_GROUPS
+        if self._waiting or not measured or self._mean_s >= FAST_DISK_S or not self._inline:
             return False
         first: Batch | None = None
         last: Batch | None = None
@@ -220,7 +259,7 @@ class LogWriter:
         )
 
     def _is_inline_pause_over(self) -> bool:
-        """Whether the pause after a stalled write is over."""
+        """Check whether inline writes may resume after a stall."""
         if self._monotonic() < self._inline_paused_until_s:
             return False
         self._inline_paused_until_s = 0.0
@@ -238,15 +277,15 @@ class LogWriter:
         self._inline_groups += 1
         if not self._thread_informed:
             self._thread_informed = True
-            self._thread.put(_INLINE_BEGAN)
+            self._thread.put(_INLINE_STARTED)
         unsynced_bytes = self._log.end_position - self._log.durable_position
-        if unsynced_bytes >= UNSYNCED_BYTES and not self._sync_asked:
-            self._sync_asked = True
+        if unsynced_bytes >= UNSYNCED_BYTES and not self._sync_requested:
+            self._sync_requested = True
             self._thread.put(_SYNC_DUE)
 
     @property
     def ended(self) -> bool:
-        """Whether the thread no longer uses the files, or never did."""
+        """Whether the thread has finished using the files, or was never started."""
         return not self._started or self._ended.is_set()
 
     def statistics(self) -> WriterStatistics:
@@ -262,9 +301,9 @@ class LogWriter:
         )
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """Let the thread work until a stop is requested; it finishes what is queued.
+        """Run the thread until the inbox is closed and all queued writes are complete.
 
-        **Raises** FailStop when the disk failed.
+        **Raises** FailStop if a write fails.
         """
         self._started = True
         self._thread.start(self._work())
@@ -291,14 +330,14 @@ class LogWriter:
             waiting.popleft()
         self._on_durable(number)
 
-    # ---- the thread's side
+    # ---- methods that run in the writer thread
 
     def _work(self) -> Work[Job]:
         try:
             yield from self._serve()
         except BaseException as error:
             self._failure = self._failure or error
-        with suppress(trio.RunFinishedError):  # the loop has ended
+        with suppress(trio.RunFinishedError):  # The event loop may have exited.
             self._thread.call_soon(self._ended.set)
 
     def _serve(self) -> Work[Job]:
@@ -313,7 +352,7 @@ class LogWriter:
                 hinted_at = monotonic()
             if dirty_since is not None and monotonic() - dirty_since >= self._async_flush_s:
                 self._sync_log()
-                dirty_since = monotonic()  # the loop may have written meanwhile
+                dirty_since = monotonic()  # The event loop may have written more data.
             first = yield self._wait_for_work_s() if idle else WATERMARK_IDLE_S
             if first is _END:
                 self._close()
@@ -323,7 +362,7 @@ class LogWriter:
                 continue
             if first is _SYNC_DUE:
                 self._sync_log()
-                self._sync_asked = False
+                self._sync_requested = False
             idle = False
             inline_groups = self._inline_groups
             if not self._sync and dirty_since is None:
@@ -333,12 +372,12 @@ class LogWriter:
                 return
 
     def _sync_log(self) -> None:
-        began = self._monotonic()
+        started = self._monotonic()
         self._log.sync()
-        self._syncs_s.add(self._monotonic() - began)
+        self._syncs_s.add(self._monotonic() - started)
 
     def _persist_watermark(self, inline_groups: int) -> bool:
-        """Write the durable watermark. False if the loop has written meanwhile."""
+        """Write the durable watermark, or return False if there has been another inline write."""
         with self._lock:
             if self._inline_groups != inline_groups:
                 return False
@@ -347,24 +386,26 @@ class LogWriter:
             return True
 
     def _write_group(self, jobs: Job) -> bool:
-        """Write these and everything queued behind them. False if the end was among it."""
-        began = self._monotonic()
-        go_on = True
-        writes, trims = _sorted(jobs)
+        """Write `jobs` and the other queued jobs as one group. Return False if the thread must
+        exit.
+        """
+        started = self._monotonic()
+        keep_running = True
+        writes, trims = _split_jobs(jobs)
         size = _size(writes)
         while size < GROUP_LIMIT_BYTES:
             following = self._thread.take_nowait()
             if following is None:
                 break
             if following is _END:
-                go_on = False
+                keep_running = False
                 break
-            if following is _SYNC_DUE:  # writes are waiting; the loop asks again
-                self._sync_asked = False
-            more, more_trims = _sorted(following)
-            writes += more
+            if following is _SYNC_DUE:  # The event loop will request another sync.
+                self._sync_requested = False
+            more_writes, more_trims = _split_jobs(following)
+            writes += more_writes
             trims += more_trims
-            size += _size(more)
+            size += _size(more_writes)
         try:
             for trim in trims:
                 with self._lock:
@@ -372,15 +413,15 @@ class LogWriter:
                 self._thread.call_soon(trim.done, first_index)
         except trio.RunFinishedError:
             return False
-        return self._write_all(writes, began) and go_on
+        return self._write_all(writes, started) and keep_running
 
-    def _write_all(self, writes: list[Write], began: float) -> bool:
-        """Write one group. False if the loop has ended."""
+    def _write_all(self, writes: list[Write], started: float) -> bool:
+        """Write one group and report it. Return False if the event loop has exited."""
         if not writes:
             return True
         with self._lock:
             self._perform(writes)
-        self._longest_group_s = max(self._longest_group_s, self._monotonic() - began)
+        self._longest_group_s = max(self._longest_group_s, self._monotonic() - started)
         try:
             self._thread.call_soon(self._report, writes[-1].number)
         except trio.RunFinishedError:
@@ -388,14 +429,14 @@ class LogWriter:
         return True
 
     def _perform(self, writes: list[Write]) -> float:
-        """The time it took, in s."""
-        began = self._monotonic()
+        """Perform the writes, and return their duration in seconds."""
+        started = self._monotonic()
         hard = None
         for write in writes:
             hard = write.hard or hard
         if hard is not None:
-            # The newest term and vote may become durable before the entries of earlier writes: no
-            # reply was given on either yet, and a newer term does no harm.
+            # The latest term and vote may become durable before the entries of earlier writes. This
+            # is safe, because neither has been acknowledged yet and a newer term is harmless.
             term, vote, commit = hard
             self._hard_state.save(term, vote, min(commit, self._log.durable_index))
         batches: list[Batch] = []
@@ -403,7 +444,7 @@ class LogWriter:
         dirty = False
         for write in writes:
             if write.truncation is not None:
-                if dirty:  # one sync for the group: the last write makes the first durable
+                if dirty:  # The group's final write syncs this data too.
                     self._log.write(batches, truncation, sync=False)
                 batches, truncation, dirty = [], write.truncation, True
             if write.batch is not None:
@@ -413,15 +454,17 @@ class LogWriter:
             self._log.write(batches, truncation, sync=self._sync)
         self._writes += len(writes)
         self._groups += 1
-        took_s = self._monotonic() - began
+        took_s = self._monotonic() - started
         self._mean_s += (took_s - self._mean_s) / min(self._groups, MEASURED_GROUPS)
         if self._sync:
             self._syncs_s.add(took_s)
         return took_s
 
     def _wait_for_work_s(self) -> float | None:
-        """How long to wait for work: until the next commit hint while the one on disk is old, else
-        without limit."""
+        """Return how long the thread may wait for work, or None if it may wait indefinitely.
+
+        If the saved commit index is out of date, the thread must wake up to save it.
+        """
         behind = self._hard_state.load().commit < self._log.durable_index
         return COMMIT_HINT_S if behind else None
 
@@ -431,8 +474,7 @@ class LogWriter:
             self._save_hint()
 
     def _save_hint(self) -> None:
-        """Save the commit index: the next start may apply up to there before it hears from a
-        leader."""
+        """Save the commit index, so that the next startup can replay the log without a leader."""
         state = self._hard_state.load()
         commit = min(self._commit_hint(), self._log.durable_index)
         if commit > state.commit:
@@ -442,18 +484,20 @@ class LogWriter:
 Job = list[Write] | list[Trim]
 
 _END: Job = []
-"""Ends the thread; recognised by its identity."""
+"""A sentinel that stops the thread. It is compared by identity."""
 
-_INLINE_BEGAN: Job = []
-"""Tells the thread that the loop has begun to write: the thread then does the watermark, the commit
-hint and the delayed flush."""
+_INLINE_STARTED: Job = []
+"""A sentinel that notifies the thread that inline writes have started.
+
+The thread then takes care of the watermark, the commit hint and the delayed sync.
+"""
 
 _SYNC_DUE: Job = []
-"""Tells the thread that the loop has written `UNSYNCED_BYTES`."""
+"""A sentinel that notifies the thread that inline writes have reached `UNSYNCED_BYTES`."""
 
 
-def _sorted(jobs: Job) -> tuple[list[Write], list[Trim]]:
-    """Nearly always there are only writes."""
+def _split_jobs(jobs: Job) -> tuple[list[Write], list[Trim]]:
+    """Split `jobs` into writes and trims. There are almost never any trims."""
     trims = [job for job in jobs if type(job) is Trim]
     return [job for job in jobs if type(job) is Write] if trims else cast(list[Write], jobs), trims
 
@@ -463,7 +507,7 @@ def _size(writes: list[Write]) -> int:
 
 
 def _failure_message(error: BaseException) -> str:
-    """One line for an operator: the file and the error."""
+    """Return a one-line description of a write failure, including the file name if known."""
     if isinstance(error, OSError):
         file = error.filename or "the log"
         return f"writing {file} failed: {error.strerror} (errno {error.errno})"

@@ -1,4 +1,4 @@
-"""The course of a member's long work, as lines in its log."""
+"""Logs the progress of a member's long-running operations."""
 
 from typing import Final
 
@@ -12,11 +12,11 @@ from dledger_py.runtime.progress import StepState, TimedProgress
 log = structlog.get_logger()
 
 EVERY_S: Final = 5.0
-LOOK_TICKS: Final = 50  # the core's statistics are too costly for every tick
+LOOK_TICKS: Final = 50  # The core's statistics are too expensive to collect on every tick.
 
 
 class LoggedProgress(TimedProgress):
-    """Logs `work.progressed`, with these fields. For use on the event loop."""
+    """Logs `work.progressed` events with the given extra fields. Use it on the event loop."""
 
     def __init__(self, *, every_s: float = EVERY_S, **fields: object) -> None:
         super().__init__(trio.current_time, after_s=every_s, every_s=every_s)
@@ -27,7 +27,7 @@ class LoggedProgress(TimedProgress):
 
 
 class CatchUpWatch:
-    """While this member leads: logs how far the followers are that it serves from its disk."""
+    """Logs the progress of followers that this leader is catching up from disk."""
 
     def __init__(self, core: Raft) -> None:
         self._core = core
@@ -38,17 +38,17 @@ class CatchUpWatch:
         self._ticks += 1
         if self._ticks % LOOK_TICKS:
             return
-        found = self._core.statistics()
+        statistics = self._core.statistics()
         before, self._behind = self._behind, {}
-        for peer in found.peers:
-            caught_up = peer.state == "streaming" or peer.match == found.last_index
+        for peer in statistics.peers:
+            caught_up = peer.state == "streaming" or peer.match == statistics.last_index
             if caught_up and peer.peer in before:
                 before[peer.peer][1].finish()
             if caught_up or peer.state != "catching-up":
                 continue
             if peer.peer not in before:
                 progress = LoggedProgress(peer=peer.peer)
-                progress.begin("catching up", found.last_index - peer.match, "entries")
+                progress.begin("catching up", statistics.last_index - peer.match, "entries")
                 before[peer.peer] = peer.match, progress
             first, progress = self._behind[peer.peer] = before[peer.peer]
-            progress.update(peer.match - first, found.last_index - first)
+            progress.update(peer.match - first, statistics.last_index - first)

@@ -1,10 +1,12 @@
-"""What the ledger expects of a replicated state machine, and the records that it passes to one.
+"""The interface of a replicated state machine, and the records that the ledger passes to it.
 
-The ledger calls `Machine.apply` once for each committed command, on every member, in the order of
-the log, and after each start again from the newest snapshot on, or from the beginning. So `apply`
-decides by its argument and its own state alone: no clock, no randomness, no look at the role. What
-it wants done outside goes into `Applied.effects`. These are performed on every member, and again
-after a restart, so repeating one must do no harm.
+On every member, the ledger calls `Machine.apply` once for each committed command, in log order.
+After a restart, it applies the commands again, starting from the latest snapshot or from the
+beginning of the log. `apply` must therefore be deterministic. It may use only its argument and its
+own state, and must not depend on a clock, random numbers or the member's role.
+
+The state machine returns any side effects in `Applied.effects`. They are performed on every member,
+and again after a restart, so they must be idempotent.
 """
 
 from __future__ import annotations
@@ -18,105 +20,150 @@ from msgspec import Struct
 RoleName = Literal["leader", "follower", "candidate"]
 
 
-# Two msgspec structs: each entry makes both, and attrs takes a Python call for each.
+# These two classes are msgspec structs for speed. Both are created for every entry, and an attrs
+# class would need a Python function call each time.
 class Committed(Struct, frozen=True):
-    """One command of the log, durable on a quorum."""
+    """A committed command, as passed to `Machine.apply`. A quorum of the members has stored it."""
 
     index: int
+    """The index of the command's log entry. Indices have gaps, as not every entry is a command."""
     term: int
+    """The Raft term in which the entry was appended."""
     position: int
-    """Log position of the payload's byte 0: the same on all members."""
+    """The log position of the first byte of the payload, which is the same on all members."""
     payload: memoryview
-    """Valid as long as it is held, but it may keep a batch of the log in memory: copy what must
-    last."""
+    """The bytes that were proposed.
+
+    The view stays valid as long as it is referenced, but it may keep a whole batch of entries in
+    memory. Copy any data that you need to keep.
+    """
 
 
 class Applied(Struct, frozen=True):
-    """The result of applying one command."""
+    """The result of applying one command, as returned by `Machine.apply`."""
 
     reply: Any = None
-    """For the proposer, if it still waits on this member. `Any`: only the machine knows its
-    replies."""
+    """The reply for the proposer, which may have any type.
+
+    It is delivered only if the proposer is still waiting on this member.
+    """
     effects: Sequence[Any] = ()
-    """For `perform`, on every member. `Any`: only the machine knows its effects."""
+    """The side effects of the command, which may have any type.
+
+    If there are any, the ledger calls its `perform` callback on every member.
+    """
 
 
 class Machine(Protocol):
-    """The replicated state. Only the ledger's applier calls it, always on the event loop."""
+    """The protocol that an application's replicated state machine must implement.
+
+    The ledger calls `apply` on the event loop, once for each committed command and in log order.
+    After a restart, it replays the log into a new state machine. To avoid replaying the entire log,
+    also implement the methods of `dledger_py.ledger.machine.SnapshottingMachine`.
+    """
 
     def apply(self, committed: Committed) -> Applied:
-        """Change the state by one command. An exception here ends the process: members must not
-        differ."""
+        """Apply one command to the state, and return the reply and any side effects.
+
+        This method must be deterministic and must not block. It must not depend on a clock, random
+        numbers or the member's role. If it raises an exception, the ledger stops with FailStop,
+        because the members' states could otherwise diverge.
+        """
         ...
 
 
 @frozen(kw_only=True)
 class StatePlace:
-    """The last entry that a state includes."""
+    """Identifies the last entry that has been applied to a state."""
 
     index: int
     term: int
     position: int
-    """Log position behind the entry."""
+    """The log position after the entry."""
 
 
 class Snapshot(Protocol):
-    """The machine's state of one moment, while it is saved. The methods are called in this
-    order."""
+    """A point-in-time capture of the state machine that is being saved.
+
+    The ledger calls the methods in the order in which they are defined here.
+    """
 
     def prepare(self) -> bool | Callable[[], None]:
-        """Do some of the work that needs the event loop; returns whether there is more, or a step
-        that may block, which a worker thread runs before the next call."""
+        """Do a small part of the work that must run on the event loop.
+
+        Return True if there is more work, and False when the preparation is complete.
+        Alternatively, return a blocking function, which the ledger runs in a worker thread before
+        it calls this method again.
+        """
         ...
 
     def sync(self) -> None:
-        """Make durable what the state refers to outside of the log. Worker thread; may block."""
+        """Make durable any data outside the log that the snapshot refers to.
+
+        This method runs in a worker thread and may block.
+        """
         ...
 
     def chunks(self) -> Iterable[bytes]:
-        """The state as bytes, for `restore`. Worker thread."""
+        """Return the serialised state, which `restore` later receives. This runs in a worker
+        thread.
+        """
         ...
 
     def release(self) -> None:
-        """The snapshot is durable: delete what only older ones need. Worker thread."""
+        """Delete any data that only older snapshots need.
+
+        This method runs in a worker thread, after the snapshot has become durable.
+        """
         ...
 
     def end(self) -> None:
-        """Saving has ended, with or without success. Event loop."""
+        """Clean up after the snapshot has been saved or has failed. This runs on the event loop."""
         ...
 
 
 @runtime_checkable
 class SnapshottingMachine(Machine, Protocol):
-    """A machine whose state can be saved, so that a start need not apply the whole log."""
+    """A state machine that supports snapshots, so that startup need not replay the entire log."""
 
     def capture(self, place: StatePlace) -> Snapshot:
-        """The state of this moment, just after `place`. Event loop, between entries."""
+        """Capture the current state, whose last applied entry is `place`.
+
+        This method runs on the event loop, between two entries.
+        """
         ...
 
     def restore(self, body: bytes) -> bool:
-        """Take over the state of the snapshot, before anything is applied; False to have the whole
-        log applied.
+        """Load the state from a snapshot, before any command is applied.
 
-        An exception ends the process: an operator has to look at a damaged snapshot.
+        Return True on success, or False to have the ledger replay the entire log instead. An
+        exception stops the process, because a corrupt snapshot requires an operator's attention.
         """
         ...
 
     def rebuild(self, body: bytes, commands: Callable[[], Iterator[Committed]]) -> None:
-        """The same for a log that does not begin with entry 1, so that it cannot be applied whole:
-        take over the state, and build what is kept outside of it from `commands`, those that the
-        log still has up to the snapshot. Worker thread; may iterate them several times. What they
-        do not contain any more is lost."""
+        """Load the state from a snapshot, and rebuild the data that is stored outside the snapshot.
+
+        The ledger calls this method in a worker thread if `restore` returns False but the log has
+        been trimmed and cannot be replayed from the beginning. `commands()` iterates over the
+        remaining commands up to the snapshot, and may be called several times. Data from trimmed
+        commands cannot be rebuilt.
+        """
         ...
 
 
 @frozen(kw_only=True)
 class RoleView:
-    """The role of this member as far as others may act on it."""
+    """A member's role in the group, as reported by `Ledger.view` and `Ledger.on_role_change`."""
 
     role: RoleName
+    """One of `"leader"`, `"follower"` and `"candidate"`."""
     term: int
+    """The member's current Raft term."""
     leader: str | None
+    """The id of the current leader, or None if no leader is known."""
     ready: bool
-    """Leader only: the first entry of its own term is applied, so its state is not behind any reply
-    that an earlier leader gave."""
+    """Whether this member is the leader and has applied the first entry of its term.
+
+    If so, its state includes every write that an earlier leader acknowledged.
+    """

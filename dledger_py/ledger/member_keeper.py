@@ -1,9 +1,9 @@
-"""While this member leads: writes the members' details into the log, and makes learners voters.
+"""Records the members' details in the log and promotes learners, while this member is the leader.
 
-Changes are made one at a time, and refused ones are tried again. A learner becomes a voter once its
-data directory id is in the log (see `members`) and it has caught up, unless it is to stay a
-learner. The first time, all initial members are written down together; those that do not connect
-within `INITIAL_MEMBERS_S` follow later.
+Changes are made one at a time, and rejected changes are retried. A learner is promoted once its
+data directory id is in the log (see `members`) and it has caught up, unless it is a permanent
+learner. In a new group, the details of all initial members are recorded in one entry. Members that
+do not connect within `INITIAL_MEMBERS_S` are recorded later.
 """
 
 from __future__ import annotations
@@ -24,36 +24,38 @@ from dledger_py.raft.types import Describe, NodeId, Promote
 log = structlog.get_logger()
 
 LOOK_S: Final = 0.1
-"""How often learners are checked, and refused changes are tried again."""
+"""The interval at which learners are checked and rejected changes are retried."""
 
 _NEVER: Final = float("inf")
 
 INITIAL_MEMBERS_S: Final = 5.0
-"""How long a first leader waits for the initial members to connect."""
+"""How long the first leader of a group waits for the initial members to connect."""
 
 
 @define(eq=False)
 class MemberKeeper(SupervisedTask):
-    """Proposes the changes that are due."""
+    """Proposes the membership changes that happen automatically."""
 
     members: Members
     driver: Driver
-    _news: trio.Event = field(factory=trio.Event, init=False)
-    _leads_since: float = field(default=_NEVER, init=False)
+    _changed: trio.Event = field(factory=trio.Event, init=False)
+    _leader_since: float = field(default=_NEVER, init=False)
 
     def look(self) -> None:
-        """Check again: a role, the configuration or a member's details have changed."""
-        self._news.set()
+        """Wake the task, because the role, the configuration or a member's details have changed."""
+        self._changed.set()
 
     async def work(self) -> None:
         while True:
-            self._news = trio.Event()
-            leads = self.driver.view.ready
-            self._leads_since = min(self._leads_since, trio.current_time()) if leads else _NEVER
-            change = self._next_change() if leads else None
+            self._changed = trio.Event()
+            is_leader = self.driver.view.ready
+            self._leader_since = (
+                min(self._leader_since, trio.current_time()) if is_leader else _NEVER
+            )
+            change = self._next_change() if is_leader else None
             if change is None:
-                with trio.move_on_after(LOOK_S if leads and self._waits() else _NEVER):
-                    await self._news.wait()
+                with trio.move_on_after(LOOK_S if is_leader and self._must_poll() else _NEVER):
+                    await self._changed.wait()
                 continue
             try:
                 await self.driver.change_members(change)
@@ -63,14 +65,14 @@ class MemberKeeper(SupervisedTask):
             else:
                 log.info("members.changed", **_log_fields(change))
 
-    def _waits(self) -> bool:
-        """Whether a change may become due without a further event."""
+    def _must_poll(self) -> bool:
+        """Check whether the task must poll, because a change may become due without an event."""
         members = self.members
         return bool(members.learners) or bool(members.outdated_details())
 
     def _may_describe(self) -> bool:
         members = self.members
-        deadline = self._leads_since + INITIAL_MEMBERS_S
+        deadline = self._leader_since + INITIAL_MEMBERS_S
         return members.completed or members.all_heard or trio.current_time() >= deadline
 
     def _next_change(self) -> Describe | Promote | None:
@@ -87,7 +89,7 @@ class MemberKeeper(SupervisedTask):
 
 
 def _log_fields(change: Describe | Promote) -> dict[str, object]:
-    """A change for a log line."""
+    """Return the log fields that describe `change`."""
     if isinstance(change, Promote):
         return {"promoted": change.node}
     return {"described": {node: decode(raw).address for node, raw in change.details}}

@@ -1,33 +1,33 @@
-"""The members of the group: what the log says of them, and what they say of themselves.
+"""Tracks the members of the group, combining the log with what the members report in their hellos.
 
-The current configuration (`dledger_py.raft.membership`) names them; before the first one is
-written, the settings do. Each member describes itself in its hello, and the leader writes that into
-the configuration: its address, and the *id of its data directory*.
+The current configuration (see `dledger_py.raft.membership`) lists the members. Until the first
+configuration is written, the settings do. Each member reports its address and the *id of its data
+directory* in its hello, and the leader records them in the configuration.
 
 Invariants:
+- *A member whose data directory has been wiped is rejected.* Its directory id differs from the id
+  in the log, and it has lost its votes and the entries that it acknowledged. To return, it must be
+  removed and then added again as a learner.
+- *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
+  directory may have been wiped. Such a member ignores vote requests and does not stand for
+  election. It still accepts entries, so that its id is soon recorded. The initial members are
+  recorded together, so that a majority of them can always vote.
+- *Every hello contains the latest committed configuration.* A member that has been down may not
+  know the current leader's directory id. It would reject that leader, and could then never receive
+  the entry that contains the id. Trusting the newer configuration is safe, because the removal of
+  the old directory is committed. A member without that entry cannot win an election with the vote
+  of the new directory.
+- *A member that is added again must send a new hello.* Earlier details under the same name may come
+  from a data directory that has been deleted. They are discarded, and the connection that delivered
+  them is closed.
+- *A group that has been copied or moved as a whole ignores the addresses in its log* (see
+  `configured_peers`). Its first leader records the new addresses of all members in one entry,
+  because a remaining old address could lead a member to the original group.
+- *Non-members may connect and receive responses.* A member that is behind may not know its new
+  leader yet. A removed member may still request votes, which the core denies.
 
-- *A member with an emptied data directory is refused.* Its directory id is not the one in the log:
-  it has forgotten its votes and what it acknowledged. It comes back by being removed and added
-  again, as a learner.
-- *A data directory that is not in the log has no vote* once any directory ids are: it could be an
-  emptied one. Its member ignores vote requests and does not stand for election; it takes entries,
-  so that it is soon in the log. All initial members are written down at once, so that a majority of
-  them always has a vote.
-- *Each hello carries the newest committed configuration.* A member that was away may not know the
-  data directory of the current leader, and would refuse it, while only that leader's log could
-  tell. That the old directory was removed is committed: a member that lacks this entry cannot win
-  an election with the vote of the new one.
-- *A member that is announced anew must introduce itself again.* What was heard under its name may
-  come from a data directory that no longer exists: it is forgotten, and the connection that it came
-  by is closed.
-- *A group that was copied or moved as a whole does not use the addresses in its log* (see
-  `configured_peers`). Its first leader writes the new addresses of all members in one entry: with
-  some of the old ones left, a member could reach the original group.
-- Non-members may connect and are answered: a member that is behind does not know its new leader
-  yet, and a removed one asks for votes, which the core refuses.
-
-See also: which changes are legal and how they commit (`dledger_py.raft`), writing details and
-promoting learners (`member_keeper`), the connections to the members (`links`).
+See also: `dledger_py.raft` for the rules of membership changes, `member_keeper` for recording
+details and promoting learners, and `links` for the connections.
 """
 
 from __future__ import annotations
@@ -58,16 +58,16 @@ from dledger_py.storage import DirectoryId
 log = structlog.get_logger()
 
 PLACED = 1 << 63
-"""Directory ids are smaller (`storage.directory_id`)."""
+"""The bit that distinguishes a location hash from a directory id, which is always smaller."""
 
 
 @frozen(kw_only=True)
 class MemberView:
-    """One member, for operators."""
+    """A description of one member, for display to operators."""
 
     name: str
     role: str
-    """voter, learner, joining (about to be a voter) or leaving (about to be none)."""
+    """One of "voter", "learner", "joining" (becoming a voter) and "leaving" (being removed)."""
     address: str
     contact: str
     stays_learner: bool
@@ -75,23 +75,23 @@ class MemberView:
 
 @define(eq=False)
 class Members:
-    """The members of one group. Event loop only."""
+    """The members of one group. Use this class only from the event loop."""
 
     config: LedgerConfig
     own: Details
-    """What this member says of itself."""
+    """The details that this member reports about itself."""
     directory: DirectoryId
     _configuration: Configuration
     _index: int
-    """The index of its entry."""
+    """The log index of the current configuration."""
     _details: dict[str, Details] = field(factory=dict, init=False)
     _heard: dict[str, Details] = field(factory=dict, init=False)
-    """What members said of themselves in their latest hello."""
+    """The details that each member reported in its latest hello."""
     _newer_index: int = field(init=False, default=0)
     _newer_directory_ids: dict[str, int] = field(factory=dict, init=False)
-    """Those of a newer committed configuration that this member's log does not have yet."""
+    """The directory ids from a newer committed configuration that is not yet in the local log."""
     _moved: bool = field(init=False, default=False)
-    """Whether all members were copied or moved together since their addresses were written down."""
+    """Whether all members have been copied or moved since their addresses were recorded."""
     _admitted: bool = field(init=False, default=False)
     _others_completed: bool = field(init=False, default=False)
 
@@ -100,57 +100,62 @@ class Members:
         self._admitted = self.directory.older
         self.use(self._configuration, self._index)
 
-    # ---- what the log says
+    # ---- membership according to the log
 
     def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
-        """This configuration, at `index`, is in force. Returns the other members that it announces:
-        those that were no members, or had a directory id, and have none in it.
+        """Switch to `configuration`, which is at `index` in the log.
 
-        **Raises** ValueError if a newer version wrote it.
+        Return the other members that it adds or re-adds. These are the members that have no
+        directory id in the new configuration, and that previously either had one or were not
+        members.
+
+        **Raises** ValueError if the member details were written by a newer release.
         """
         before = {name for name in self.names if not self.directory_id_of(name)}
         self._configuration = configuration
         self._index = index
         self._details = {node: decode(raw) for node, raw in configuration.details}
-        me = self.config.node
-        moved = has_moved(me, self._configured_addresses, self._written_addresses)
+        own_name = self.config.node
+        moved = has_moved(own_name, self._configured_addresses, self._written_addresses)
         if moved and not self._moved:
             log.warning(
                 "members.all_moved",
-                node=me,
+                node=own_name,
                 addresses=self._configured_addresses,
                 before=self._written_addresses,
-                advice="all members have other addresses in the settings than in the log: the data"
-                " folders were moved, or copied. Only the addresses in the settings are used",
+                advice="the address of every member differs between the settings and the log, "
+                "so the data directories must have been moved or copied. Only the addresses in "
+                "the settings are used",
             )
         self._moved = moved
-        if self.directory_id_of(me) == self.own.directory_id:
+        if self.directory_id_of(own_name) == self.own.directory_id:
             self._admitted = True
-        unknown = [name for name in self.names if name != me and not self.directory_id_of(name)]
-        announced = tuple(name for name in unknown if name not in before)
-        for name in announced:
+        unknown = [
+            name for name in self.names if name != own_name and not self.directory_id_of(name)
+        ]
+        added = tuple(name for name in unknown if name not in before)
+        for name in added:
             self._heard.pop(name, None)
-        return announced
+        return added
 
     @property
     def completed(self) -> bool:
-        """Whether directory ids of members are in the log. A member that is announced has none
-        yet."""
+        """Whether the log contains the directory id of at least one member."""
         return any(details.directory_id for details in self._details.values())
 
     @property
     def has_vote(self) -> bool:
-        """Whether this member's data directory allows it to vote and stand for election."""
+        """Whether this member's data directory allows it to vote and to stand for election."""
         return self._admitted or not (self.completed or self._others_completed)
 
     @property
     def names(self) -> tuple[str, ...]:
-        """All members that get entries."""
+        """The names of all members, including learners."""
         return self._configuration.members
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """All members with a vote once no change is under way."""
+        """The names of the voters. During a change, these are the voters after the change."""
         return self._configuration.voters
 
     @property
@@ -159,27 +164,30 @@ class Members:
 
     @property
     def changing(self) -> bool:
-        """Whether the voters are being changed."""
+        """Whether a change of the voters is in progress."""
         return self._configuration.is_joint
 
     def others(self) -> dict[str, tuple[str, ...]]:
-        """The other members' addresses, as far as they are known."""
+        """Return the addresses of each other member for which an address is known."""
         others = (name for name in self.names if name != self.config.node)
         return {name: found for name in others if (found := self.addresses_of(name))}
 
     def addresses_of(self, name: str) -> tuple[str, ...]:
-        """The addresses at which this member may reach another one, best first.
+        """Return the addresses of the member `name`, in order of preference.
 
-        The settings come before the log: the way from here may be a special one. What the member
-        itself said last comes at the end: both the settings and the log may be older than its move.
+        The settings take precedence over the log, because this member may need a special route to
+        the peer. The address from the peer's latest hello comes last, in case the peer has moved
+        and both the settings and the log are out of date.
         """
         known = addresses_of(name, self.config.peers, self._written_addresses, moved=self._moved)
-        heard = self._heard.get(name)
-        return known if heard is None or heard.address in known else (*known, heard.address)
+        reported = self._heard.get(name)
+        return (
+            known if reported is None or reported.address in known else (*known, reported.address)
+        )
 
     @property
     def _configured_addresses(self) -> dict[str, str]:
-        """Those in the settings, and where this member listens."""
+        """The addresses from the settings, including this member's actual address."""
         return {**self.config.peers, self.config.node: self.own.address}
 
     @property
@@ -191,42 +199,48 @@ class Members:
         return details.address if details is not None else None
 
     def contact_of(self, name: str) -> str | None:
-        """What this member's user tells the others of it; None if nothing is known."""
+        """Return the contact string of the member `name`, or None if it is unknown."""
         details = self._details.get(name)
         return (details.contact or None) if details is not None else None
 
     def directory_id_of(self, name: str) -> int:
-        """The id of this member's data directory; 0 if none is in the log."""
+        """Return the member's data directory id according to the log, or 0 if none is recorded."""
         details = self._details.get(name)
         return details.directory_id if details is not None else 0
 
     def known_directory_id_of(self, name: str) -> int:
-        """The same, from a newer configuration if another member's hello had one."""
+        """Return the member's directory id, preferring a newer configuration from a hello."""
         if self._newer_index > self._index and name in self._newer_directory_ids:
             return self._newer_directory_ids[name]
         return self.directory_id_of(name)
 
     def folders(self) -> tuple[int, ...]:
-        """Numbers that tell this group from others with the same names: the directory ids in the
-        log, or this member's own if it is alone. Empty before any is written. Behind them, from
-        `PLACED` on, come hashes of each directory id and the address where clients reach its
-        member.
+        """Return numbers that distinguish this group from other groups with the same names.
 
-        Directories are replaced, and members move, one at a time: so two members of one group have
-        a number in common. A copied group has the same directory ids, all of them at other
-        addresses.
+        The first numbers are the directory ids in the log, or this member's own id in a
+        single-member group. They are followed by location hashes, which have the `PLACED` bit set.
+        Each hash covers a member's directory id and its address for clients. The result is empty if
+        no id has been recorded yet.
+
+        Directories are replaced and members are moved one at a time, so two members of the same
+        group always have a number in common. A copy of the group has the same directory ids, but
+        none of the same location hashes.
         """
         if self.names == (self.config.node,):
             known = {self.config.node: self.own}
         else:
-            known = {name: each for name, each in self._details.items() if each.directory_id}
+            known = {
+                name: details for name, details in self._details.items() if details.directory_id
+            }
         directory_ids = {details.directory_id for details in known.values()}
         if self._moved:
-            known = {name: each for name, each in self._heard.items() if name in known}
-        placed = {
-            _placed(each.directory_id, each.contact) for each in known.values() if each.contact
+            known = {name: details for name, details in self._heard.items() if name in known}
+        locations = {
+            _location_hash(details.directory_id, details.contact)
+            for details in known.values()
+            if details.contact
         }
-        return (*sorted(directory_ids), *sorted(placed))
+        return (*sorted(directory_ids), *sorted(locations))
 
     def stays_learner(self, name: str) -> bool:
         details = self._details.get(name)
@@ -234,12 +248,12 @@ class Members:
 
     @property
     def is_alone_and_unknown(self) -> bool:
-        """Whether this is a group of one whose directory id is not in the log yet."""
-        me = self.config.node
-        return self.names == (me,) and self.directory_id_of(me) != self.own.directory_id
+        """Whether this is the only member and its directory id is not in the log yet."""
+        own_name = self.config.node
+        return self.names == (own_name,) and self.directory_id_of(own_name) != self.own.directory_id
 
     def views(self) -> tuple[MemberView, ...]:
-        """All members, by name."""
+        """Return a description of each member, sorted by name."""
         return tuple(self._view(name) for name in sorted(self.names))
 
     def _view(self, name: str) -> MemberView:
@@ -258,11 +272,14 @@ class Members:
             stays_learner=self.stays_learner(name),
         )
 
-    # ---- what members say
+    # ---- hellos
 
     def hello_to(self, peer: str, incarnation: int, committed: tuple[int, bytes]) -> Hello:
-        """The hello to a dialled peer. `committed` is the index and encoding of the newest
-        committed configuration. A member of a new group lists its initial members instead."""
+        """Return the hello to send to `peer`.
+
+        `committed` is the index and encoding of the latest committed configuration. A member of a
+        new group sends its initial members instead.
+        """
         index, configuration = committed
         if not index:
             configuration = encode_initial_members(self._initial_members)
@@ -285,37 +302,41 @@ class Members:
         return hello
 
     def rejection(self, hello: Hello) -> str | None:
-        """Why the sender of this hello must be refused, for a log line; None if it may be
-        accepted."""
+        """Return the reason to reject the sender of `hello`, or None if these checks pass."""
         config = self.config
         if hello.cluster != config.cluster:
-            return f"{hello.sender!r} is of cluster {hello.cluster!r}, not of {config.cluster!r}"
+            return (
+                f"{hello.sender!r} belongs to cluster {hello.cluster!r}, not to {config.cluster!r}"
+            )
         if hello.group != config.group:
-            return f"{hello.sender!r} is of group {hello.group!r}, not of {config.group!r}"
+            return f"{hello.sender!r} belongs to group {hello.group!r}, not to {config.group!r}"
         if hello.receiver != config.node:
-            return f"{hello.sender!r} looks for {hello.receiver!r}, this is {config.node!r}"
+            return (
+                f"{hello.sender!r} tried to connect to {hello.receiver!r}, but reached "
+                f"{config.node!r}"
+            )
         if hello.sender == config.node:
-            return f"another process says that it is {config.node!r}, too"
+            return f"another process also claims to be {config.node!r}"
         if hello.receiver_directory_id and hello.receiver_directory_id != self.own.directory_id:
             if self.directory_id_of(config.node) == self.own.directory_id:
                 return (
-                    f"{hello.sender!r} knows an older data folder of {config.node!r}: it is of the"
-                    " group as it was before this member was replaced, restored or rescued"
+                    f"{hello.sender!r} expects an older data directory for {config.node!r}: its "
+                    "configuration is from before this member was replaced, restored or rescued"
                 )
             log.error(
                 "member.folder_unknown",
                 node=config.node,
                 told_by=hello.sender,
-                advice=f"the group knows another data folder of {config.node}: this one was"
-                " emptied or exchanged. Put the old one back, or have the member replaced"
-                f" (dledger admin replaceMember -m {config.node})",
+                advice=f"the group expects a different data directory for {config.node}, so this "
+                "one must have been wiped or swapped. Restore the original directory, or "
+                f"replace the member (dledger admin replaceMember -m {config.node})",
             )
-            return f"{hello.sender!r} knows another data folder of {config.node!r}"
+            return f"{hello.sender!r} expects a different data directory for {config.node!r}"
         return None
 
     @property
     def is_new_group(self) -> bool:
-        """Whether this member's log has no configuration yet."""
+        """Whether this is an initial member whose log has no configuration yet."""
         return not self._index and not self.config.join
 
     @property
@@ -323,40 +344,46 @@ class Members:
         return self._configured_addresses if self.is_new_group else {}
 
     def contradiction(self, hello: Hello) -> str | None:
-        """Why the settings of this member and the sender contradict each other; None if they do
-        not. **Raises** FrameError for a configuration that cannot be read."""
+        """Return the reason why the sender's settings conflict with this member's, or None.
+
+        **Raises** PeerFrameError if the configuration in the hello is malformed.
+        """
         try:
             theirs = decode_side(hello.sender, hello.configuration_index, hello.configuration)
         except ValueError as error:
-            raise _unreadable(hello, error) from error
+            raise _decode_error(hello, error) from error
         written = () if self.is_new_group or not self._index else self.names
         ours = Side(node=self.config.node, initial_members=self._initial_members, members=written)
         reason = contradiction(ours, theirs)
         if reason is None:
-            for name, (here, there) in other_addresses(ours, theirs).items():
+            for name, (our_address, their_address) in other_addresses(ours, theirs).items():
                 log.warning(
                     "members.addresses_differ",
                     member=name,
                     node=self.config.node,
-                    address=here,
+                    address=our_address,
                     told_by=hello.sender,
-                    other_address=there,
+                    other_address=their_address,
                 )
         return reason
 
     def directory_rejection(self, hello: Hello) -> str | None:
-        """Why the sender's data directory is refused; None if it is the known one, or none is
-        known."""
+        """Return the reason to reject the sender's data directory.
+
+        Return None if its id matches the recorded id, or if no id is recorded.
+        """
         if self.known_directory_id_of(hello.sender) in (0, hello.directory_id):
             return None
         return (
-            f"{hello.sender!r} has another data folder than the group knows: it was emptied or"
-            " exchanged, and has forgotten what it voted for"
+            f"{hello.sender!r} has a different data directory than the group expects: the "
+            "directory was wiped or swapped, so the member has lost the record of its votes"
         )
 
     def record_hello(self, hello: Hello) -> None:
-        """Remember what a member says of itself, until the leader has written it down, and of the
-        group. **Raises** FrameError for a configuration that cannot be read."""
+        """Record the details that a peer reports about itself and the group.
+
+        **Raises** PeerFrameError if the configuration in the hello is malformed.
+        """
         if hello.configuration_index > max(self._index, self._newer_index) and (
             hello.receiver_directory_id == self.own.directory_id
             and hello.directory_id == self.known_directory_id_of(hello.sender) != 0
@@ -373,35 +400,37 @@ class Members:
 
     @property
     def all_heard(self) -> bool:
-        """Whether every voter has introduced itself."""
+        """Whether a hello has been received from every voter."""
         return all(name in self._heard for name in self.voters)
 
     def outdated_details(self) -> tuple[tuple[NodeId, Details], ...]:
-        """Members whose details in the log differ from what they say, with the new details. Empty
-        for a group of one. After a move of the whole group these are all members whose address has
-        changed."""
+        """Return the members whose recorded details are out of date, each with its new details.
+
+        The result is empty for a single-member group. After the whole group has moved, it includes
+        every member whose address has changed.
+        """
         if len(self.names) == 1:
             return ()
-        found = []
+        outdated = []
         for name in self._configuration.members:
             written = self._details.get(name)
-            heard = self._heard.get(name)
-            if heard is None and self._moved and written is not None:
+            reported = self._heard.get(name)
+            if reported is None and self._moved and written is not None:
                 address = self.config.peers.get(name, "")
-                heard = Details(address=address, directory_id=written.directory_id)
-            if heard is None:
+                reported = Details(address=address, directory_id=written.directory_id)
+            if reported is None:
                 continue
-            stays = written is not None and written.stays_learner
-            new = evolve(heard, stays_learner=stays)
+            stays_learner = written is not None and written.stays_learner
+            new = evolve(reported, stays_learner=stays_learner)
             if new != written:
-                found.append((name, new))
-        return tuple(found)
+                outdated.append((name, new))
+        return tuple(outdated)
 
 
 def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socket) -> Details:
-    """What this member says of itself."""
+    """Return the details that this member reports about itself."""
     host, port = split_address(config.peers[config.node], of=config.node)
-    if not port:  # the system chose one
+    if not port:  # The operating system chose the port.
         port = listener.getsockname()[1]
     host = f"[{host}]" if ":" in host else host
     return Details(
@@ -409,8 +438,8 @@ def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socke
     )
 
 
-def _placed(directory_id: int, contact: str) -> int:
-    """A number for a data directory at an address."""
+def _location_hash(directory_id: int, contact: str) -> int:
+    """Return a hash that identifies a data directory at a particular address."""
     digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") | PLACED
 
@@ -420,8 +449,8 @@ def _directory_ids(hello: Hello) -> dict[str, int]:
         decoded = decode_configuration(hello.configuration)
         return {name: decode(raw).directory_id for name, raw in decoded.details}
     except ValueError as error:
-        raise _unreadable(hello, error) from error
+        raise _decode_error(hello, error) from error
 
 
-def _unreadable(hello: Hello, error: ValueError) -> PeerFrameError:
-    return PeerFrameError(f"{hello.sender!r} sent a configuration that cannot be read: {error}")
+def _decode_error(hello: Hello, error: ValueError) -> PeerFrameError:
+    return PeerFrameError(f"{hello.sender!r} sent a configuration that cannot be decoded: {error}")

@@ -1,20 +1,19 @@
-"""Accepts peer connections for a process that has members of several groups.
+"""Accepts peer connections on one port for a process that runs members of several groups.
 
     acceptor = PeerAcceptor(listener, host)
-    Ledger(config_a, machine_a, reception=acceptor)
-    Ledger(config_b, machine_b, reception=acceptor)
-    # then run all three, the acceptor first
+    Ledger(config_a, machine_a, peer_acceptor=acceptor)
+    Ledger(config_b, machine_b, peer_acceptor=acceptor)
+    # Run all three, starting with the acceptor.
 
-The hello names its group, and that group's ledger decides whether to accept it. Each ledger runs a
-`GroupAcceptor`, which registers the group while it runs.
+Each hello specifies a group, and that group's ledger decides whether to accept the connection. Each
+ledger runs a `GroupAcceptor`, which keeps its group registered while the ledger is running.
 
 Invariants:
-
-- No connection is accepted before every group has registered once. Earlier ones wait in the
-  kernel's queue: a group whose data directory takes a while to open would otherwise refuse its
-  peers, which would dial again and again.
-- Once a group's acceptor has ended, its ledger gets no frame and no event any more, as with a
-  listener of its own.
+- No connection is accepted until every group has registered once. Earlier connections wait in the
+  kernel's listen queue. Otherwise a group that is slow to open its data directory would reject its
+  peers, and they would reconnect repeatedly.
+- After a `GroupAcceptor` has stopped, its ledger receives no further frames or events, just as if
+  it had its own listener.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ from dledger_py.ledger.peer_listener import PeerListener, Receiver, RequestServe
 from dledger_py.runtime.host import Host, Socket
 
 Admit = Callable[[Hello], Receiver | RequestServer | str]
-"""Returns what reads the frames after a hello, or the reason to refuse it."""
+"""A function that returns the handler for the frames after a hello, or the reason to reject it."""
 
 
 class PeerAcceptor:
-    """Accepts connections for all groups and passes each to the group that its hello names."""
+    """Accepts the connections for all groups, and routes each to the group in its hello."""
 
     def __init__(
         self, listener: Socket, host: Host, credentials: PeerCredentials | None = None
     ) -> None:
-        """The caller closes `listener`, after everything else has ended."""
+        """Create an acceptor. The caller must close `listener` after all ledgers have stopped."""
         self.listener = listener
         self._awaited: set[str] = set()
         self._all_seen = trio.Event()
@@ -51,10 +50,12 @@ class PeerAcceptor:
         self._acceptor = PeerListener(listener, self._admit, host, credentials)
 
     def expect(self, group: str) -> None:
-        """Accept no connections before this group has registered. **Raises** ValueError if the name
-        is taken."""
+        """Delay accepting connections until `group` has registered.
+
+        **Raises** ValueError if a group with this name is already expected.
+        """
         if group in self._awaited:
-            raise ValueError(f"two groups named {group!r} in one process")
+            raise ValueError(f"this process already has a group named {group!r}")
         self._awaited.add(group)
 
     def open(self, group: str, admit: Admit) -> None:
@@ -65,13 +66,13 @@ class PeerAcceptor:
             self._all_seen.set()
 
     def close(self, group: str) -> None:
-        """Refuse this group's peers, and close its connections."""
+        """Close the connections of `group`, and reject its peers from now on."""
         self._open.pop(group, None)
         self._closed.add(group)
         self._acceptor.close_group(group)
 
     def close_connection(self, group: str, peer: str) -> None:
-        """Close the connection of this member of this group, if there is one."""
+        """Close the connection from `peer` in `group`, if there is one."""
         self._acceptor.close_connection(group, peer)
 
     async def run(self, inbox: Inbox[Never]) -> None:
@@ -87,14 +88,17 @@ class PeerAcceptor:
         if admit is None and hello.group in self._closed:
             return RequestServer(_refuse)
         if admit is None:
-            here = ", ".join(sorted(self._open)) or "none"
-            return f"{hello.sender!r} looks for group {hello.group!r}; open here: {here}"
+            open_groups = ", ".join(sorted(self._open)) or "none"
+            return (
+                f"{hello.sender!r} requested group {hello.group!r}, but the groups open in this "
+                f"process are: {open_groups}"
+            )
         return admit(hello)
 
 
 @define(eq=False)
 class GroupAcceptor:
-    """Registers one ledger's group with the shared acceptor while it runs."""
+    """Keeps one ledger's group registered with the shared acceptor while the ledger runs."""
 
     peer_acceptor: PeerAcceptor
     group: str
@@ -113,8 +117,11 @@ class GroupAcceptor:
 
 
 async def _refuse(hello: Hello, stream: FrameStream) -> None:
-    """Close the connection without a reason: the member is stopping, or opens its data directory
-    again, and its peers dial again by themselves."""
+    """Close the connection without giving a reason.
+
+    The member is stopping or is reopening its data directory, and its peers reconnect
+    automatically.
+    """
 
 
 async def _cancel_when_closed(inbox: Inbox[Never], scope: trio.CancelScope) -> None:

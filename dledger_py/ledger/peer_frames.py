@@ -1,22 +1,24 @@
-"""PURE. The frames between two members of a group, byte by byte.
+"""The wire format of the frames that the members of a group exchange.
 
-A frame is
+This module does no I/O. A frame has the following layout:
 
-    length         u32, of everything after it
+    length         u32, the number of bytes after this field
     header length  u32
-    header         one canonical CBOR array: a tag, then plain integers and strings
-    body           log entries exactly as they are on disk; only `AppendEntries` has any
+    header         a canonical CBOR array: a tag, followed by integers and strings
+    body           log entries in their on-disk encoding (only in `AppendEntries`)
 
-The first frame of a connection is `Hello`: the sender, the receiver, the group, and the incarnation
-of the sender's process. A connection belongs to one incarnation of one member, so later frames do
-not repeat that. Every later frame is one Raft message from the dialling member; the answer travels
-on the connection that the other side dialled.
+The first frame of a connection is a `Hello`, which identifies the sender, the receiver, the group
+and the incarnation of the sender's process. A connection belongs to one incarnation of one member,
+so later frames do not repeat this information. Each later frame is one Raft message from the member
+that opened the connection. Responses travel on the connection that the other member opened.
 
-Invariants: encoding and decoding are inverse, and only the canonical encoding is accepted. Every
-length is checked before it is used, so a peer can make this side hold no more than one frame.
+Invariants:
+- Decoding is the inverse of encoding, and only the canonical encoding is accepted.
+- Every length is validated before it is used, so a peer cannot make the receiver buffer more than
+  one frame.
 
-See also: sockets (`peer_link`), whether entries continue this member's log (`dledger_py.storage`),
-what the messages mean (`dledger_py.raft`).
+See also: `peer_link` for the sockets, `dledger_py.storage` for checking that entries continue the
+local log, and `dledger_py.raft` for the meaning of the messages.
 """
 
 from __future__ import annotations
@@ -55,28 +57,35 @@ from dledger_py.storage.formats import (
 )
 
 PROTOCOL_VERSION = 3
-"""Raised when an old member could misread a new one; both sides must have the same."""
+"""The version of the peer protocol, which must be the same on both sides.
+
+Increase it whenever an older release could misread a newer one's frames.
+"""
 
 HELLO_LIMIT_BYTES = 1024
-"""Largest first frame: names are short, and a connection from an unknown peer must cost little. (A
-group's identity, two node names of 64 characters and two addresses take less than 600.)"""
+"""The maximum size of the first frame, which keeps connections from unknown peers cheap.
+
+A group's identity, two node names of 64 characters and two addresses need less than 600 bytes.
+"""
 
 FRAME_LIMIT_BYTES = PAYLOAD_MAX_BYTES + (2 << 20)
-"""Largest frame after the hello: one entry of the largest payload, or a batch of small ones, which
-the core limits to about 1 MiB."""
+"""The maximum size of a frame after the hello.
+
+It allows for one entry with the largest payload, or for a batch of smaller entries, which the core
+limits to about 1 MiB.
+"""
 
 INTEGER_LIMIT = 1 << 63
-"""Terms, indices and rounds stay far below; no member has written a larger number."""
+"""The upper bound for integers in a header. Real terms, indices and rounds stay far below it."""
 
 CHANNEL_RAFT = "raft"
-"""A connection that carries Raft messages, from the dialling to the listening member."""
+"""The channel that carries Raft messages from the connecting member to the listening member."""
 
 CHANNEL_FETCH = "fetch"
-"""A connection on which the dialling member sends requests and the listening one answers
-(`fetch_frames`)."""
+"""The channel on which a member requests log data and snapshots (see `fetch_frames`)."""
 
 _TLS_HANDSHAKE = 0x1603
-"""The first two bytes of a TLS connection, where a length should be; no frame is that long."""
+"""The first two bytes of a TLS connection. They cannot be the start of a valid frame length."""
 
 _LENGTHS = Struct(">II")
 assert _LENGTHS.size == 8
@@ -84,7 +93,7 @@ assert FRAME_LIMIT_BYTES < _TLS_HANDSHAKE << 16
 
 _HELLO_TAG = 0
 _TAGS: dict[type[Message], int] = {
-    # Numbers are on the wire and are never reused for another meaning.
+    # Tags are part of the wire format. Never reuse one for a different message.
     PreVote: 1,
     PreVoteGranted: 2,
     PreVoteRefused: 3,
@@ -106,38 +115,37 @@ _ACCEPTED_TAG = _TAGS[AppendAccepted]
 
 
 class PeerFrameError(Exception):
-    """A peer sent bytes that are no frame of this protocol. Only its connection is closed."""
+    """A peer violated the protocol or was rejected. Only the connection to that peer is closed."""
 
 
 @frozen(kw_only=True)
 class Hello:
-    """The first frame: its sender, its receiver, and what they know of each other."""
+    """The first frame of a connection, which identifies the sender and the intended receiver."""
 
     version: int = PROTOCOL_VERSION
     cluster: str
     group: str
     channel: str = CHANNEL_RAFT
-    """What the connection is for."""
+    """The channel, which determines what the connection is used for."""
     sender: str
     receiver: str
     incarnation: int
-    """Chosen at random by each start of the sender's process."""
+    """A random number that the sender chooses at each startup."""
     directory_id: int = 0
-    """The id of the sender's data directory, which tells it from an emptied one."""
+    """The id of the sender's data directory, which changes if the directory is wiped."""
     receiver_directory_id: int = 0
-    """The id of the receiver's data directory in the sender's log; 0 if it has none."""
+    """The id of the receiver's data directory according to the sender's log, or 0 if unknown."""
     completed: bool = False
-    """Whether the sender's log has directory ids of members."""
+    """Whether the sender's log contains the directory id of any member."""
     address: str = ""
-    """Where the sender listens for its peers, host:port. A receiver that does not know the sender
-    dials there."""
+    """The sender's peer address as host:port, so that a receiver that does not know it can respond.
+    """
     contact: str = ""
-    """What the sender's user tells the other members (brokers: where clients reach them)."""
+    """A string that the application publishes. A broker publishes its address for clients."""
     configuration_index: int = 0
-    """The index of the newest configuration that the sender knows to be committed; 0 before the
-    first one is written."""
+    """The index of the latest configuration that the sender knows to be committed, or 0 if none."""
     configuration: bytes = b""
-    """That configuration; with index 0 the initial members, or nothing."""
+    """The encoded configuration. If its index is 0, this is the initial members or is empty."""
 
 
 _HELLO_NAMES = tuple(field.name for field in fields(Hello))
@@ -152,26 +160,33 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(header: bytes, body: bytes) -> Hello:
-    """**Raises** FrameError if this is no hello. Of a hello in another version, only the version is
-    read."""
+    """Decode a hello.
+
+    **Raises** PeerFrameError if the frame is not a valid hello. If the protocol version differs,
+    the other fields are not examined.
+    """
     values = decode_array(header)
     if body or len(values) < 2 or values[0] != _HELLO_TAG or not are_integers(values[1:2]):
         raise PeerFrameError(
-            f"a hello was expected, not {values!r:.80} with {len(body)} bytes behind it"
+            f"expected a hello, but received the header {values!r:.80} with a body of "
+            f"{len(body)} bytes"
         )
     if values[1] != PROTOCOL_VERSION:
-        raise PeerFrameError(f"peer protocol {values[1]}, ours is {PROTOCOL_VERSION}")
-    fitting = [
+        raise PeerFrameError(
+            f"the peer uses protocol version {values[1]}, but this member uses version "
+            f"{PROTOCOL_VERSION}"
+        )
+    valid = [
         type(value) is kind and (kind is not int or are_integers((value,)))
         for value, kind in zip(values[1:], _HELLO_TYPES, strict=False)
     ]
-    if len(values) != 1 + len(_HELLO_TYPES) or not all(fitting):
-        raise PeerFrameError(f"fields of wrong number or types in the hello {values!r:.80}")
+    if len(values) != 1 + len(_HELLO_TYPES) or not all(valid):
+        raise PeerFrameError(f"the hello has the wrong number or types of fields: {values!r:.80}")
     return Hello(**dict(zip(_HELLO_NAMES, values[1:], strict=True)))
 
 
 def encode_head(message: Message, body_length: int = 0) -> bytes:
-    """The head of a frame; the body of an `AppendEntries` is the bytes of its entries."""
+    """Encode a message's frame without its body. The body of an append is its encoded entries."""
     if isinstance(message, AppendEntries):
         values = [
             _APPEND_TAG,
@@ -188,7 +203,7 @@ def encode_head(message: Message, body_length: int = 0) -> bytes:
 
 
 def encode_array(values: Sequence[int | str], body_length: int = 0) -> bytes:
-    """Lengths and header of a frame, everything but its body."""
+    """Encode the two lengths and the header of a frame, which is everything except the body."""
     if native.compiled and (head := native.compiled.encode_integers(values, body_length)):
         return head
     header: bytes = cbor2.dumps(values)
@@ -196,23 +211,25 @@ def encode_array(values: Sequence[int | str], body_length: int = 0) -> bytes:
 
 
 def decode_message(header: bytes, body: bytes) -> Message:
-    """The message of one frame after the hello.
+    """Decode the Raft message in a frame that follows the hello.
 
-    An `AppendEntries`'s entries have payloads that are views into `body`. **Raises** FrameError.
+    The payloads of the entries in an `AppendEntries` are views into `body`.
+
+    **Raises** PeerFrameError if the frame is not a valid message.
     """
     values = _decode_integers(header)
     tag = values[0]
     if tag == _APPEND_TAG:
         return _decode_append(values, body)
-    if tag == _ACCEPTED_TAG and len(values) == 4 and not body:  # as below, for the most frequent
+    if tag == _ACCEPTED_TAG and len(values) == 4 and not body:  # This is a fast path.
         return AppendAccepted(term=values[1], match=values[2], round=values[3])
     if tag not in _PLAIN:
-        raise PeerFrameError(f"no message has the tag {tag}")
+        raise PeerFrameError(f"unknown message tag {tag}")
     kind, names = _PLAIN[tag]
     if body or len(values) != 1 + len(names):
         raise PeerFrameError(
-            f"{kind.__name__} has {len(names)} fields and no body, "
-            f"not {len(values) - 1} and {len(body)} bytes"
+            f"{kind.__name__} must have {len(names)} fields and no body, but has "
+            f"{len(values) - 1} fields and a body of {len(body)} bytes"
         )
     return kind(**dict(zip(names, values[1:], strict=True)))
 
@@ -222,13 +239,15 @@ def _decode_integers(header: bytes) -> list[int]:
         return integers
     values = decode_array(header)
     if not values or not are_integers(values):
-        raise PeerFrameError(f"a message is a tag and integers, not {values!r:.80}")
+        raise PeerFrameError(
+            f"a message header must contain a tag and integers, not {values!r:.80}"
+        )
     return values
 
 
 def _decode_append(values: list[int], body: bytes) -> AppendEntries:
     if len(values) != 7:
-        raise PeerFrameError(f"Append has 6 fields, not {len(values) - 1}")
+        raise PeerFrameError(f"AppendEntries must have 6 fields, not {len(values) - 1}")
     _, term, prev_index, prev_term, commit, round_, count = values
     return AppendEntries(
         term=term,
@@ -243,21 +262,27 @@ def _decode_append(values: list[int], body: bytes) -> AppendEntries:
 def split_entries(
     body: bytes, before_index: int, before_term: int, count: int
 ) -> tuple[Entry, ...]:
-    """The `count` entries that `body` must consist of, the first right after `before_index`.
+    """Split `body` into exactly `count` entries, the first of which follows `before_index`.
 
-    Checksums and the chain among the entries are verified here, before the core sees them: once
-    it has taken them in they could not be given back. **Raises** FrameError.
+    The checksums and the chain between the entries are verified here, because the core cannot
+    reject an entry after it has appended it.
+
+    **Raises** PeerFrameError if an entry is invalid or the number of entries is wrong.
     """
     if count == 0 and not body:
         return ()
     if len(body) < ENTRY_HEADER_BYTES:
-        raise PeerFrameError(f"{count} entries in {len(body)} bytes")
+        raise PeerFrameError(f"a body of {len(body)} bytes is too short for {count} entries")
     _, position, crc = peek_place(body)
     walked = walk(body, End(before_index, before_term, position, crc))
     if walked.bad is not None:
-        raise PeerFrameError(f"entries, byte {walked.bad.at}: {walked.bad.reason}")
+        raise PeerFrameError(
+            f"invalid entry at byte {walked.bad.at} of the body: {walked.bad.reason}"
+        )
     if len(walked.entries) != count:
-        raise PeerFrameError(f"{count} entries were announced, {len(walked.entries)} are there")
+        raise PeerFrameError(
+            f"the header specifies {count} entries, but the body contains {len(walked.entries)}"
+        )
     view, entries = memoryview(body), []
     for index, term, kind, start, stop in walked.entries:
         payload = view[start + ENTRY_HEADER_BYTES : stop]
@@ -266,11 +291,12 @@ def split_entries(
 
 
 class FrameReader:
-    """Splits a stream of bytes, in pieces of any size, into (header, body) pairs.
+    """Splits a byte stream, which may arrive in chunks of any size, into (header, body) pairs.
 
-    It holds at most one unfinished frame, and of it only what has arrived. The first frame, whose
-    sender is unknown, is limited to `HELLO_LIMIT_BYTES`, later ones to `limit_bytes`. The dialling
-    side gets no hello: it passes `first=False`.
+    The reader buffers at most one incomplete frame, and allocates memory only for bytes that have
+    arrived. The first frame comes from an unknown sender and is limited to `HELLO_LIMIT_BYTES`.
+    Later frames are limited to `limit_bytes`. The connecting side does not receive a hello, so it
+    passes `first=False`.
     """
 
     def __init__(self, limit_bytes: int = FRAME_LIMIT_BYTES, *, first: bool = True) -> None:
@@ -283,71 +309,81 @@ class FrameReader:
         return len(self._unfinished)
 
     def feed(self, data: memoryview) -> list[tuple[bytes, bytes]]:
-        """The frames that `data` completes. Nothing refers to `data` afterwards.
+        """Consume `data` and return the frames that it completes. No reference to `data` is kept.
 
-        **Raises** FrameError on a length that cannot be; the stream cannot be read on from there.
+        **Raises** PeerFrameError if a length is invalid. The rest of the stream is then unusable.
         """
         frames: list[tuple[bytes, bytes]] = []
         if self._unfinished:
             data = self._complete(data, frames)
-        at = 0
-        while len(data) - at >= 8:
-            total, header_length = self._lengths(data, at)
-            end = at + 4 + total
+        offset = 0
+        while len(data) - offset >= 8:
+            total, header_length = self._lengths(data, offset)
+            end = offset + 4 + total
             if end > len(data):
                 break
-            body_at = at + 8 + header_length
-            frames.append((bytes(data[at + 8 : body_at]), bytes(data[body_at:end])))
+            body_at = offset + 8 + header_length
+            frames.append((bytes(data[offset + 8 : body_at]), bytes(data[body_at:end])))
             self._limit_bytes = self._later_limit_bytes
-            at = end
-        self._unfinished += data[at:]
+            offset = end
+        self._unfinished += data[offset:]
         return frames
 
     def _complete(self, data: memoryview, frames: list[tuple[bytes, bytes]]) -> memoryview:
-        """Complete the unfinished frame, and return what follows it."""
-        held = self._unfinished
-        if len(held) < 8:
-            missing = 8 - len(held)
-            held += data[:missing]
+        """Add bytes from `data` to the incomplete frame, and return the remaining bytes."""
+        buffer = self._unfinished
+        if len(buffer) < 8:
+            missing = 8 - len(buffer)
+            buffer += data[:missing]
             data = data[missing:]
-            if len(held) < 8:
+            if len(buffer) < 8:
                 return data
-        total, header_length = self._lengths(held, 0)
-        missing = 4 + total - len(held)
-        held += data[:missing]
+        total, header_length = self._lengths(buffer, 0)
+        missing = 4 + total - len(buffer)
+        buffer += data[:missing]
         data = data[missing:]
-        if len(held) == 4 + total:
-            with memoryview(held) as view:
+        if len(buffer) == 4 + total:
+            with memoryview(buffer) as view:
                 body_at = 8 + header_length
                 frames.append((bytes(view[8:body_at]), bytes(view[body_at:])))
             self._limit_bytes = self._later_limit_bytes
             self._unfinished = bytearray()
         return data
 
-    def _lengths(self, data: memoryview | bytearray, at: int) -> tuple[int, int]:
-        total, header_length = _LENGTHS.unpack_from(data, at)
+    def _lengths(self, data: memoryview | bytearray, offset: int) -> tuple[int, int]:
+        total, header_length = _LENGTHS.unpack_from(data, offset)
         if total >> 16 == _TLS_HANDSHAKE:
-            raise PeerFrameError("speaks TLS, and tls_certificate is not set here")
+            raise PeerFrameError(
+                "the connecting member uses TLS, but tls_certificate is not set on the "
+                "listening member"
+            )
         if not 4 <= total <= self._limit_bytes:
-            raise PeerFrameError(f"a frame of {total} bytes; 4 to {self._limit_bytes} are possible")
+            raise PeerFrameError(
+                f"a frame must be 4 to {self._limit_bytes} bytes long, not {total}"
+            )
         if header_length > min(total - 4, HELLO_LIMIT_BYTES):
-            raise PeerFrameError(f"a header of {header_length} bytes in a frame of {total}")
+            raise PeerFrameError(
+                f"a header of {header_length} bytes is too long for a frame of {total} bytes"
+            )
         return total, header_length
 
 
 def decode_array(header: bytes) -> list[Any]:
-    """The values in a frame's header. **Raises** FrameError if it is not one canonical array."""
-    # Any: bytes become values here; every caller checks the types of what it uses.
+    """Return the values in a frame's header.
+
+    **Raises** PeerFrameError if the header is not a single canonical CBOR array.
+    """
+    # The values have the type Any, so every caller must check the types that it uses.
     try:
         values = cbor2.loads(header, max_depth=1, allow_indefinite=False)
         canonical = cbor2.dumps(values)
     except (cbor2.CBORError, ValueError, OverflowError, RecursionError) as error:
-        raise PeerFrameError(f"a header that is not CBOR: {header[:32].hex()}") from error
+        raise PeerFrameError(f"the frame header is not valid CBOR: {header[:32].hex()}") from error
     if type(values) is not list or canonical != header:
-        raise PeerFrameError(f"a header that is not one canonical array: {header[:32].hex()}")
+        raise PeerFrameError(f"the frame header is not a canonical CBOR array: {header[:32].hex()}")
     return values
 
 
 def are_integers(values: tuple[Any, ...] | list[Any]) -> bool:
-    """Whether these are numbers that a member can have written."""
+    """Check whether all values are non-negative integers below `INTEGER_LIMIT`."""
     return all(type(value) is int and 0 <= value < INTEGER_LIMIT for value in values)

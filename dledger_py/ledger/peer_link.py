@@ -1,21 +1,22 @@
-"""The connection to one peer: dials it, sends frames, and dials again after a failure.
+"""The outgoing connection to one peer, which reconnects automatically after a failure.
 
-Each member dials every other and only *sends* on what it dialled; it only *reads* what it accepted
-(`peer_listener`). So the messages to one peer are one ordered stream with one owner, and the two
-directions break and recover independently. The side that sees a connection break reports the peer
-as lost at once: the end of a process is noticed by its connections, not by an election timeout.
+Each member connects to every other member. It only *sends* on the connections that it opened, and
+only *reads* from the connections that it accepted (see `peer_listener`). The messages to a peer
+therefore form one ordered stream with a single owner, and the two directions fail and recover
+independently. A broken connection is reported immediately, so the exit of a peer's process is
+detected without waiting for an election timeout.
 
 Invariants:
+- `PeerLink.flush` never blocks. It sends as much as the socket accepts and buffers the rest. When
+  the buffer is full, new frames are dropped and counted, because Raft tolerates message loss better
+  than delay.
+- Only complete frames are dropped. A partially sent frame is always completed unless the connection
+  closes.
 
-- `PeerLink.flush` never waits. What the socket takes at once is sent before it returns; the rest is
-  buffered up to a limit, beyond which frames are dropped and counted. Consensus tolerates loss
-  better than delay.
-- A drop never splits a frame: one that was begun is finished, or ends with its connection.
+The link uses non-blocking sockets directly, because Trio's `send` always yields to the scheduler
+and most sends here do not need to wait.
 
-Non-blocking sockets are used directly: trio's own `send` always visits the scheduler, and most
-sends here need no waiting.
-
-See also: the bytes (`peer_frames`).
+See also: `peer_frames` for the wire format.
 """
 
 from __future__ import annotations
@@ -42,25 +43,36 @@ from dledger_py.runtime.tls import READ_MIN_BYTES, TlsError
 log = structlog.get_logger()
 
 PARTS_LIMIT = 16
-"""More parts than this are joined before they are sent: the copy is cheaper than the kernel's walk
-along them, and their number stays below its limit of 1024."""
+"""The number of buffers above which they are concatenated before they are sent.
+
+Copying is cheaper than having the kernel process many small buffers, and it keeps their number
+below the kernel's limit of 1024.
+"""
 
 UNACKNOWLEDGED_MAX_S = 5.0
-"""Unacknowledged bytes older than this break a connection (TCP_USER_TIMEOUT). Otherwise, after a
-long partition, the kernel's back-off could keep a working link silent for a minute."""
+"""How long sent data may stay unacknowledged before the connection is closed (TCP_USER_TIMEOUT).
+
+Without this limit, TCP's retransmission backoff could keep a link silent for a minute after a long
+partition has healed.
+"""
 
 STABLE_S = 1.0
-"""A connection that lasted this long resets the pause between dials. One that was closed at once
-was refused, and dialling again at full speed would only flood two logs."""
+"""How long a connection must last before the reconnect backoff is reset.
+
+A connection that closes immediately was rejected, and reconnecting at full speed would only flood
+the logs on both sides.
+"""
 
 UNREACHED_S = 10.0
-"""A peer that cannot be reached for this long is logged, once: members that are started one after
-the other miss each other for less."""
+"""How long a peer must be unreachable before a single warning is logged.
+
+Members that are started one after another are normally unreachable for less time than this.
+"""
 
 
 @frozen(kw_only=True)
 class LinkStatistics:
-    """One peer's outgoing connection."""
+    """The state and the counters of the outgoing connection to one peer."""
 
     peer: str
     connected: bool
@@ -71,8 +83,7 @@ class LinkStatistics:
 
 
 class PeerLink(SupervisedTask):
-    """The connection to one peer: dials, sends the hello and then frames, and dials again after a
-    failure."""
+    """Connects to one peer, sends the hello and then frames, and reconnects after a failure."""
 
     def __init__(
         self,
@@ -88,11 +99,14 @@ class PeerLink(SupervisedTask):
         host: Host,
         credentials: PeerCredentials | None = None,
     ) -> None:
-        """`on_refused` gets the reason that the peer gave for closing a connection. Without
-        `credentials` there is no TLS."""
+        """Create a link without connecting it.
+
+        `on_refused` is called with the peer's name and its reason for rejecting a connection. The
+        link uses TLS only if `credentials` is given.
+        """
         self.peer = peer
         self._addresses = addresses
-        self._address = 0  # the index of the one in use
+        self._address = 0  # The index of the current address.
         self._hello = hello
         self._buffer_max_bytes = buffer_max_bytes
         self._connect_timeout_s = connect_timeout_s
@@ -103,27 +117,30 @@ class PeerLink(SupervisedTask):
         self._credentials = credentials
         self._socket: Socket | None = None
         self._unsent: list[bytes | memoryview] = []
-        self._left: deque[memoryview] = deque()
-        self._left_bytes = 0
-        self._left_over = trio.Event()
-        self._sooner = trio.Event()
+        self._backlog: deque[memoryview] = deque()
+        self._backlog_bytes = 0
+        self._has_backlog = trio.Event()
+        self._redial_now = trio.Event()
         self._frames_sent = 0
         self._frames_dropped = 0
         self._dials = 0
-        self._refusal = ""  # the reason logged last
-        self._missed_since: float | None = None
-        self._missed_logged = False
+        self._refusal = ""  # The last rejection reason that was logged.
+        self._unreachable_since: float | None = None
+        self._unreachable_logged = False
 
     def send(self, parts: Sequence[bytes | memoryview]) -> None:
-        """Take the frame that `parts` make up for the next `flush`, or drop it."""
-        if self._socket is None or self._left_bytes > self._buffer_max_bytes:
+        """Queue the frame that consists of `parts` for the next `flush`.
+
+        The frame is dropped if the link is disconnected or its buffer is full.
+        """
+        if self._socket is None or self._backlog_bytes > self._buffer_max_bytes:
             self._frames_dropped += 1
             return
         self._frames_sent += 1
         self._unsent += parts
 
     def flush(self) -> None:
-        """Send what was taken; what the socket does not accept follows as soon as possible."""
+        """Send the queued frames, and buffer any data that the socket does not accept."""
         parts = self._unsent
         sock = self._socket
         if not parts or sock is None:
@@ -131,31 +148,31 @@ class PeerLink(SupervisedTask):
         self._unsent = []
         if len(parts) > PARTS_LIMIT:
             parts = [b"".join(parts)]
-        if self._left:
-            self._keep(parts, 0)
+        if self._backlog:
+            self._buffer_unsent(parts, 0)
             return
         try:
             sent = sock.sendmsg(parts)
         except BlockingIOError:
             sent = 0
         except OSError:
-            return  # the task that watches this connection reports it
+            return  # The task that monitors the connection reports the error.
         if sent < sum(map(len, parts)):
-            self._keep(parts, sent)
+            self._buffer_unsent(parts, sent)
 
     def use(self, addresses: Sequence[tuple[str, int]]) -> None:
-        """Dial these from now on; the earlier ones come first among them."""
+        """Replace the peer's addresses. The previous addresses must be a prefix of the new ones."""
         self._addresses = addresses
 
     def dial_now(self) -> None:
-        """End the pause between two dials: the peer has just connected."""
-        self._sooner.set()
+        """Skip the current reconnect delay, because the peer has just connected to this member."""
+        self._redial_now.set()
 
     def statistics(self) -> LinkStatistics:
         return LinkStatistics(
             peer=self.peer,
             connected=self._socket is not None,
-            buffered_bytes=self._left_bytes,
+            buffered_bytes=self._backlog_bytes,
             frames_sent=self._frames_sent,
             frames_dropped=self._frames_dropped,
             dials=self._dials,
@@ -165,26 +182,26 @@ class PeerLink(SupervisedTask):
         pause_s = self._redial_max_s / 50
         while True:
             self._dials += 1
-            began = trio.current_time()
+            started = trio.current_time()
             try:
                 sock = await self._dial()
             except OSError as error:
                 if isinstance(error, TlsError):
-                    self._refused(str(error))
+                    self._log_refusal(str(error))
                 else:
-                    self._missed(error)
+                    self._log_unreachable(error)
                 log.debug("peer.dial_failed", peer=self.peer, reason=str(error))
                 self._address = (self._address + 1) % len(self._addresses)
             else:
-                self._missed_since, self._missed_logged = None, False
+                self._unreachable_since, self._unreachable_logged = None, False
                 await self._serve(sock)
-            if trio.current_time() - began > STABLE_S + self._connect_timeout_s:
+            if trio.current_time() - started > STABLE_S + self._connect_timeout_s:
                 pause_s = self._redial_max_s / 50
                 self._refusal = ""
-            self._sooner = trio.Event()
-            # Jitter only shortens the pause, so the limit holds.
+            self._redial_now = trio.Event()
+            # Jitter only shortens the delay, so the maximum is never exceeded.
             with trio.move_on_after(pause_s * (0.5 + 0.5 * self._host.random.random())):
-                await self._sooner.wait()
+                await self._redial_now.wait()
             pause_s = min(2 * pause_s, self._redial_max_s)
 
     async def _dial(self) -> Socket:
@@ -195,13 +212,13 @@ class PeerLink(SupervisedTask):
             if self._credentials is None:
                 return sock
             return await self._credentials.meet(sock, self.peer, self._host)
-        raise OSError(f"no connection to {host}:{port} within {self._connect_timeout_s:g} s")
+        raise OSError(f"could not connect to {host}:{port} within {self._connect_timeout_s:g} s")
 
     async def _serve(self, sock: Socket) -> None:
         self._unsent.clear()
-        self._left.clear()
-        self._left_bytes = 0
-        self._left_over = trio.Event()
+        self._backlog.clear()
+        self._backlog_bytes = 0
+        self._has_backlog = trio.Event()
         self._socket = sock
         reason = ""
         self._unsent.append(self._hello())
@@ -209,7 +226,7 @@ class PeerLink(SupervisedTask):
         log.info("peer.dialled", peer=self.peer)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._write_left_over, sock, nursery.cancel_scope)
+                nursery.start_soon(self._write_backlog, sock, nursery.cancel_scope)
                 reason = await wait_end(sock, self._host)
                 nursery.cancel_scope.cancel()
         finally:
@@ -217,13 +234,13 @@ class PeerLink(SupervisedTask):
             self._host.notify_closing(sock)
             sock.close()
         if reason:
-            self._refused(reason)
+            self._log_refusal(reason)
             self._address = (self._address + 1) % len(self._addresses)
             self._on_refused(self.peer, reason)
         log.info("peer.lost", peer=self.peer, direction="to")
         self._on_lost(self.peer)
 
-    def _refused(self, reason: str) -> None:
+    def _log_refusal(self, reason: str) -> None:
         host, port = self._addresses[self._address]
         address = f"{host}:{port}"
         if reason == self._refusal:
@@ -232,19 +249,23 @@ class PeerLink(SupervisedTask):
         self._refusal = reason
         log.warning("peer.dial_refused", peer=self.peer, address=address, reason=reason)
 
-    def _missed(self, error: OSError) -> None:
-        at = trio.current_time()
-        if self._missed_since is None:
-            self._missed_since = at
-        if self._missed_logged or at - self._missed_since < UNREACHED_S:
+    def _log_unreachable(self, error: OSError) -> None:
+        now = trio.current_time()
+        if self._unreachable_since is None:
+            self._unreachable_since = now
+        if self._unreachable_logged or now - self._unreachable_since < UNREACHED_S:
             return
-        self._missed_logged = True
+        self._unreachable_logged = True
         host, port = self._addresses[self._address]
         cause: BaseException = error.__cause__ or error
-        if isinstance(cause, BaseExceptionGroup):  # one for each address of the name
+        if isinstance(cause, BaseExceptionGroup):  # The group has one error per resolved address.
             cause = cause.exceptions[0]
-        number = cause.errno if isinstance(cause, OSError) else None
-        reason = os.strerror(number) if number and number > 0 else getattr(cause, "strerror", None)
+        error_number = cause.errno if isinstance(cause, OSError) else None
+        reason = (
+            os.strerror(error_number)
+            if error_number and error_number > 0
+            else getattr(cause, "strerror", None)
+        )
         log.warning(
             "peer.not_reached",
             peer=self.peer,
@@ -252,43 +273,46 @@ class PeerLink(SupervisedTask):
             reason=reason or str(error),
         )
 
-    def _keep(self, parts: Sequence[bytes | memoryview], sent: int) -> None:
+    def _buffer_unsent(self, parts: Sequence[bytes | memoryview], sent: int) -> None:
         for part in parts:
             if sent >= len(part):
                 sent -= len(part)
                 continue
             rest = memoryview(part)[sent:]
             sent = 0
-            self._left.append(rest)
-            self._left_bytes += len(rest)
-        self._left_over.set()
+            self._backlog.append(rest)
+            self._backlog_bytes += len(rest)
+        self._has_backlog.set()
 
-    async def _write_left_over(self, sock: Socket, scope: trio.CancelScope) -> None:
-        left = self._left
+    async def _write_backlog(self, sock: Socket, scope: trio.CancelScope) -> None:
+        backlog = self._backlog
         while True:
-            if not left:
-                self._left_over = trio.Event()
-                await self._left_over.wait()
+            if not backlog:
+                self._has_backlog = trio.Event()
+                await self._has_backlog.wait()
             await self._host.wait_writable(sock)
-            while left:
+            while backlog:
                 try:
-                    sent = sock.send(left[0])
+                    sent = sock.send(backlog[0])
                 except BlockingIOError:
                     break
                 except OSError:
                     scope.cancel()
                     return
-                self._left_bytes -= sent
-                if sent < len(left[0]):
-                    left[0] = left[0][sent:]
+                self._backlog_bytes -= sent
+                if sent < len(backlog[0]):
+                    backlog[0] = backlog[0][sent:]
                     break
-                left.popleft()
+                backlog.popleft()
 
 
 async def wait_end(sock: Socket, host: Host) -> str:
-    """Wait until the other side closes or breaks a connection on which it sends nothing but a
-    reason to close it. Returns that reason, or an empty text."""
-    heard = b""
+    """Wait until an outgoing connection is closed or fails, and return the peer's reason.
+
+    The peer sends nothing on this connection except a reason for rejecting it. Return an empty
+    string if it gave no reason.
+    """
+    received = b""
     while True:
         await host.wait_readable(sock)
         try:
@@ -296,19 +320,18 @@ async def wait_end(sock: Socket, host: Host) -> str:
         except BlockingIOError:
             continue
         except TlsError as error:
-            return str(
-                error
-            )  # with TLS 1.3, the dialling side learns only here that its certificate was refused
+            # With TLS 1.3, the client learns only now that its certificate was rejected.
+            return str(error)
         except OSError:
             break
         if not content:
             break
-        heard += content[: REFUSAL_MAX_BYTES - len(heard)]
-    return decode_refusal(heard)
+        received += content[: REFUSAL_MAX_BYTES - len(received)]
+    return decode_refusal(received)
 
 
 def prepare(sock: Socket) -> None:
-    """Make the socket non-blocking, send small packets at once, and limit unacknowledged time."""
+    """Make the socket non-blocking, and set TCP_NODELAY and, if available, TCP_USER_TIMEOUT."""
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if (option := system.TCP_USER_TIMEOUT) is not None:

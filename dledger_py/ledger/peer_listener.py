@@ -1,15 +1,16 @@
-"""Accepts the other members' connections and reads them.
+"""Accepts connections from the other members and reads their frames.
 
 Invariants:
+- The frame reader limits the amount of buffered input, and the hello is validated before any other
+  frame is processed. An unknown peer can occupy only one small buffer, for at most
+  `HELLO_TIMEOUT_S`.
+- Connections that send no hello cannot lock out a member. When their number reaches the limit, an
+  old one is closed to make room for a new one.
+- A rejected peer receives the reason as the last frame of the connection. Both sides log the reason
+  once, and not for every retry.
 
-- Incoming data is bounded by the frame reader, and the hello is checked before anything else is
-  read. An unknown peer costs one small buffer for `HELLO_TIMEOUT_S`.
-- Connections without a hello cannot keep a member out: at their limit, they give way to a new one.
-- A refused peer gets the reason as the last frame of the connection. Both sides log it once, not at
-  each dial that follows.
-
-See also: the dialling side (`peer_link`), which peers are accepted (`admission`), one listener for
-several groups (`peer_acceptor`).
+See also: `peer_link` for the connecting side, `admission` for which peers are accepted, and
+`peer_acceptor` for sharing a listener among several groups.
 """
 
 from __future__ import annotations
@@ -42,64 +43,70 @@ from dledger_py.runtime.tls import NotTls, TlsError, listed
 log = structlog.get_logger()
 
 RECEIVE_BYTES = 1 << 20
-"""One buffer for all connections, since each read is processed before the next: a few appends at a
-time."""
+"""The size of the receive buffer, which is enough for a few appends.
+
+All connections share one buffer, because each read is processed before the next one starts.
+"""
 
 HELLO_TIMEOUT_S = 5.0
-"""A member sends its hello at once; a connection without one is closed after this time."""
+"""How long to wait for a hello before closing the connection. Members send it immediately."""
 
 UNIDENTIFIED_MAX = 64
-"""Accepted connections without a valid hello yet. Connections with one are few: one for each member
-of a group."""
+"""The maximum number of accepted connections that have not yet sent a valid hello.
+
+Identified connections need no limit, because there is only one for each member of a group.
+"""
 
 REPEATED_S = 60.0
-"""A machine that is refused for the same reason again within this time is logged at DEBUG."""
+"""The period in which repeated rejections of a machine for one reason are logged at DEBUG level."""
 
 REFUSALS_KEPT = 64
-"""Refusals remembered for that; beyond, all are forgotten and logged again."""
+"""The number of logged rejections to remember. When it is reached, all of them are forgotten."""
 
 
 class Receiver(Protocol):
-    """Gets the Raft messages of accepted connections."""
+    """Receives the Raft messages from accepted connections."""
 
     def receive(self, peer: str, frames: Sequence[tuple[bytes, bytes]]) -> None:
-        """Process frames of one member, in order. **Raises** FrameError to have the connection
-        closed."""
+        """Process frames from `peer` in order.
+
+        **Raises** PeerFrameError if the connection must be closed.
+        """
         ...
 
     def found(self, hello: Hello) -> None:
-        """A member has connected with this valid hello."""
+        """Handle a new connection from a member that has sent a valid `hello`."""
         ...
 
     def lost(self, peer: str) -> None:
-        """The connection from this member broke, and it has no newer one."""
+        """Handle the loss of the current connection from `peer`."""
         ...
 
 
 @frozen
 class RequestServer:
-    """Answers requests on a connection: what follows the hello on the fetch channel."""
+    """The handler for a request-response channel, such as the fetch channel."""
 
     serve: Callable[[Hello, FrameStream], Awaitable[None]]
-    """Returns at the end of the connection. **Raises** FrameError, OSError."""
+    """Serves one connection until it closes. It may raise PeerFrameError or OSError."""
 
 
 @frozen
 class _Identified:
-    """A connection with a valid hello."""
+    """A connection that has sent a valid hello."""
 
     sock: Socket
     reader: FrameReader
     hello: Hello
     frames: list[tuple[bytes, bytes]]
-    """What came after it."""
+    """The frames that arrived together with the hello."""
     names: tuple[str, ...] | None
-    """Those of the certificate; None without TLS."""
+    """The names in the peer's certificate, or None without TLS."""
 
 
 @frozen(eq=False)
 class _Unidentified:
-    """A connection whose hello has not arrived."""
+    """A connection that has not sent its hello yet."""
 
     remote: str
     accepted_s: float
@@ -107,7 +114,7 @@ class _Unidentified:
 
 
 class PeerListener:
-    """Accepts the other members' connections and reads them."""
+    """Accepts connections from the other members and reads their frames."""
 
     def __init__(
         self,
@@ -116,46 +123,48 @@ class PeerListener:
         host: Host,
         credentials: PeerCredentials | None = None,
     ) -> None:
-        """`admit` returns what reads the frames after a hello, or the reason to refuse it. Without
-        `credentials` there is no TLS."""
+        """Create a listener for the listening socket `listener`.
+
+        `admit` returns the handler for the frames after a hello, or the reason to reject the
+        connection. The listener uses TLS only if `credentials` is given.
+        """
         self._listener = listener
         self._admit = admit
         self._host = host
         self._credentials = credentials
-        self._buffer = memoryview(mmap(-1, RECEIVE_BYTES, MAP_PRIVATE))  # pages come with their use
+        self._buffer = memoryview(mmap(-1, RECEIVE_BYTES, MAP_PRIVATE))  # allocated lazily
         self._connections = PeerConnections()
-        self._request_scopes: dict[trio.CancelScope, str] = {}  # and their groups
-        self._unidentified: list[_Unidentified] = []  # the oldest first
-        self._refusals: dict[
-            tuple[str, str], float
-        ] = {}  # (machine, reason) and when it was logged
+        self._request_scopes: dict[trio.CancelScope, str] = {}  # The values are group names.
+        self._unidentified: list[_Unidentified] = []  # oldest first
+        # The time at which each (machine, reason) pair was last logged.
+        self._refusals: dict[tuple[str, str], float] = {}
 
     async def run(self, inbox: Inbox[Never]) -> None:
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._accept_for_ever, nursery)
+                nursery.start_soon(self._accept_loop, nursery)
                 if self._credentials is not None:
                     nursery.start_soon(self._credentials.watch, self._host)
                 inbox.ready()
                 await inbox.wait_closed()
                 nursery.cancel_scope.cancel()
         finally:
-            # The socket stays open until the ledger ends: a restarted listener needs it.
+            # The socket stays open until the ledger stops, because a restarted listener needs it.
             self._connections.clear()
 
     def close_group(self, group: str) -> None:
-        """Close this group's connections. Its receiver gets no further call, not even `lost`."""
+        """Close all connections of `group`. Its receiver gets no further calls, not even `lost`."""
         self._connections.close_group(group)
-        for scope, of_group in self._request_scopes.items():
-            if of_group == group:
+        for scope, scope_group in self._request_scopes.items():
+            if scope_group == group:
                 scope.cancel()
 
     def close_connection(self, group: str, peer: str) -> None:
-        """Close the connection of this member of this group, if there is one: it dials again."""
+        """Close the connection from `peer` in `group`, if any, so that the peer reconnects."""
         if (connection := self._connections.get((group, peer))) is not None:
             connection.scope.cancel()
 
-    async def _accept_for_ever(self, nursery: trio.Nursery) -> None:
+    async def _accept_loop(self, nursery: trio.Nursery) -> None:
         while True:
             await self._host.wait_readable(self._listener)
             try:
@@ -163,7 +172,8 @@ class PeerListener:
             except BlockingIOError:
                 continue
             except OSError as error:
-                # Out of descriptors, or the peer has left: trying again at once helps with neither.
+                # The process is out of file descriptors, or the peer has disconnected. An immediate
+                # retry would not help in either case.
                 self._log_refusal("", f"cannot accept connections: {error}")
                 await trio.sleep(0.1)
                 continue
@@ -176,8 +186,12 @@ class PeerListener:
             nursery.start_soon(self._serve, sock, accepted)
 
     def _make_room(self, remote: str) -> bool:
-        """Close the oldest connection of the machine that has the most, unless the new connection
-        is from that machine too and the old one may be about to send its hello."""
+        """Close one unidentified connection to make room for a new one, and return whether it did.
+
+        The oldest connection from the machine with the most connections is closed. It is kept if
+        the new connection comes from the same machine and the old one may be about to send its
+        hello.
+        """
         counts = Counter(_machine(waiting.remote) for waiting in self._unidentified)
         ((machine, _),) = counts.most_common(1)
         oldest = next(old for old in self._unidentified if _machine(old.remote) == machine)
@@ -209,7 +223,11 @@ class PeerListener:
         except TlsError as error:
             self._log_refusal(remote, str(error))
             if isinstance(error, NotTls):
-                _send_refusal(sock, "only TLS is spoken here, and tls_certificate is not set there")
+                _send_refusal(
+                    sock,
+                    "the listening member requires TLS, but tls_certificate is not set on the "
+                    "connecting member",
+                )
         except OSError as error:
             log.debug("peer.broken", remote=remote, reason=str(error))
         finally:
@@ -229,7 +247,7 @@ class PeerListener:
         log.warning("peer.refused", remote=remote, reason=reason)
 
     async def _wait_hello(self, sock: Socket) -> _Identified | None:
-        """The hello and what came with it; None if the peer closed the connection."""
+        """Wait for the hello. Return None if the peer closes the connection first."""
         reader = FrameReader()
         frames: list[tuple[bytes, bytes]] = []
         names: tuple[str, ...] | None = None
@@ -237,21 +255,21 @@ class PeerListener:
             if self._credentials is not None:
                 sock = tls = await self._credentials.receive(sock, self._host)
                 names = tls.names
-            # The hello may have come with the end of the handshake: read before waiting.
+            # Read before waiting, because the hello may have arrived with the TLS handshake.
             while self._receive(sock, reader, frames):
                 if frames:
                     hello = decode_hello(*frames.pop(0))
                     return _Identified(sock, reader, hello, frames, names)
                 await self._host.wait_readable(sock)
             return None
-        raise PeerFrameError(f"no hello within {HELLO_TIMEOUT_S:g} s")
+        raise PeerFrameError(f"the peer did not send a hello within {HELLO_TIMEOUT_S:g} s")
 
     async def _read(self, identified: _Identified, remote: str) -> None:
-        """Read this connection, if its hello is accepted, until it ends or is replaced."""
+        """If the hello is accepted, read from the connection until it closes or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
         reader, frames = identified.reader, identified.frames
         if names is not None and hello.sender not in names:
-            raise PeerFrameError(f"{hello.sender!r} came with a certificate for {listed(names)}")
+            raise PeerFrameError(f"{hello.sender!r} presented a certificate for {listed(names)}")
         receiver = self._admit(hello)
         if isinstance(receiver, str):
             raise PeerFrameError(receiver)
@@ -265,9 +283,8 @@ class PeerListener:
             return
         peer = hello.sender
         key = (hello.group, peer)
-        structlog.contextvars.bind_contextvars(
-            group=hello.group
-        )  # this task serves only this group
+        # This task serves only one group.
+        structlog.contextvars.bind_contextvars(group=hello.group)
         connection = PeerConnection(Process(hello.incarnation, _machine(remote)), hello)
         if (reason := await self._connections.refusal(key, connection)) is not None:
             raise PeerFrameError(reason)
@@ -297,11 +314,11 @@ class PeerListener:
     ) -> None:
         while True:
             if frames:
-                if scope.cancel_called:  # cancelled after this task was woken: drop these
+                if scope.cancel_called:  # The connection was closed after this task woke up.
                     return
                 receiver.receive(peer, frames)
                 frames.clear()
-            # Always visit the scheduler, also when there is more to read, so that other tasks run.
+            # Yield to the scheduler even if more data is available, so that other tasks can run.
             await self._host.wait_readable(sock)
             if not self._receive(sock, reader, frames):
                 return
@@ -309,7 +326,7 @@ class PeerListener:
     def _receive(
         self, sock: Socket, reader: FrameReader, frames: list[tuple[bytes, bytes]]
     ) -> bool:
-        """Read what has arrived. False at the end of the stream."""
+        """Read the available data into `frames`. Return False at the end of the stream."""
         try:
             count = sock.recv_into(self._buffer)
         except BlockingIOError:
@@ -321,7 +338,7 @@ class PeerListener:
 
 
 def _machine(remote: str) -> str:
-    """An address without the port, which differs each time."""
+    """Return the remote address without its port, which differs for each connection."""
     return remote.partition(",")[0]
 
 
@@ -331,9 +348,12 @@ def _send_refusal(sock: Socket, reason: str) -> None:
 
 
 def open_listener(address: str, port: int, host: Host | None = None) -> Socket:
-    """A listening socket for `PeerListener`; port 0 lets the system choose. **Raises** OSError."""
-    found = own_address_of(address)
-    sock = (host or RealHost()).socket(found.family)
-    bind_and_listen(sock, found.family, found.with_port(port), UNIDENTIFIED_MAX)
+    """Open a listening socket for `PeerListener`. With port 0, the system chooses a free port.
+
+    **Raises** OSError if the address cannot be resolved or bound.
+    """
+    resolved = own_address_of(address)
+    sock = (host or RealHost()).socket(resolved.family)
+    bind_and_listen(sock, resolved.family, resolved.with_port(port), UNIDENTIFIED_MAX)
     sock.setblocking(False)
     return sock

@@ -1,15 +1,16 @@
-"""The callers that wait for a proposal or a read barrier, and how each is completed, once.
+"""Tracks pending proposals and read barriers, and calls their completion callbacks.
+
+Use this module only from the event loop.
 
 Invariants:
+- Each request's callback is called exactly once, and never before the call that made the request
+  has returned. An immediate result is deferred to the next event-loop iteration.
+- A proposal receives the state machine's reply to its own entry. If a different entry is committed
+  at the same index, the proposal fails with a definite error.
+- The `on_iteration_end` callbacks run once after each iteration that completed requests or
+  performed effects, so that a server can flush all responses together.
 
-- `complete` is called exactly once for every accepted call, and never before that call has
-  returned: an immediate answer waits for the next event-loop iteration.
-- A proposal's reply is the machine's reply to exactly its entry. If another entry is committed at
-  its index, the proposal fails as definite.
-- `on_iteration_end` runs once after each iteration that had answers or effects, so that a server
-  flushes once.
-
-Event loop only. See also: what the core refuses or loses (`driver`), replies (`machine`).
+See also: `driver` for the outcomes that the core reports, and `machine` for replies.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from msgspec import Struct
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
 
 CompleteFn = Callable[[Any], None]
-"""Takes the machine's reply, or a LedgerError. `Any`: only the machine knows its replies."""
+"""A completion callback. It receives a LedgerError or the state machine's reply, of any type."""
 
 
 class _Proposal(Struct):
@@ -36,13 +37,16 @@ class _Proposal(Struct):
 
 
 class PendingProposals:
-    """The waiting proposals and barriers of one member."""
+    """The pending proposals and read barriers of one member."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self.guard: Callable[[Callable[[], None]], None] = _unguarded
-        """Runs what answers callers outside of an iteration. The driver sets it: a callback that
-        raises must end the process, not the event loop."""
+        """A wrapper for running completion callbacks outside a driver iteration.
+
+        The driver sets it, so that an exception in a callback causes a FailStop instead of crashing
+        the event loop.
+        """
         self._ticket = 0
         self._proposals: dict[int, _Proposal] = {}
         self._by_index: dict[int, int] = {}
@@ -50,27 +54,33 @@ class PendingProposals:
         self._unapplied: list[tuple[int, int, CompleteFn]] = []
         self._deferred: deque[tuple[CompleteFn, Any]] = deque()
         self.deferring = False
-        """True while a caller is inside `propose` or `read_barrier`: none is completed then."""
+        """Whether a `propose` or `read_barrier` call is in progress, so callbacks must wait."""
         self._scheduled = False
         self.changed = False
-        """Whether `on_iteration_end` runs at the end of this iteration."""
+        """Whether the `on_iteration_end` callbacks must run at the end of this iteration."""
         self._iteration_callbacks: list[Callable[[], None]] = []
         self.waiting_bytes = 0
 
     @property
     def waiting(self) -> int:
-        """Proposals without an answer."""
+        """The number of proposals that have no outcome yet."""
         return len(self._proposals)
 
     def on_iteration_end(self, callback: Callable[[], None]) -> None:
         self._iteration_callbacks.append(callback)
 
-    # ---- callers
+    # ---- new requests
 
     def admit(self, size: int, complete: CompleteFn) -> int | None:
-        """The ticket of a new proposal; None if too much is waiting, and then it fails as Busy."""
+        """Register a proposal and return its ticket.
+
+        If too much data is already pending, fail the proposal with `Busy` and return None.
+        """
         if self._proposals and self.waiting_bytes + size > self._max_bytes:
-            self.refuse(complete, Busy(f"{self.waiting_bytes} bytes wait to be committed"))
+            self.refuse(
+                complete,
+                Busy(f"{self.waiting_bytes} bytes are waiting to be committed; try again later"),
+            )
             return None
         self._ticket += 1
         self._proposals[self._ticket] = _Proposal(complete, size)
@@ -83,10 +93,10 @@ class PendingProposals:
         return self._ticket
 
     def refuse(self, complete: CompleteFn, error: LedgerError) -> None:
-        """Complete with an error, after the caller's call has returned."""
+        """Schedule `complete` to be called with `error` after the current call has returned."""
         self._defer(complete, error)
 
-    # ---- what the driver learns
+    # ---- outcomes reported by the driver
 
     def proposed(self, ticket: int, index: int, term: int) -> None:
         proposal = self._proposals[ticket]
@@ -95,47 +105,49 @@ class PendingProposals:
         self._by_index[index] = ticket
 
     def applied(self, index: int, term: int, reply: Any) -> None:
-        """The entry at `index` was applied: complete its proposal, and the barriers that waited for
-        it."""
+        """Complete the proposal and the read barriers that were waiting for entry `index`."""
         ticket = self._by_index.pop(index, None)
         if ticket is not None:
             proposal = self._proposals.pop(ticket)
             self.waiting_bytes -= proposal.size
-            self._give(proposal.complete, reply if proposal.term == term else NotLeader(None))
+            self._deliver(proposal.complete, reply if proposal.term == term else NotLeader(None))
         while self._unapplied and self._unapplied[0][0] <= index:
-            self._give(heappop(self._unapplied)[2], None)
+            self._deliver(heappop(self._unapplied)[2], None)
 
     def lost(self, ticket: int, error: LedgerError) -> None:
-        """The core has dropped this ticket."""
+        """Fail the proposal or read barrier that `ticket` identifies with `error`."""
         complete = self._barriers.pop(ticket, None)
         if complete is None:
             proposal = self._proposals.pop(ticket)
             self._by_index.pop(proposal.index, None)
             self.waiting_bytes -= proposal.size
             complete = proposal.complete
-        self._give(complete, error)
+        self._deliver(complete, error)
 
     def confirmed(self, ticket: int, index: int, applied_index: int) -> None:
-        """The barrier holds once everything up to `index` is applied."""
+        """Complete a confirmed read barrier as soon as the entries up to `index` are applied."""
         complete = self._barriers.pop(ticket)
         if index <= applied_index:
-            self._give(complete, None)
+            self._deliver(complete, None)
         else:
             heappush(self._unapplied, (index, ticket, complete))
 
     def end_iteration(self) -> None:
-        """The iteration is over: run `on_iteration_end` if callers were answered."""
+        """Run the `on_iteration_end` callbacks if this iteration has produced any results."""
         if self.changed and not self.deferring:
             self.changed = False
             for callback in self._iteration_callbacks:
                 callback()
 
     def abandon(self) -> None:
-        """The ledger ends: complete all that still wait, with an indefinite error where the entry
-        may be committed."""
+        """Fail all pending requests, because the ledger is stopping.
+
+        Proposals fail with `Indefinite`, because their entries may still be committed. Read
+        barriers fail with `NotLeader`.
+        """
         error = Indefinite("the ledger stopped before the entry was known to be committed")
         waiting = [proposal.complete for proposal in self._proposals.values()]
-        refused = [*self._barriers.values(), *(each[2] for each in self._unapplied)]
+        refused = [*self._barriers.values(), *(barrier[2] for barrier in self._unapplied)]
         self._proposals.clear()
         self._by_index.clear()
         self._barriers.clear()
@@ -145,11 +157,11 @@ class PendingProposals:
             self._defer(complete, error)
         for complete in refused:
             self._defer(complete, NotLeader(None))
-        self._answer_deferred()
+        self._deliver_deferred()
 
-    # ---- answering
+    # ---- completion callbacks
 
-    def _give(self, complete: CompleteFn, result: Any) -> None:
+    def _deliver(self, complete: CompleteFn, result: Any) -> None:
         if self.deferring:
             self._defer(complete, result)
         else:
@@ -160,14 +172,14 @@ class PendingProposals:
         self._deferred.append((complete, result))
         if not self._scheduled:
             self._scheduled = True
-            trio.lowlevel.current_trio_token().run_sync_soon(self._answer_soon)
+            trio.lowlevel.current_trio_token().run_sync_soon(self._run_scheduled)
 
-    def _answer_soon(self) -> None:
+    def _run_scheduled(self) -> None:
         self._scheduled = False
-        self.guard(self._answer_deferred)
+        self.guard(self._deliver_deferred)
 
-    def _answer_deferred(self) -> None:
-        # Callers that are refused again meanwhile wait for the next event-loop iteration.
+    def _deliver_deferred(self) -> None:
+        # Results that these callbacks defer are delivered in the next event-loop iteration.
         for _ in range(len(self._deferred)):
             complete, result = self._deferred.popleft()
             self.changed = True
@@ -175,12 +187,12 @@ class PendingProposals:
         self.end_iteration()
 
 
-def _unguarded(answer: Callable[[], None]) -> None:
-    answer()
+def _unguarded(run_callbacks: Callable[[], None]) -> None:
+    run_callbacks()
 
 
 class Waiter:
-    """One task that waits for its completion."""
+    """Lets a task wait for the result of a completion callback."""
 
     def __init__(self) -> None:
         self._completed = trio.Event()

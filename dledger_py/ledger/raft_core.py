@@ -1,4 +1,4 @@
-"""Starts the Raft core of one member from its settings, its log and its hard state."""
+"""Creates a member's Raft core from its settings, its log and its hard state."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ from dledger_py.storage import Recovered
 def start_core(
     config: LedgerConfig, recovered: Recovered, hard: raft.HardState, host: Host
 ) -> Raft:
-    """**Raises** FailStop if the log and the hard state contradict each other."""
+    """Create the Raft core from the recovered data directory.
+
+    **Raises** FailStop if the log and the hard state are inconsistent.
+    """
     log = recovered.log
     try:
         view = LogView(
@@ -25,18 +28,22 @@ def start_core(
             last_index=log.last_index,
             terms=log.terms,
             previous_term=log.start.term,
-            configurations=[(at, decode(payload)) for at, payload in recovered.configurations],
+            configurations=[
+                (index, decode(payload)) for index, payload in recovered.configurations
+            ],
         )
         return Raft(config=raft_config(config), log=view, hard=hard, random=host.random.randrange)
     except ValueError as error:
-        message = f"log and hard state of {config.node} contradict each other: {error}"
+        message = f"the log and the hard state of {config.node} contradict each other: {error}"
         raise FailStop(message) from error
 
 
 def hard_state(recovered: Recovered, restored: StatePlace | None) -> raft.HardState:
-    """Term, vote and commit index as they were saved. `restored` is the place of the snapshot that
-    the machine was restored from: a snapshot holds committed entries only, so the commit index is
-    at least that."""
+    """Return the saved term, vote and commit index.
+
+    `restored` identifies the last entry in the snapshot that the state machine was restored from. A
+    snapshot includes only committed entries, so the commit index is raised to at least that entry.
+    """
     stored = recovered.hard_state
     vote = None if stored.vote is None else raft.NodeId(stored.vote)
     commit = max(stored.commit, restored.index if restored is not None else 0)
@@ -44,7 +51,7 @@ def hard_state(recovered: Recovered, restored: StatePlace | None) -> raft.HardSt
 
 
 def raft_config(config: LedgerConfig) -> RaftConfig:
-    """The settings in the core's units: ticks instead of milliseconds."""
+    """Convert the ledger's settings to the core's, which use ticks instead of milliseconds."""
     election_timeout_ticks = -(-config.election_timeout_ms // config.tick_ms)
     names = config.others if config.join else config.peers
     return RaftConfig(

@@ -1,11 +1,13 @@
-"""Reads the whole log again and again, slowly, to find corruption while other members still have
-the bytes: an old entry may be unread for weeks, and by then two copies may be corrupt.
+"""Rereads the entire log slowly in the background, to detect corruption while it can be repaired.
 
-Where it finds damage, a leader steps down, and the ledger stops to be opened again: opening fetches
-what is missing. A member that is alone goes on: no other member could repair it, and the rest of
-its log is still of use.
+An old entry may otherwise go unread for weeks, and by then a second copy may also be corrupt.
 
-See also: verifying (`Log.scrub`), repairing (`log_repairer`).
+If the scrubber finds corruption, the member steps down if it is the leader, and the ledger stops
+with `Reopen`. Reopening the ledger fetches the damaged data from other members. The only member of
+a group keeps running instead, because no other member could repair its log and the rest of the log
+is still usable.
+
+See also: `Log.scrub` for the verification, and `log_repairer` for the repair.
 """
 
 from __future__ import annotations
@@ -26,18 +28,19 @@ from dledger_py.storage.log import Scrubbed
 log = structlog.get_logger()
 
 SLICE_BYTES = 256 << 10
-"""Verified at a time: less than a millisecond of a thread."""
+"""The amount of data that is verified per step, which takes a thread less than a millisecond."""
 
 PASS_S = 3600.0
-"""Shortest time between the starts of two passes: a small log need not be read all day."""
+"""The minimum interval between the starts of two passes, so that a small log is not read all day.
+"""
 
 LOG_EVERY_S = 600.0
-"""A pass over a large log takes hours, and no operator waits for it."""
+"""The interval between progress reports. A pass can take hours, and no operator waits for it."""
 
 
 @define(eq=False)
 class Scrubber(SupervisedTask):
-    """Verifies the log, `bytes_per_s` at most."""
+    """Verifies the log at a rate of at most `bytes_per_s`."""
 
     log: Log
     bytes_per_s: int
@@ -46,28 +49,31 @@ class Scrubber(SupervisedTask):
     host: Host
 
     async def work(self) -> None:
-        """**Raises** Reopen."""
+        """Verify the log repeatedly.
+
+        **Raises** Reopen if the log is corrupt and another member could repair it.
+        """
         while True:
-            began = trio.current_time()
+            started = trio.current_time()
             position, at_end = 0, False
             first, progress = self.log.first_position, LoggedProgress(every_s=LOG_EVERY_S)
             progress.begin("scrubbing", self.log.end_position - first)
             while not at_end:
                 await trio.sleep(SLICE_BYTES / self.bytes_per_s)
-                found = await self._look(position)
-                if isinstance(found, Exception):
+                result = await self._scrub_slice(position)
+                if isinstance(result, Exception):
                     if not self.members.others():
-                        log.error("log.corrupted", reason=str(found))
+                        log.error("log.corrupted", reason=str(result))
                         return
                     await self.driver.step_down()
-                    raise Reopen(f"the log is damaged: {found}") from found
-                position, at_end = found.stop_position, found.at_end
+                    raise Reopen(f"the log is damaged: {result}") from result
+                position, at_end = result.stop_position, result.at_end
                 progress.update(position - first, self.log.end_position - first)
-            took_s = round(trio.current_time() - began)
+            took_s = round(trio.current_time() - started)
             log.info("log.scrubbed", size_bytes=position - first, took_s=took_s)
-            await trio.sleep_until(began + PASS_S)
+            await trio.sleep_until(started + PASS_S)
 
-    async def _look(self, position: int) -> Scrubbed | Corrupt | OSError:
+    async def _scrub_slice(self, position: int) -> Scrubbed | Corrupt | OSError:
         try:
             return await self.host.run_in_thread(
                 self.log.scrub, position, SLICE_BYTES, abandon_on_cancel=True

@@ -1,14 +1,15 @@
-"""Saves the machine's state from time to time, so that a start applies only the end of the log.
+"""Takes periodic snapshots of the state machine, so that startup replays only the end of the log.
 
 Invariants:
-
-- A snapshot is taken between two applied entries, of what is committed and on this disk. A worker
-  thread writes it while the member goes on.
-- It names its last entry, with that entry's CRC. At a start the log must have exactly this entry: a
-  log that ends before it has lost committed entries, and the member must not start.
-- A failed write is a FailStop, like any other.
-- The log is trimmed only behind a snapshot that was taken after the machine was told: no start
-  applies entries that are gone, or finds them in the state that it restores.
+- A snapshot is captured between two applied entries, and includes only entries that are committed
+  and stored locally. A worker thread writes it while the member keeps running.
+- A snapshot records the index, term and CRC of its last entry. At startup, the log must contain
+  exactly that entry. A log that ends earlier has lost committed entries, and the member must not
+  start.
+- A failed snapshot write raises FailStop, like any other failed write.
+- The log is trimmed only after a snapshot has been taken that includes the command that requested
+  the trim. Startup therefore never needs to replay deleted entries, and the restored state never
+  refers to them.
 """
 
 from __future__ import annotations
@@ -52,26 +53,31 @@ log = structlog.get_logger()
 
 FOLDER = "snapshots"
 LOOK_S = 0.2
-"""How often the log's growth is checked, and whether it is on the disk."""
+"""The interval at which the growth of the log and its durable index are polled."""
 
 SLICE_S = 0.002
-"""How long a snapshot is prepared on the event loop at a time."""
+"""The length of each time slice in which a snapshot is prepared on the event loop."""
 
 PAUSE_FACTOR = 30
-"""After a slice of preparing, the snapshotter pauses up to so many times as long: a snapshot of
-thousands of queues then takes 3 % of the event loop's time."""
+"""The maximum pause after a time slice, as a multiple of the slice's duration.
+
+A snapshot of thousands of queues then uses 3% of the event loop's time.
+"""
 
 PAUSE_S_MAX = 0.1
-"""A slice in which the process stalled must not delay the snapshot, or a stop, for long."""
+"""The longest pause, so that a stall during one slice does not hold up the snapshot or shutdown."""
 
 PACED_INTERVALS = 4
-"""Pauses shrink as the log grows behind the snapshot, and end at so many `snapshot_every_bytes`: a
-start after a crash applies all of that again."""
+"""The log growth during a snapshot, in multiples of `snapshot_every_bytes`, at which pauses stop.
+
+The pauses get shorter as the log grows, because all of that growth would have to be replayed after
+a crash.
+"""
 
 
 @frozen(kw_only=True)
 class MachineSnapshots:
-    """A machine with snapshots, and the place of the one that it was restored from."""
+    """A state machine, its snapshot store, and the last entry of the restored snapshot."""
 
     machine: SnapshottingMachine
     snapshots: Snapshots
@@ -79,120 +85,134 @@ class MachineSnapshots:
 
 
 async def restore_machine(
-    config: LedgerConfig, files: FileSystem, machine: Machine, of: Log, host: Host
+    config: LedgerConfig, files: FileSystem, machine: Machine, raft_log: Log, host: Host
 ) -> MachineSnapshots | None:
-    """Restore the machine from the newest snapshot, if it supports snapshots.
+    """Restore the state machine from the latest snapshot, if there is one.
 
-    **Raises** FailStop if a snapshot is damaged, or does not fit the log.
+    Return None if the state machine does not support snapshots.
+
+    **Raises** FailStop if the snapshot is corrupt or does not match the log.
     """
     if not isinstance(machine, SnapshottingMachine):
         return None
     identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
     try:
         snapshots, stored = await host.run_in_thread(
-            open_folder, files, config.data_dir, identity, of
+            open_folder, files, config.data_dir, identity, raft_log
         )
     except (Corrupt, WrongIdentity, OSError) as error:
         raise FailStop(f"the snapshots of {config.node} cannot be used: {error}") from error
     start = None
-    _check_reach(config, of, stored)
-    if stored is not None and await _restore(machine, stored, of, host):
+    _check_for_gap(config, raft_log, stored)
+    if stored is not None and await _restore(machine, stored, raft_log, host):
         place = stored.place
         start = StatePlace(index=place.index, term=place.term, position=place.position)
         log.info("snapshot.restored", index=start.index, size_bytes=len(stored.body))
     return MachineSnapshots(machine=machine, snapshots=snapshots, start=start)
 
 
-def _check_reach(config: LedgerConfig, of: Log, stored: StoredSnapshot | None) -> None:
-    """**Raises** FailStop if entries are missing between the snapshot and the log."""
-    reached = stored.place.index if stored is not None else 0
-    if reached < of.first_index - 1:
+def _check_for_gap(config: LedgerConfig, raft_log: Log, stored: StoredSnapshot | None) -> None:
+    """Check that no entries are missing between the snapshot and the start of the log.
+
+    **Raises** FailStop if entries are missing.
+    """
+    snapshot_index = stored.place.index if stored is not None else 0
+    if snapshot_index < raft_log.first_index - 1:
         raise FailStop(
-            f"the log of {config.node} begins with entry {of.first_index}, but its newest snapshot"
-            f" is of entry {reached}: put the folder {FOLDER} back, or have the member replaced"
-            f" (dledger admin replaceMember -m {config.node})"
+            f"the log of {config.node} starts at entry {raft_log.first_index}, but its latest "
+            f"snapshot ends at entry {snapshot_index}. Restore the {FOLDER} directory, or "
+            f"replace the member (dledger admin replaceMember -m {config.node})"
         )
 
 
 async def _restore(
-    machine: SnapshottingMachine, stored: StoredSnapshot, of: Log, host: Host
+    machine: SnapshottingMachine, stored: StoredSnapshot, raft_log: Log, host: Host
 ) -> bool:
-    """False if the whole log has to be applied instead, which is complete then."""
+    """Load the snapshot into the state machine.
+
+    Return False if the entire log must be replayed instead. This happens only if the log has never
+    been trimmed.
+    """
     if machine.restore(stored.body):
         return True
-    if of.first_index == 1:
+    if raft_log.first_index == 1:
         return False
-    log.warning("snapshot.rebuilding", index=stored.place.index, first_index=of.first_index)
-    commands = partial(commands_between, of, of.first_index, stored.place.index)
+    log.warning("snapshot.rebuilding", index=stored.place.index, first_index=raft_log.first_index)
+    commands = partial(commands_between, raft_log, raft_log.first_index, stored.place.index)
     await host.run_in_thread(machine.rebuild, stored.body, commands)
     return True
 
 
 def open_folder(
-    files: FileSystem, data_dir: str, identity: Identity, of: Log
+    files: FileSystem, data_dir: str, identity: Identity, raft_log: Log
 ) -> tuple[Snapshots, StoredSnapshot | None]:
-    """The member's snapshots and the newest of them, checked against the log. **Blocks.**
+    """Open the snapshot store, and return it with the latest snapshot, checked against the log.
 
-    **Raises** Corrupt, WrongIdentity, OSError; Reopen for corruption in the log, which the next
-    opening repairs.
+    This function blocks, so call it in a worker thread.
+
+    **Raises** Corrupt if the snapshot is damaged or does not match the log, WrongIdentity if it
+    belongs to another member, and OSError if a read fails. It raises Reopen if the log is corrupt,
+    because reopening repairs the log.
     """
     snapshots = open_snapshots(files, f"{data_dir}/{FOLDER}", identity)
     if not snapshots.newest_index:
         return snapshots, None
     stored = snapshots.read(snapshots.newest_index)
     place = stored.place
-    if place.index > of.last_index:
+    if place.index > raft_log.last_index:
         raise Corrupt(
             data_dir,
-            of.end_position,
-            f"the log ends with entry {of.last_index}, but the state of entry {place.index} was"
-            " written down: committed entries are missing",
+            raft_log.end_position,
+            f"the log ends at entry {raft_log.last_index}, but the latest snapshot includes "
+            f"entry {place.index}, so committed entries are missing",
         )
-    if place.index < of.start.index:
-        return snapshots, stored  # entries are missing, which `restore_machine` reports
-    if place.index == of.start.index:
-        found = (of.start.term, of.start.crc)
+    if place.index < raft_log.start.index:
+        return snapshots, stored  # `restore_machine` reports the missing entries.
+    if place.index == raft_log.start.index:
+        actual = (raft_log.start.term, raft_log.start.crc)
     else:
         try:
-            (entry,) = of.read(place.index, 1)
+            (entry,) = raft_log.read(place.index, 1)
         except Corrupt as error:
-            raise Reopen(f"the last entry of the newest snapshot: {error}") from error
-        found = (entry.term, entry_crc(entry.raw))
-    if found != (place.term, place.crc):
+            raise Reopen(
+                f"the last entry of the latest snapshot is corrupt in the log: {error}"
+            ) from error
+        actual = (entry.term, entry_crc(entry.raw))
+    if actual != (place.term, place.crc):
         raise Corrupt(
             data_dir,
             place.position,
-            f"entry {place.index} is not the last entry of the snapshot with its index",
+            f"entry {place.index} in the log does not match the last entry of the snapshot",
         )
     return snapshots, stored
 
 
 @frozen
 class _Trim:
-    """Entries up to `index` are not needed; the machine was told so by entry `told_at`."""
+    """A request to trim the log up to `index`, made by the command at `requested_at`."""
 
     index: int
-    told_at: int
+    requested_at: int
 
 
 class Snapshotter:
-    """Takes a snapshot once the log has grown enough, before it is trimmed, and at a stop."""
+    """Takes a snapshot when the log has grown enough, before a trim, and at shutdown."""
 
     def __init__(
         self,
-        memory: MachineSnapshots,
+        restored: MachineSnapshots,
         applier: Applier,
-        of: Log,
+        raft_log: Log,
         driver: Driver,
         config: LedgerConfig,
         host: Host,
     ) -> None:
         self._driver = driver
         self._trim: _Trim | None = None
-        self._snapshots = memory.snapshots
-        self._machine = memory.machine
+        self._snapshots = restored.snapshots
+        self._machine = restored.machine
         self._applier = applier
-        self._log = of
+        self._log = raft_log
         self._every_bytes = config.snapshot_every_bytes
         self._run_in_thread = host.run_in_thread
         self._last_position = applier.applied_position
@@ -200,16 +220,18 @@ class Snapshotter:
         self.taken = 0
 
     def trim(self, index: int) -> None:
-        """Trim the log up to `index` once there is a snapshot of what is being applied at the
-        moment."""
+        """Trim the log up to `index` once a snapshot includes the entry that is being applied."""
         before = self._trim.index if self._trim is not None else 0
         self._trim = _Trim(max(index, before), self._applier.applied_index + 1)
 
     async def run(self, inbox: Inbox[Never]) -> None:
-        """**Raises** FailStop."""
+        """Take snapshots until the inbox is closed, and then take a final one if necessary.
+
+        **Raises** FailStop if a snapshot cannot be written.
+        """
         self._stopping = False
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._take_from_time_to_time)
+            nursery.start_soon(self._take_periodically)
             inbox.ready()
             try:
                 await inbox.wait_closed()
@@ -219,16 +241,16 @@ class Snapshotter:
         if self._applier.applied_position > self._last_position:
             await self._take()
 
-    async def _take_from_time_to_time(self) -> None:
+    async def _take_periodically(self) -> None:
         while True:
             await trio.sleep(LOOK_S)
             grown_bytes = self._applier.applied_position - self._last_position
             trim = self._trim
-            due = trim is not None and self._applier.applied_index >= trim.told_at
+            due = trim is not None and self._applier.applied_index >= trim.requested_at
             if due or grown_bytes >= self._every_bytes:
-                with trio.CancelScope(shield=True):  # a stop waits for it, and ends its pauses
+                with trio.CancelScope(shield=True):  # Shutdown waits for the snapshot.
                     await self._take()
-            if due and trim is not None and self._snapshots.newest_index >= trim.told_at:
+            if due and trim is not None and self._snapshots.newest_index >= trim.requested_at:
                 self._driver.trim_before(trim.index + 1)
                 if self._trim is trim:
                     self._trim = None
@@ -241,11 +263,12 @@ class Snapshotter:
             position=applier.applied_position,
         )
         if place.index <= self._snapshots.newest_index:
-            return  # the log is being applied again, up to the newest snapshot
+            return  # The replay has not passed the latest snapshot yet.
         snapshot = self._machine.capture(place)
         try:
             await self._prepare(place, snapshot)
-            # Asynchronous flush lags behind, in a thread that tells the loop of no sync of its own.
+            # With asynchronous flush, the log may not be durable yet. The writer thread does not
+            # notify the event loop of its background syncs, so poll.
             while self._log.durable_index < place.index:  # noqa: ASYNC110
                 await trio.sleep(LOOK_S)
             size = await self._run_in_thread(self._write, place, snapshot)
@@ -258,16 +281,16 @@ class Snapshotter:
         log.info("snapshot.taken", index=place.index, term=place.term, size_bytes=size)
 
     async def _prepare(self, place: StatePlace, snapshot: Snapshot) -> None:
-        await trio.lowlevel.checkpoint()  # capturing was a slice, too
-        began_s = trio.current_time()
+        await trio.lowlevel.checkpoint()  # Capturing the state also used a time slice.
+        started_s = trio.current_time()
         while step := snapshot.prepare():
             if callable(step):
                 await self._run_in_thread(step)
-            if (slice_s := trio.current_time() - began_s) < SLICE_S:
+            if (slice_s := trio.current_time() - started_s) < SLICE_S:
                 continue
             intervals = (self._applier.applied_position - place.position) / self._every_bytes
             await trio.sleep(0 if self._stopping else pause_s(slice_s, intervals=intervals))
-            began_s = trio.current_time()
+            started_s = trio.current_time()
 
     def _write(self, place: StatePlace, snapshot: Snapshot) -> int:
         entry: StoredEntry
@@ -295,6 +318,9 @@ class Snapshotter:
 
 
 def pause_s(slice_s: float, *, intervals: float) -> float:
-    """The pause after a slice, when the log has grown by so many `snapshot_every_bytes` since the
-    snapshot began."""
+    """Return the length of the pause after a time slice of `slice_s` seconds.
+
+    `intervals` is the growth of the log since the snapshot was captured, in multiples of
+    `snapshot_every_bytes`.
+    """
     return min(slice_s * PAUSE_FACTOR, PAUSE_S_MAX) * max(0.0, 1 - intervals / PACED_INTERVALS)

@@ -1,9 +1,10 @@
-"""The core's clock: one tick after another, never several at once.
+"""The clock of the Raft core, which delivers ticks one at a time.
 
-Ticks that a stalled loop missed (a long garbage collection, a suspended machine) are not made up
-for: in a row they would look like silence from a leader whose messages wait unread in the socket. A
-leader that relies on a lease is told that time is missing, and checks for it before it uses the
-lease, since a stall delays the report as well.
+Ticks that are missed while the event loop is stalled, for example by a long garbage collection or a
+suspended machine, are not delivered later. A burst of ticks would make the leader appear silent,
+even though its messages are waiting in the socket. Instead, the core is notified of the stall. A
+leader also checks for a stall before it uses its lease, because a stall delays that notification
+too.
 """
 
 from __future__ import annotations
@@ -30,8 +31,11 @@ class RaftTicker(SupervisedTask):
         stall_s: float,
         stalled: Callable[[], None],
     ) -> None:
-        """`stalled` is called before a tick that comes after the next one was due; a tick later
-        than `stall_s` is also counted and logged."""
+        """Create a ticker.
+
+        `stalled` is called before any tick that is more than one interval late. A tick that is more
+        than `stall_s` late is also counted and logged.
+        """
         self._tick_s = tick_s
         self._tick = tick
         self._stall_s = stall_s
@@ -42,7 +46,7 @@ class RaftTicker(SupervisedTask):
         self.delays_s = Histogram()
 
     def check(self) -> None:
-        """Call `stalled` if a tick is overdue."""
+        """Call `stalled` if the next tick is more than one interval late."""
         if trio.current_time() - self._due > self._tick_s:
             self._stalled()
 

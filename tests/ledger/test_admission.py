@@ -32,8 +32,8 @@ async def dialled(member, times):
 @pytest.mark.parametrize(
     ("other", "reason"),
     [
-        ({"cluster": "berlin"}, "'n1' is of cluster 'berlin', not of 'dledger'"),
-        ({"group": "broker-b"}, "'n1' is of group 'broker-b', not of 'broker-a'"),
+        ({"cluster": "berlin"}, "'n1' belongs to cluster 'berlin', not to 'dledger'"),
+        ({"group": "broker-b"}, "'n1' belongs to group 'broker-b', not to 'broker-a'"),
     ],
 )
 async def test_a_peer_that_belongs_elsewhere_is_refused_and_both_sides_say_why_once(

@@ -34,17 +34,19 @@ def member(node, *members):
         (
             initial_member("n0", "n1", "n2"),
             initial_member("n1", "n0"),
-            "n0 is told of the members n0, n1, n2, and n1 is told of the members n0, n1",
+            "n0 is configured with the members n0, n1, n2,"
+            " and n1 is configured with the members n0, n1",
         ),
         (
             initial_member("n1"),
             initial_member("n0", "n1"),
-            "n1 is told of the members n1, and n0 is told of the members n0, n1",
+            "n1 is configured with the members n1, and n0 is configured with the members n0, n1",
         ),
         (
             initial_member("n1"),
             member("n0", "n1", "n2"),
-            "n1 is told of the members n1, and n0 is of the group n0, n1, n2",
+            "n1 is configured with the members n1,"
+            " but n0 belongs to a group with the members n0, n1, n2",
         ),
         # A group whose members have changed, and an initial member that was away.
         (initial_member("n1", "n0", "n2"), member("n3", "n1", "n2"), None),
@@ -96,8 +98,8 @@ async def test_members_with_different_initial_members_in_their_settings_both_sto
         for name in ("n0", "n1"):
             error = await stopped(group.members[name])
             assert 78 == error.exit_code
-            assert "n1 is told of the members n0, n1" in str(error)
-            assert "n0 is told of the members n0, n1, n2" in str(error)
+            assert "n1 is configured with the members n0, n1" in str(error)
+            assert "n0 is configured with the members n0, n1, n2" in str(error)
             assert [] == group.members[name].machine.commands
 
 

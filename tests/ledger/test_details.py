@@ -39,5 +39,5 @@ def test_details_have_the_bytes_they_always_had():
 
 
 def test_an_endless_address_is_refused():
-    with pytest.raises(ValueError, match="301 bytes: 300 are possible"):
+    with pytest.raises(ValueError, match="301 bytes, but the limit is 300"):
         encode(Details(address="a" * 301))

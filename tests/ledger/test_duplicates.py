@@ -74,7 +74,7 @@ async def test_the_copy_of_a_running_member_stops_and_says_why(open_group, tmp_p
 
             stopped = fail_stop_in(copy.members[original.name].error)
             assert 78 == stopped.exit_code
-            assert f"another process is {original.name!r} already" in str(stopped)
+            assert f"another process is already running as {original.name!r}" in str(stopped)
             assert group.peers[original.name] in str(stopped)
         assert (tmp_path / "copy" / original.name / REFUSAL_NAME).exists()
         assert 4 == await leader.ledger.commit(b"goes on")
@@ -144,7 +144,7 @@ async def test_the_second_live_process_is_refused_and_the_first_asked_only_once(
     told = await refusal(connections, connection(2), after=back)
     again = await refusal(connections, connection(2))
 
-    assert told == again == "another process is 'n1' already, at there:1"
+    assert told == again == "another process is already running as 'n1' at there:1"
     assert says_duplicate(told)
     assert connections.get(LINE) is back
     assert not back.scope.cancel_called

@@ -84,7 +84,7 @@ async def test_what_is_not_committed_is_never_handed_out(open_group):
             await wait_next_poll()
         async with fetch_from(leader) as fetch:
             told = await fetch.describe()
-            with pytest.raises(FetchFailed, match="committed up to"):
+            with pytest.raises(FetchFailed, match="committed only up to"):
                 await fetch.read_log(committed)
             last = await fetch.read_log(committed - 1)
 
@@ -157,7 +157,7 @@ async def test_only_so_many_fetch_at_a_time(open_group):
             await first.describe()
             await second.describe()
             async with fetch_from(leader) as third:
-                with pytest.raises(FetchFailed, match="2 members are fetching already"):
+                with pytest.raises(FetchFailed, match="2 members are already fetching"):
                     await third.describe()
             await first.describe()
             assert 2 == fetch_server.FETCHERS_MAX
@@ -173,7 +173,7 @@ async def test_invalid_frames_on_the_fetch_channel_close_only_their_connection(o
             await stream.send_all(encode_hello(hello_to(leader)) + rubbish)
             last_word = b"".join([received async for received in stream])
 
-            assert "a header that is not CBOR: 8163" == decode_refusal(last_word)
+            assert "the frame header is not valid CBOR: 8163" == decode_refusal(last_word)
         await commit_all(leader, [b"still here"])
 
 

@@ -427,7 +427,7 @@ async def test_a_payload_that_is_too_large_is_refused_once_the_call_has_returned
         leader.ledger.propose(bytes(9 << 20), told.append)
 
         assert [] == told
-        with pytest.raises(ValueError, match="9437184 bytes: 8388608 are possible"):
+        with pytest.raises(ValueError, match="9437184 bytes, but the limit is 8388608"):
             await leader.ledger.commit(bytes(9 << 20))
         assert [TooLarge] == [type(each) for each in told]
         await leader.ledger.commit(b"and it goes on")

@@ -215,9 +215,11 @@ async def test_lost_members_that_return_with_their_old_data_are_refused(open_gro
         for old in ("n0", "n2"):
             its = members_in(group.members[old])
             said = its.hello_to("n1", 1, NOTHING)
-            assert "knows an older data folder of 'n1'" in members_in(ours).rejection(said)
+            assert "expects an older data directory for 'n1'" in members_in(ours).rejection(said)
             answer = members_in(ours).hello_to(old, 1, NOTHING)
-            assert "another data folder than the group knows" in its.directory_rejection(answer)
+            assert "a different data directory than the group expects" in its.directory_rejection(
+                answer
+            )
         assert [*commands(5), b"ours"] == ours.machine.commands
         assert ("leader", ours.ledger.view.term) == (
             ours.ledger.view.role,
@@ -301,8 +303,8 @@ def test_the_old_group_refuses_a_restored_member(tmp_path):
     "member,members,cluster,reason",
     [
         ("n3", ["n1", "n2"], None, "'n3' is not among the members n1, n2"),
-        ("n1", ["n1", "n2", "n1"], None, "names a node twice"),
-        ("n1", ["n1", ""], None, "a member without a name"),
+        ("n1", ["n1", "n2", "n1"], None, "contains a duplicate name"),
+        ("n1", ["n1", ""], None, "contains an empty name"),
         ("n" * 65, ["n" * 65], None, "1 to 64 bytes"),
         ("n1", ["n1"], "x" * 65, "1 to 64 bytes"),
     ],

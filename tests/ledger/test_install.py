@@ -112,7 +112,7 @@ async def test_a_member_that_fell_behind_takes_over_a_copy_and_takes_part(open_g
         name = await left_behind(group, disks, used=used)
         stop = await fall_behind(group, name)
         assert isinstance(stop, FellBehind)
-        assert "a copy of another member's log is needed" in str(stop)
+        assert "must copy the log from another member" in str(stop)
         with capture_logs() as logs:
             await group.start(name)
         await check_whole(group, disks, name, 60)
@@ -194,7 +194,7 @@ async def test_a_damaged_log_is_not_replaced_by_a_copy_that_may_lack_what_it_hel
             while not any(each["event"] == "log.install_delayed" for each in logs):
                 await wait_next_poll()
             delayed = next(each for each in logs if each["event"] == "log.install_delayed")
-            assert "to be committed" in delayed["reasons"][0]
+            assert "committed only up to position" in delayed["reasons"][0]
             await commit_all(await group.wait_leader(), [b"%d" % n * 2000 for n in range(4)])
             await group.wait_applied(64)
 

@@ -50,7 +50,7 @@ async def test_without_leases_every_reader_costs_a_round(open_group):
 
 
 def test_leases_that_no_heartbeat_could_renew_are_refused():
-    with pytest.raises(ValueError, match="lease_reads: with an election timeout of 400 ms"):
+    with pytest.raises(ValueError, match=r"lease_reads requires .* at least 480, not 400"):
         LedgerConfig(
             node="n0",
             peers={"n0": "127.0.0.1:1"},

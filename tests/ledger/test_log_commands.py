@@ -44,5 +44,5 @@ def test_missing_entries_are_an_error(log, read) -> None:
     with pytest.raises(LookupError):
         list(read(log, 39, 41))
     log.encode([Entry(41, 1, KIND_COMMAND, b"record")])
-    with pytest.raises(LookupError, match="entry 41 is not written yet"):
+    with pytest.raises(LookupError, match="entry 41 has not been written yet"):
         list(read(log, 39, 41))

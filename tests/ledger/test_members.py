@@ -74,11 +74,11 @@ def test_a_vote_that_was_given_stays_given():
 @pytest.mark.parametrize(
     "fields,reason",
     [
-        ({"cluster": "x"}, "'n1' is of cluster 'x', not of 'dledger'"),
-        ({"group": "x"}, "'n1' is of group 'x', not of 'broker-a'"),
-        ({"receiver": "n2"}, "'n1' looks for 'n2', this is 'n0'"),
-        ({"sender": "n0"}, "another process says that it is 'n0', too"),
-        ({"receiver_directory_id": 7}, "'n1' knows an older data folder of 'n0'"),
+        ({"cluster": "x"}, "'n1' belongs to cluster 'x', not to 'dledger'"),
+        ({"group": "x"}, "'n1' belongs to group 'x', not to 'broker-a'"),
+        ({"receiver": "n2"}, "'n1' tried to connect to 'n2', but reached 'n0'"),
+        ({"sender": "n0"}, "another process also claims to be 'n0'"),
+        ({"receiver_directory_id": 7}, "'n1' expects an older data directory for 'n0'"),
     ],
 )
 def test_hellos_of_other_clusters_groups_and_directories_are_refused(fields, reason):
@@ -100,7 +100,9 @@ def test_a_member_with_another_folder_than_the_log_says_is_unknown():
 
     assert one.directory_rejection(hello()) is None
     assert one.directory_rejection(hello(sender="n2", directory_id=9)) is None
-    assert "'n1' has another data folder" in (one.directory_rejection(hello(directory_id=7)) or "")
+    assert "'n1' has a different data directory" in (
+        one.directory_rejection(hello(directory_id=7)) or ""
+    )
 
 
 def test_a_known_member_tells_of_a_new_data_directory():
@@ -148,7 +150,7 @@ def test_only_known_members_tell_of_newer_configurations(fields):
 
 def test_what_cannot_be_read_is_refused():
     one = members(n0=100, n1=101)
-    with pytest.raises(PeerFrameError, match="'n1' sent a configuration that cannot be read"):
+    with pytest.raises(PeerFrameError, match="'n1' sent a configuration that cannot be decoded"):
         one.record_hello(evolve(told_by_n1(6, configuration()), configuration=b"rubbish"))
 
 
@@ -176,7 +178,7 @@ def test_a_hello_omits_initial_members_that_do_not_fit():
 def test_an_emptied_folder_learns_that_the_others_know_another():
     reason = members(n1=101).rejection(hello(receiver_directory_id=7))
 
-    assert reason == "'n1' knows another data folder of 'n0'"
+    assert reason == "'n1' expects a different data directory for 'n0'"
 
 
 def test_a_non_member_may_connect():

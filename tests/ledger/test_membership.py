@@ -215,7 +215,7 @@ async def test_changes_that_make_no_sense_say_why(open_group):
         leader = await group.wait_leader()
         await wait_written_down(group, *INITIAL_MEMBERS)
 
-        with pytest.raises(ChangeRefused, match="n1 is a member already"):
+        with pytest.raises(ChangeRefused, match="n1 is already a member"):
             await leader.ledger.add_member("n1", "127.0.0.1:1")
         with pytest.raises(ChangeRefused, match="n7 is not a member"):
             await leader.ledger.remove_member("n7")
@@ -233,7 +233,7 @@ async def test_the_last_that_can_be_reached_is_not_removed(open_group):
         while gone in leader.ledger._heard_lately():
             await wait_next_poll()
 
-        with pytest.raises(ChangeRefused, match=f"no majority: {gone} cannot be reached"):
+        with pytest.raises(ChangeRefused, match=f"no majority, because {gone} cannot be reached"):
             await leader.ledger.remove_member(there)
         await leader.ledger.remove_member(gone)
         assert {leader.name, there} == set(members_of(leader).voters)
@@ -247,9 +247,11 @@ async def test_a_member_that_has_its_folder_is_not_replaced(open_group):
         await group.wait_heard()
         gone, there = (name for name in INITIAL_MEMBERS if name != leader.name)
 
-        with pytest.raises(ChangeRefused, match=f"{there} follows, so its data folder is there"):
+        with pytest.raises(
+            ChangeRefused, match=f"{there} is an active follower, so it still has its data"
+        ):
             await leader.ledger.remove_member(there, only_silent=True)
-        with pytest.raises(ChangeRefused, match=f"{leader.name} leads"):
+        with pytest.raises(ChangeRefused, match=f"{leader.name} is the leader"):
             await leader.ledger.remove_member(leader.name, only_silent=True)
         await group.stop(gone)
         await leader.ledger.remove_member(gone, only_silent=True)
@@ -271,7 +273,7 @@ async def test_a_member_that_pauses_for_a_moment_is_not_silent(open_group, monke
             return [each for each in moments[-1] if each != there or len(moments) > 4]
 
         monkeypatch.setattr(type(leader.ledger), "_heard_lately", lambda _self: held_up())
-        with pytest.raises(ChangeRefused, match=f"{there} follows"):
+        with pytest.raises(ChangeRefused, match=f"{there} is an active follower"):
             await leader.ledger.remove_member(there, only_silent=True)
 
 
@@ -284,7 +286,9 @@ async def test_a_new_leader_does_not_count_on_members_it_has_not_heard_from(open
         second = await group.wait_leader(but=first.name)
         (third,) = (name for name in INITIAL_MEMBERS if name not in (first.name, second.name))
 
-        with pytest.raises(ChangeRefused, match=f"no majority: {first.name} cannot be reached"):
+        with pytest.raises(
+            ChangeRefused, match=f"no majority, because {first.name} cannot be reached"
+        ):
             await second.ledger.remove_member(third)
 
 
@@ -305,7 +309,7 @@ async def test_an_emptied_folder_is_refused_and_comes_back_as_a_new_member(
             await wait_next_poll()
             said += capsys.readouterr().out
         assert f"replaceMember -m {wiped}" in said
-        assert "another data folder" in said
+        assert "a different data directory" in said
         assert [] == group.members[wiped].machine.commands
 
         await leader.ledger.remove_member(wiped)

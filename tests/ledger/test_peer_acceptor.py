@@ -112,7 +112,10 @@ async def test_a_group_that_is_not_here_is_refused(peer_acceptor, inboxes):
         last_word = b"".join([received async for received in stream])
         await stream.aclose()
 
-    assert "'n1' looks for group 'c'; open here: a, b" == decode_refusal(last_word)
+    assert (
+        "'n1' requested group 'c', but the groups open in this process are: a, b"
+        == decode_refusal(last_word)
+    )
     assert [] == inboxes["a"].events + inboxes["b"].events
 
 
@@ -176,7 +179,7 @@ async def test_a_group_that_stops_drops_frames_of_the_same_iteration(peer_accept
 
 
 def test_two_groups_of_one_name_are_refused(peer_acceptor, inboxes):
-    with pytest.raises(ValueError, match="two groups named 'a'"):
+    with pytest.raises(ValueError, match="already has a group named 'a'"):
         peer_acceptor.expect("a")
 
 

@@ -202,7 +202,7 @@ def test_a_first_frame_that_is_no_hello_is_refused(header):
 
 
 def test_a_hello_of_another_version_is_refused_whatever_else_it_says():
-    with pytest.raises(PeerFrameError, match="peer protocol 2, ours is 3"):
+    with pytest.raises(PeerFrameError, match="version 2, but this member uses version 3"):
         decode_hello(cbor2.dumps([0, 2, "c", "g", "a", "b", 6]), b"")
 
 
@@ -227,9 +227,9 @@ def test_an_append_whose_entries_start_elsewhere_is_refused():
 
 
 def test_a_tls_handshake_is_recognised_among_long_frames():
-    with pytest.raises(PeerFrameError, match="speaks TLS, and tls_certificate is not set here"):
+    with pytest.raises(PeerFrameError, match="uses TLS, but tls_certificate is not set"):
         FrameReader().feed(memoryview(bytes.fromhex("1603010200010001")))
-    with pytest.raises(PeerFrameError, match="a frame of"):
+    with pytest.raises(PeerFrameError, match="a frame must be"):
         FrameReader().feed(memoryview(bytes.fromhex("1604010200010001")))
 
 

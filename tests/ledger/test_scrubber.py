@@ -73,7 +73,7 @@ async def test_corruption_found_while_applying_the_log_is_repaired_by_the_next_s
         await stopped.ended.wait()
         stop = fail_stop_in(stopped.error)
         assert isinstance(stop, Reopen)
-        assert str(stop).startswith("the applier cannot go on: Corrupt(")
+        assert str(stop).startswith("the applier failed: Corrupt(")
         with capture_logs() as logs:
             await group.start(name)
         await group.wait_applied(40)

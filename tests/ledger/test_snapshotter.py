@@ -266,7 +266,7 @@ async def test_a_corrupt_last_entry_of_the_snapshot_is_repaired_by_the_next_open
         stop = await failed_start(group)
 
     assert isinstance(stop, Reopen)
-    assert "last entry of the newest snapshot" in str(stop)
+    assert "last entry of the latest snapshot" in str(stop)
 
 
 @pytest.mark.parametrize(("at", "harmless"), [(100, True), (-1, False)])

@@ -101,7 +101,7 @@ async def test_the_fetch_channel_uses_tls_only_and_carries_the_log(open_group, c
             while len(got) < told.commit_position:
                 got += await fetch.read_log(len(got))
         async with open_fetch(hello, [address], HOST) as fetch:
-            with pytest.raises(FetchFailed, match="only TLS is spoken here"):
+            with pytest.raises(FetchFailed, match="the listening member requires TLS"):
                 await fetch.describe()
 
         assert bytes(leader.ledger.log.read_bytes(0, told.commit_position)) == got
@@ -127,11 +127,13 @@ async def test_members_with_and_without_tls_refuse_each_other_and_say_why_once(
         dials = [each["reason"] for each in said(logs, "peer.dial_refused")]
         assert [
             "does not speak TLS",
-            "speaks TLS, and tls_certificate is not set here",
+            "the connecting member uses TLS,"
+            " but tls_certificate is not set on the listening member",
         ] == sorted(refusals)
         assert [
             "closed the connection in the handshake; does it speak TLS?",
-            "only TLS is spoken here, and tls_certificate is not set there",
+            "the listening member requires TLS,"
+            " but tls_certificate is not set on the connecting member",
         ] == sorted(dials)
         assert "leader" not in {m.ledger.view.role for m in group.members.values()}
 
@@ -278,7 +280,7 @@ async def test_an_intercepted_hello_is_of_no_use(certified):
         await inbox.until(lambda: inbox.events)
         honest.close()
 
-    assert "'a' came with a certificate for 'c'" == last_word
+    assert "'a' presented a certificate for 'c'" == last_word
     assert [last_word] == [each["reason"] for each in said(logs, "peer.refused")]
     assert "found a" == inbox.events[0]
 
@@ -299,7 +301,9 @@ async def test_a_peer_that_stalls_in_the_handshake_is_disconnected(certified, mo
         await closed_by_the_other_side(slow)
         honest.close()
 
-    assert ["no hello within 5 s"] == [each["reason"] for each in said(logs, "peer.refused")]
+    assert ["the peer did not send a hello within 5 s"] == [
+        each["reason"] for each in said(logs, "peer.refused")
+    ]
 
 
 async def test_a_peer_that_shakes_hands_and_is_silent_then_is_disconnected(certified, mock_clock):
@@ -309,7 +313,9 @@ async def test_a_peer_that_shakes_hands_and_is_silent_then_is_disconnected(certi
         assert b"" == await answer_of(tls)
         tls.close()
 
-    assert ["no hello within 5 s"] == [each["reason"] for each in said(logs, "peer.refused")]
+    assert ["the peer did not send a hello within 5 s"] == [
+        each["reason"] for each in said(logs, "peer.refused")
+    ]
 
 
 async def test_a_peer_that_never_shakes_hands_does_not_hold_the_dialler(certified):
@@ -340,7 +346,7 @@ async def test_groups_that_share_a_listener_share_its_tls(certified):
                 heard = b"".join([content async for content in plain])
     sock.close()
 
-    assert "only TLS is spoken here" in decode_refusal(heard)
+    assert "the listening member requires TLS" in decode_refusal(heard)
 
 
 # ---- renewal

@@ -129,7 +129,7 @@ async def test_a_log_without_a_beginning_and_without_a_snapshot_stops_the_member
             path.unlink()
         message = str(await failed_start(group))
 
-    assert "newest snapshot is of entry 0" in message
+    assert "latest snapshot ends at entry 0" in message
     assert "replaceMember -m n0" in message
 
 
