@@ -527,7 +527,7 @@ def test_settings_that_cannot_work_are_refused() -> None:
         RaftConfig(node=N1, members=(N1, N1))
     with pytest.raises(ValueError, match=r"heartbeat_ticks must be .*, not 50"):
         RaftConfig(node=N1, members=(N1,), heartbeat_ticks=50)
-    with pytest.raises(ValueError, match="window_messages is 0"):
+    with pytest.raises(ValueError, match="window_messages must be at least 1, not 0"):
         RaftConfig(node=N1, members=(N1,), window_messages=0)
 
 
