@@ -134,6 +134,7 @@ class Ledger:
         files: FileSystem | None = None,
         listener: Socket | None = None,
         host: Host | None = None,
+        peer_acceptor: PeerAcceptor | None = None,
         reception: PeerAcceptor | None = None,
     ) -> None:
         """Create a ledger for the member that `config` describes, without starting it.
@@ -151,15 +152,22 @@ class Ledger:
         **Raises** ValueError if another ledger of the same group is waiting to register with the
         acceptor, and TypeError if both `peer_acceptor` and `reception` are given.
         """
+        if reception is not None:
+            if peer_acceptor is not None:
+                raise TypeError(
+                    "Ledger() received both peer_acceptor and reception; pass only peer_acceptor"
+                    " (reception is an older name for it)"
+                )
+            peer_acceptor = reception
         self.config = config
         self._machine = machine
         self._perform = perform
         self._files = files or RealFiles()
         self._listener = listener
         self._host = host or RealHost()
-        self._peer_acceptor = reception
-        if reception is not None:
-            reception.expect(config.group)
+        self._peer_acceptor = peer_acceptor
+        if peer_acceptor is not None:
+            peer_acceptor.expect(config.group)
         self._role_callbacks: list[Callable[[RoleView], None]] = []
         self._channels: dict[str, RequestServer] = {}
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
@@ -169,7 +177,13 @@ class Ledger:
 
     # ---- writing and reading
 
-    def propose(self, payload: bytes, settle: Callable[[Any], None]) -> None:
+    def propose(
+        self,
+        payload: bytes,
+        settle: Callable[[Any], None] | None = None,
+        *,
+        on_complete: Callable[[Any], None] | None = None,
+    ) -> None:
         """Propose appending `payload` to the log, without blocking.
 
         Pass the callback as `on_complete` or as the second positional argument. `settle` is an
@@ -189,13 +203,18 @@ class Ledger:
 
         **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
+        # The check is inline because a function call would slow down every proposal.
+        if on_complete is None and settle is not None:
+            on_complete = settle
+        elif on_complete is None or settle is not None:
+            raise _callback_error("propose", on_complete)
         size, largest = len(payload), self.config.payload_max_bytes
         if size > largest:
-            self._pending_proposals.refuse(settle, TooLarge(size, largest))
+            self._pending_proposals.refuse(on_complete, TooLarge(size, largest))
         elif self._parts is None:
-            self._pending_proposals.refuse(settle, NotLeader(None))
+            self._pending_proposals.refuse(on_complete, NotLeader(None))
         else:
-            self._parts.driver.propose(payload, settle)
+            self._parts.driver.propose(payload, on_complete)
 
     async def commit(self, payload: bytes) -> Any:
         """Propose `payload`, wait until it has been applied, and return the state machine's reply.
@@ -206,10 +225,15 @@ class Ledger:
         and `Indefinite` if the outcome is unknown.
         """
         waiter = Waiter()
-        self.propose(payload, waiter.complete)
+        self.propose(payload, on_complete=waiter.complete)
         return await waiter.wait()
 
-    def read_barrier_nowait(self, settle: Callable[[LedgerError | None], None]) -> None:
+    def read_barrier_nowait(
+        self,
+        settle: Callable[[LedgerError | None], None] | None = None,
+        *,
+        on_complete: Callable[[LedgerError | None], None] | None = None,
+    ) -> None:
         """Start a read barrier (see `read_barrier`) without blocking.
 
         Pass the callback as `on_complete` or as the first positional argument. `settle` is an older
@@ -219,10 +243,14 @@ class Ledger:
 
         **Raises** TypeError unless exactly one of `on_complete` and `settle` is given.
         """
+        if on_complete is None and settle is not None:
+            on_complete = settle
+        elif on_complete is None or settle is not None:
+            raise _callback_error("read_barrier_nowait", on_complete)
         if self._parts is None:
-            self._pending_proposals.refuse(settle, NotLeader(None))
+            self._pending_proposals.refuse(on_complete, NotLeader(None))
             return
-        self._parts.driver.read_barrier(settle)
+        self._parts.driver.read_barrier(on_complete)
 
     async def read_barrier(self) -> None:
         """Wait until the local state machine reflects every write acknowledged before this call.
@@ -232,7 +260,7 @@ class Ledger:
         **Raises** `NotLeader` if this member is not the leader or loses its leadership.
         """
         waiter = Waiter()
-        self.read_barrier_nowait(waiter.complete)
+        self.read_barrier_nowait(on_complete=waiter.complete)
         await waiter.wait()
 
     async def transfer_leadership(self, to: str) -> None:
@@ -664,6 +692,16 @@ class Ledger:
     def _notify_role_change(self, view: RoleView) -> None:
         for callback in self._role_callbacks:
             callback(view)
+
+
+def _callback_error(method: str, on_complete: object) -> TypeError:
+    """Return the error for a call that passed either no callback or two."""
+    if on_complete is None:
+        return TypeError(f"{method}() requires a callback; pass it as on_complete")
+    return TypeError(
+        f"{method}() received two callbacks; pass only on_complete (settle and the positional"
+        " argument are other ways to pass the same callback)"
+    )
 
 
 async def _cancel_when_closed(inbox: Inbox[Never], scope: trio.CancelScope) -> None:

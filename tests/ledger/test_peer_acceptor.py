@@ -202,7 +202,7 @@ async def test_ledgers_of_two_groups_share_a_listener_without_mixing(tmp_path):
                     heartbeat_ms=40,
                 ),
                 machines[group, node],
-                reception=acceptors[node],
+                peer_acceptor=acceptors[node],
             )
     news = trio.Event()
 
