@@ -275,7 +275,7 @@ def open_context(
         perform=perform,
         files=environment.files,
         host=environment.host,
-        reception=peer_acceptor,
+        peer_acceptor=peer_acceptor,
     )
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None
     loader = None

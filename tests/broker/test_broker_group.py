@@ -263,5 +263,5 @@ async def test_a_fourth_member_joins_leads_and_is_found_by_the_others(tmp_path) 
     assert (29, 29, 29, 1, 14) == tuple(
         error.value.code for error in (nonsense, nameless, nowhere, again, not_the_leader)
     )
-    assert "n3 is a member already" in str(again.value)
+    assert "n3 is already a member" in str(again.value)
     assert [b"before", b"handed on to the newcomer", b"after"] == bodies(copy)

@@ -165,10 +165,16 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
             {"members": {"n0": "[::]:10911"}},
             "members.n0 = '[::]:10911' is not an address that clients",
         ),
-        ({"members": {**MEMBERS, "n1": "10.0.0.2"}}, "address '10.0.0.2' of 'n1': host:port"),
+        (
+            {"members": {**MEMBERS, "n1": "10.0.0.2"}},
+            "address '10.0.0.2' of 'n1' must have the form host:port",
+        ),
         ({"members": {**MEMBERS, "n1": "10.0.0.256:1"}}, "neither a host name nor an IP address"),
         ({"members": {**MEMBERS, "n1": "http://n1:1"}}, "neither a host name nor an IP address"),
-        ({"members": {**MEMBERS, "n1": "n1: 10911"}}, "address 'n1: 10911' of 'n1': host:port"),
+        (
+            {"members": {**MEMBERS, "n1": "n1: 10911"}},
+            "address 'n1: 10911' of 'n1' must have the form host:port",
+        ),
         (
             {"peers": {**PEERS, "n1": "10.0.0.2:0"}},
             "ledger.peers.n1 = '10.0.0.2:0' is not an address",
