@@ -1,10 +1,11 @@
-"""dledger-py: RocketMQ's protocol on a Raft log.
+"""dledger-py: a message broker that speaks RocketMQ's protocols and replicates its log with Raft.
 
-Nothing is imported here: `import dledger_py.client` must not load Raft or a server.
-Users start at `dledger_py.client`, operators at the command `dledger`.
+Applications use `dledger_py.client`, and operators use the `dledger` command. This module imports
+nothing, because `import dledger_py.client` must not load Raft or any server code.
 
-PYTEST_DONT_REWRITE: or pytest warns if this package was imported before its plugin.
+PYTEST_DONT_REWRITE: this marker stops pytest from warning when the package was imported before its
+plugin.
 """
 
 __version__ = "0.4.0"
-"""Of the package and of every server that runs it; pyproject.toml reads it from here."""
+"""The version of the package and of its servers. pyproject.toml reads it from here."""

@@ -1,7 +1,8 @@
-"""The client: `from dledger_py.client import connect`.
+"""The async client. Start with `from dledger_py.client import connect`.
 
-It runs under trio and asyncio, needs anyio, attrs and msgspec, and loads no server code. The guide
-with its guarantees is docs/client.md. Programs without an event loop use `dledger_py.client.sync`.
+The client runs on Trio and asyncio. It depends on anyio, attrs and msgspec, and loads no server
+code. Programs without an event loop use `dledger_py.client.sync`. See docs/client.md for the guide
+and the guarantees.
 """
 
 from importlib import import_module
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
     from dledger_py.client.pull import PullResult, PullStatus
     from dledger_py.client.subscriptions import Sql
     from dledger_py.client.transactions import Transaction, TransactionState
-else:  # loaded at their first use: servers and `Admin` need only the package's connections
+else:  # Loaded on first use, because servers and `Admin` need only the connection code.
     _MODULES = {
         "Client": "client",
         "connect": "factory",

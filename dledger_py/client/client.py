@@ -1,10 +1,10 @@
-"""Client: sends, consumes, pulls and commits offsets over one connection per server.
+"""The async `Client`, which sends, consumes, pulls and commits offsets.
 
     async with connect("127.0.0.1:9876") as mq:
         receipt = await mq.send("Orders", b"...", tag="paid", keys=["o-1"], group="o-1")
 
-All tasks of a program may share one client. Its own tasks run in the task group of the `async with`
-block: none runs before the block or after it. Guarantees are in docs/client.md.
+The client keeps one connection per server, and all tasks of a program may share it. Its background
+tasks run only for the duration of the `async with` block. See docs/client.md for the guarantees.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -71,16 +71,20 @@ from dledger_py.remoting.wire.properties import CORRELATION_ID
 PRODUCER_GROUP = "python-producer"
 
 PULL_GROUP = "DEFAULT_CONSUMER"
-"""The consumer group that pulls use by default: brokers have it without its being created."""
+"""The default consumer group for pulls. It exists on every broker without being created."""
 
 INVISIBLE_S_MAX = 300.0
-"""The longest invisible time that this client asks for, as Java's. Brokers allow 12 hours."""
+"""The longest invisible time that this client requests, as in Java. Brokers allow 12 hours."""
 
 _render = msgspec.json.encode
 
 
 class Client:
-    """A connected client. `connect` makes it."""
+    """A connected client, created by `connect`. Any number of tasks may share it.
+
+    Every method that talks to a server raises ClientClosed after the `connect` block has exited.
+    Invalid arguments raise ValueError or TypeError before anything is sent.
+    """
 
     def __init__(
         self,
@@ -104,16 +108,16 @@ class Client:
         self._now_s = surroundings.now_s
         self._ids = UniqueIds(address, surroundings)
         self._tracer: Tracer | None = None
-        sending = (pool, routes, members)
+        transport = (pool, routes, members)
         if trace:
-            untraced = Producer(*sending, TRACE_GROUP, self._now_s)
+            untraced = Producer(*transport, TRACE_GROUP, self._now_s)
             self._tracer = Tracer(untraced, producer_group, self._ids.make, self._now_s)
             tasks.start_soon(self._tracer.run, name="message trace")
-            traced = TracedProducer(*sending, producer_group, self._now_s)
+            traced = TracedProducer(*transport, producer_group, self._now_s)
             traced.tracer = self._tracer
             self._producer: Sender = traced
         else:
-            self._producer = Producer(*sending, producer_group, self._now_s)
+            self._producer = Producer(*transport, producer_group, self._now_s)
         self._metrics = metrics
         if metrics is not None:
             self._producer = MeasuredSender(self._producer, metrics)
@@ -136,7 +140,7 @@ class Client:
         await self._membership.run()
 
     async def _close_trace(self) -> None:
-        """Send the trace records that are left."""
+        """Send the remaining trace records."""
         if self._tracer is not None:
             await self._tracer.close()
 
@@ -169,18 +173,26 @@ class Client:
         delay: timedelta | datetime | None = None,
         timeout_s: float | None = None,
     ) -> Receipt:
-        """Store one message and return where it is.
+        """Send one message, and return a `Receipt` that says where it was stored.
 
-        *group* is a FIFO key: messages with one key go to one queue, in the order of sends that
-        waited for each other. *queue* chooses the queue by number. *tag* and *properties* are what
-        consumers filter by; *keys* are words that find the message later. With *delay*, consumers
-        see the message after that span, or at that time; until then `recall` can take it back.
+        - *topic*: the topic name.
+        - *body*: the payload, at most 4 MiB.
+        - *tag*: a label that consumers can filter by.
+        - *keys*: search keys for finding the message later. They must not contain whitespace.
+        - *group*: the message group (FIFO key). Messages with the same group go to the same queue,
+          and keep their order if each send completes before the next one starts.
+        - *properties*: string names and values that consumers can read and filter by.
+        - *queue*: the id of the queue to send to. By default the client chooses one.
+        - *delay*: a `timedelta`, or a `datetime` with a time zone. Consumers see the message only
+          after that delay or at that time. Until then, `recall` can cancel it.
+        - *timeout_s*: the timeout for all attempts together. The default is the client's timeout.
 
-        **Durability**: on return the broker has acknowledged the message. With this broker's
-        default settings it is on disk at a majority of the group.
+        **Durability**: when this method returns, the broker has acknowledged the message. With the
+        default settings, the message is on disk on a majority of the broker group.
 
-        **Raises** SendRefused: the message was not stored. SendUncertain: it may have been stored.
-        ValueError or TypeError: an argument is wrong, and nothing was sent.
+        **Raises** SendRefused if the message was not stored, and SendUncertain if it may have been
+        stored. Raises NoQueue if *queue* does not exist, and ValueError or TypeError if an argument
+        is invalid; nothing is sent in these cases.
         """
         unique_id = self._ids.make()
         if delay is not None:
@@ -198,12 +210,15 @@ class Client:
         return receipt_of(encoded, frame, stored_in)
 
     async def recall(self, receipt: Receipt) -> None:
-        """Take back a message that was sent with a delay and is not due yet.
+        """Cancel a delayed message that is not due yet.
 
-        **Durability**: on return the message will not be delivered, also after a change of leader.
+        *receipt* is the value that `send` returned for the message.
 
-        **Raises** ResponseError with code 604 if the message was delivered already; ValueError if
-        it was sent without a delay.
+        **Durability**: when this method returns, the message will not be delivered, even after a
+        leader change.
+
+        **Raises** ResponseError with code 604 if the message was already delivered, and ValueError
+        if it was sent without a delay.
         """
         await recall(receipt, self._services, self._timeout_s)
 
@@ -216,13 +231,17 @@ class Client:
         queue: int | None = None,
         timeout_s: float | None = None,
     ) -> tuple[Receipt, ...]:
-        """Store *messages* together, all or none, in one queue at consecutive offsets.
+        """Send several messages atomically, and return one `Receipt` for each, in order.
 
-        **Raises** as `send`; ValueError if there are none, or if they have more than 4 MiB
-        together.
+        Either all messages are stored, at consecutive offsets of one queue, or none is. Each item
+        of *messages* is either a body or an `Outgoing`, which adds a tag, keys and properties. The
+        other arguments are the same as for `send`.
+
+        **Raises** the same errors as `send`, and ValueError if the batch is empty or larger than 4
+        MiB.
         """
         if not messages:
-            raise ValueError("a batch of no messages: at least one is expected")
+            raise ValueError("the batch is empty; it must contain at least one message")
         items, ids = [], []
         for message in messages:
             outgoing = message if isinstance(message, Outgoing) else Outgoing(body=message)
@@ -234,7 +253,10 @@ class Client:
             items.append(BatchItem(0, checked_body(outgoing.body), text.encode()))
         body = encode_batch_body(items)
         if len(body) > BODY_BYTES_MAX:
-            raise ValueError(f"batch of {len(body)} bytes: at most {BODY_BYTES_MAX} fit")
+            raise ValueError(
+                f"the batch is {len(body)} bytes, which exceeds the limit of {BODY_BYTES_MAX} "
+                "bytes; split it into smaller batches"
+            )
         encoded = EncodedSend(
             RequestCode.SEND_BATCH_MESSAGE,
             checked_topic(topic),
@@ -249,7 +271,7 @@ class Client:
         offset_ids = first.offset_message_id.split(",")
         if len(offset_ids) != len(ids):
             raise SendUncertain(
-                topic, ids[0], f"{len(offset_ids)} ids came for {len(ids)} messages"
+                topic, ids[0], f"the broker returned {len(offset_ids)} ids for {len(ids)} messages"
             )
         return tuple(
             Receipt(
@@ -258,10 +280,10 @@ class Client:
                 topic=topic,
                 broker=first.broker,
                 queue_id=first.queue_id,
-                queue_offset=first.queue_offset + place,
+                queue_offset=first.queue_offset + index,
                 status=first.status,
             )
-            for place, (unique_id, offset_id) in enumerate(zip(ids, offset_ids, strict=True))
+            for index, (unique_id, offset_id) in enumerate(zip(ids, offset_ids, strict=True))
         )
 
     async def send_oneway(
@@ -278,7 +300,8 @@ class Client:
     ) -> str:
         """Send one message without waiting for an acknowledgement, and return its unique id.
 
-        The message may be lost, and the client does not hear of it.
+        The message may be lost without the client noticing. The arguments are the same as for
+        `send`.
 
         **Raises** ClientError if no broker could be reached.
         """
@@ -298,23 +321,24 @@ class Client:
         queue: int | None = None,
         timeout_s: float | None = None,
     ) -> Message:
-        """Send a message and wait for the reply of one of its consumers (`Message.reply`).
+        """Send a request message, and return the reply from one of its consumers.
 
-        The options are those of `send`. *timeout_s* covers the send and the reply. A broker passes
-        the reply on; it is not stored.
+        The consumer replies with `Message.reply`. A broker forwards the reply without storing it.
+        The arguments are the same as for `send`, and *timeout_s* covers both the send and the
+        reply.
 
-        **Raises** NoReply: the request was stored and no reply came in time; it may have been
-        handled. Otherwise as `send`.
+        **Raises** NoReply if the request was stored but no reply arrived in time; the request may
+        still have been handled. Also raises the same errors as `send`.
         """
         left_s = within(timeout_s, self._timeout_s)
         due = anyio.current_time() + left_s
-        asking = self._requests.properties(left_s)
-        given = {**(properties or {}), **asking}
-        encoded = self._encode(topic, body, tag, keys, group, given, queue)
+        request_properties = self._requests.properties(left_s)
+        merged = {**(properties or {}), **request_properties}
+        encoded = self._encode(topic, body, tag, keys, group, merged, queue)
         with anyio.move_on_after(left_s):
             with suppress(NoRoute, *NOT_ADMITTED):  # the send raises a better error
                 await self._requests.be_known(topic)
-        async with self._requests.expecting(asking[CORRELATION_ID]) as reply:
+        async with self._requests.expecting(request_properties[CORRELATION_ID]) as reply:
             await self._producer.send(encoded, due - anyio.current_time())
             with anyio.move_on_after(due - anyio.current_time()):
                 return await reply.wait()
@@ -333,26 +357,29 @@ class Client:
         delay: timedelta | datetime | None = None,
         timeout_s: float | None = None,
     ) -> AbstractAsyncContextManager[Transaction]:
-        """Send a message if the block succeeds, and only then.
+        """Return a context manager that sends a message if and only if its block succeeds.
 
-        On entry the broker stores the message as *half*: no consumer sees it. When the block ends,
-        the message is committed. When the block raises, is cancelled, or has called `roll_back()`,
-        it is rolled back, and the error propagates. The options are those of `send`; *timeout_s* is
-        the deadline of the entry and of the commit, each.
+        On entry, the broker stores a *half message*, which consumers cannot see, and the block
+        receives a `Transaction`. The message is committed when the block exits normally. It is
+        rolled back if the block calls `roll_back()`, raises or is cancelled; exceptions propagate.
+        The arguments are the same as for `send`, and *timeout_s* applies separately to the entry
+        and to the commit.
 
-        If the broker hears neither commit nor roll-back, it asks after 6 s, and then every 30 s. It
-        asks the connected clients of the producer group: the client that sent the message answers
-        from memory, others by their `connect(check=)`. A `check` has to find out whether the work
-        of the block was done, so give the message a key under which that work can be found.
+        If the broker receives neither a commit nor a rollback, it checks with a connected client of
+        the producer group after 6 s, and then every 30 s. The client that sent the message responds
+        from memory. Other clients call the function passed to `connect(check=...)`, which must
+        determine whether the block's work was done. Give the message a key by which `check` can
+        look up that work.
 
-        **Raises** on entry as `send`: the block does not run, and what may have been stored is
-        rolled back. On exit CommitUncertain: the commit was not confirmed in time. The message will
-        be committed when the broker asks, so do not undo the work of the block.
+        **Raises** the same errors as `send` on entry. In that case the block does not run, and any
+        stored half message is rolled back. Raises CommitUncertain on exit if the commit was not
+        confirmed in time. The message will be committed when the broker checks, so do not undo the
+        block's work.
         """
-        given = {**(properties or {}), **self._transactions.properties()}
+        merged = {**(properties or {}), **self._transactions.properties()}
         if delay is not None:
-            given |= delay_properties(delay)
-        encoded = self._encode(topic, body, tag, keys, group, given, queue)
+            merged |= delay_properties(delay)
+        encoded = self._encode(topic, body, tag, keys, group, merged, queue)
         return self._transactions.open(encoded, within(timeout_s, self._timeout_s))
 
     def _encode(
@@ -365,8 +392,10 @@ class Client:
         properties: Mapping[str, str] | None,
         queue: int | None,
     ) -> EncodedSend:
-        """One message, ready to be sent. `send` repeats this code, because a call costs it too
-        much."""
+        """Encode one message for sending.
+
+        `send` inlines this code to avoid the overhead of the call.
+        """
         unique_id = self._ids.make()
         return EncodedSend(
             RequestCode.SEND_MESSAGE_V2,
@@ -391,34 +420,40 @@ class Client:
         broadcast: bool = False,
         max_reconsume_times: int | None = None,
     ) -> AbstractAsyncContextManager[Consumer]:
-        """Join *group* until the block ends, and read the queues that are assigned to this member.
+        """Return a context manager that joins a consumer group and yields a `Consumer`.
 
-        *subscriptions* maps topics to tags ("a || b", "*" for all) or to `Sql("amount > 5")`.
+        The consumer reads the queues that are assigned to it, and leaves the group when the block
+        exits. **Acknowledge every message** with `ack_on_success` or `ack`, or report a failure
+        with `nack` or `reject`.
 
-        **Acknowledge every message**: by `ack_on_success` or `ack`, or hand it back by `nack` or
-        `reject`. At most *concurrency* messages are handed out at a time; a consumer that
-        acknowledges none of them gets no more. *concurrency* starts no tasks: one loop handles one
-        message at a time, and handling several at once takes several tasks.
+        - *group*: the name of the consumer group.
+        - *subscriptions*: a topic, a list of topics, or a mapping from topics to filters. A filter
+          is a tag expression (`"a || b"`, or `"*"` for all messages) or `Sql("amount > 5")`.
+        - *concurrency*: the maximum number of unacknowledged messages that the application can
+          have. It does not start any tasks: to handle messages concurrently, iterate over the
+          consumer in several tasks.
+        - *from_*: where to start in a queue for which the group has never committed an offset:
+          `"last"`, `"first"`, or a `datetime` with a time zone.
+        - *ordered*: deliver each queue's messages, and therefore each message group's, one at a
+          time. A message is delivered after the previous one was acknowledged, and no other
+          consumer reads the queue meanwhile. A failed message blocks its queue and is retried after
+          1 s, 2 s and so on up to 60 s, or after `retry_after`. Retries are unlimited unless
+          *max_reconsume_times* is set.
+        - *broadcast*: deliver all messages to every consumer, starting at *from_*. The group
+          commits no offsets, and the broker does not redeliver messages.
+        - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
+          dead letter. The default is the broker's setting for the group, usually 16.
 
-        *from_* says where to begin in a queue for which the group has never committed an offset. A
-        message that failed is delivered again up to *max_reconsume_times* (by default what the
-        broker has for the group, usually 16), and then goes to the dead letters.
-
-        With *ordered*, the messages of a queue (and so those of one FIFO key) are handed out one by
-        one, each after the one before was acknowledged, and no other member reads that queue
-        meanwhile. A message that failed is tried again in its place, after 1 s, 2 s, ... 60 s or
-        `retry_after`: without limit, unless *max_reconsume_times* is given.
-
-        With *broadcast*, every member reads all messages, beginning at *from_*. The group then has
-        no committed offsets, and the broker does not deliver again.
+        **Raises** ValueError or TypeError if an argument is invalid, and ValueError on entry if
+        this client already has a consumer in *group*.
         """
         checked_group(group)
         if max_reconsume_times is not None and max_reconsume_times < 0:
-            raise ValueError(f"max_reconsume_times {max_reconsume_times}: 0 or more is expected")
+            raise ValueError(f"max_reconsume_times must be 0 or greater, not {max_reconsume_times}")
         if concurrency < 1:
-            raise ValueError(f"concurrency {concurrency}: at least 1 is expected")
+            raise ValueError(f"concurrency must be at least 1, not {concurrency}")
         if ordered and broadcast:
-            raise ValueError("ordered=True and broadcast=True: one of them is possible")
+            raise ValueError("ordered=True and broadcast=True cannot be combined; choose one")
         checked_place(from_)
         return open_consumer(
             self._services,
@@ -445,19 +480,27 @@ class Client:
         invisible_s: float = 60.0,
         ordered: bool = False,
     ) -> AbstractAsyncContextManager[PopConsumer]:
-        """Join *group* until the block ends, and pop messages from any queue of the topics.
+        """Return a context manager that joins a consumer group and yields a `PopConsumer`.
 
-        A popped message is invisible to other members for *invisible_s*. If it is not acknowledged
-        by then, the broker delivers it again, to any member. Queues are not assigned to members, so
-        a group may have more members than queues, and a slow member does not delay the others.
+        The consumer pops messages from any queue of its topics, and leaves the group when the block
+        exits. Queues are not assigned, so a group may have more consumers than queues, and a slow
+        consumer does not delay the others.
 
-        With *ordered*, the broker gives out no more of a queue while a popped message of it is not
-        acknowledged.
+        - *group*, *subscriptions*, *concurrency*: the same as for `consumer`.
+        - *from_*: where a new group starts: `"first"` or `"last"`.
+        - *invisible_s*: how long a popped message is hidden from other consumers, from 1 to 300
+          seconds. If it is not acknowledged in that time, the broker redelivers it to any consumer.
+        - *ordered*: if true, the broker delivers no further messages from a queue while a popped
+          message from that queue is unacknowledged.
+
+        **Raises** the same errors as `consumer`.
         """
         if concurrency < 1:
-            raise ValueError(f"concurrency {concurrency}: at least 1 is expected")
+            raise ValueError(f"concurrency must be at least 1, not {concurrency}")
         if not 1 <= invisible_s <= INVISIBLE_S_MAX:
-            raise ValueError(f"invisible_s {invisible_s}: 1 to {INVISIBLE_S_MAX} are expected")
+            raise ValueError(
+                f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, not {invisible_s}"
+            )
         return open_pop_consumer(
             self._services,
             checked_group(group),
@@ -473,7 +516,10 @@ class Client:
     # --- pulling ---------------------------------------------------------------------------------
 
     async def queues(self, topic: str) -> tuple[Queue, ...]:
-        """The queues of *topic* that can be read. **Raises** NoRoute if there is no such topic."""
+        """Return the readable queues of *topic*.
+
+        **Raises** NoRoute if the topic does not exist.
+        """
         return await self._puller.queues(topic)
 
     async def pull(
@@ -489,10 +535,20 @@ class Client:
         wait_s: float = 0.0,
         timeout_s: float | None = None,
     ) -> PullResult:
-        """Read a queue from *offset* on; with *wait_s*, wait up to that long for a first message.
+        """Read messages from one queue and return a `PullResult`. No offset is committed.
 
-        *broker* names the broker group, where several have a queue of that number. Pulling commits
-        no offset.
+        - *topic*, *queue_id*: the queue to read.
+        - *offset*: the offset of the first message to read.
+        - *max_messages*: the maximum number of messages. The broker may apply a lower limit.
+        - *broker*: the name of the broker group. It is required if several broker groups have a
+          queue with this id.
+        - *tags*: a tag expression or a `Sql` filter.
+        - *group*: the consumer group to name in the request.
+        - *wait_s*: how long to wait for a message if none is available.
+        - *timeout_s*: the timeout of a pull without *wait_s*. The default is the client's timeout.
+
+        **Raises** NoRoute if the topic does not exist, and NoQueue if the queue does not exist or
+        is ambiguous.
         """
         return await self._puller.pull(
             await self._puller.find(topic, queue_id, broker),
@@ -505,28 +561,40 @@ class Client:
         )
 
     async def min_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
-        """The first offset that the queue still has."""
+        """Return the offset of the oldest message that the queue still stores.
+
+        The queue is identified as for `pull`, and the same errors are raised.
+        """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.min_offset(queue, self._timeout_s)
 
     async def max_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
-        """The offset that the next message will get."""
+        """Return the offset that the queue's next message will get.
+
+        The queue is identified as for `pull`, and the same errors are raised.
+        """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.max_offset(queue, self._timeout_s)
 
     async def search_offset(
         self, topic: str, queue_id: int, at: datetime, *, broker: str | None = None
     ) -> int:
-        """The offset of the first message stored at or after *at*."""
+        """Return the offset of the first message that was stored at or after *at*.
+
+        *at* must have a time zone. If there is no such message, the result is the offset that the
+        next message will get. The queue is identified as for `pull`, and the same errors are
+        raised.
+        """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.search_offset(queue, at, self._timeout_s)
 
     async def committed_offset(
         self, group: str, topic: str, queue_id: int, *, broker: str | None = None
     ) -> int | None:
-        """The offset that *group* has committed for a queue; None if it never committed one.
+        """Return the offset that *group* has committed for a queue, or None if there is none.
 
-        The answer is not older than any commit that was answered before this call.
+        The result reflects every commit that was confirmed before this call. The queue is
+        identified as for `pull`, and the same errors are raised.
         """
         queue = await self._puller.find(topic, queue_id, broker)
         return await self._puller.committed_offset(queue, checked_group(group), self._timeout_s)
@@ -534,25 +602,31 @@ class Client:
     async def commit_offset(
         self, group: str, topic: str, queue_id: int, offset: int, *, broker: str | None = None
     ) -> None:
-        """Set the offset from which *group* reads on, forwards or backwards: for consumers that
-        pull.
+        """Set the offset at which consumer group *group* continues reading a queue.
 
-        **Durability**: on return it is as safe as an acknowledged message. Connected consumers of
-        the group overwrite it with their own progress.
+        This method is meant for applications that use `pull`. The offset may move forwards or
+        backwards. Connected consumers of the group overwrite it with their own progress. The queue
+        is identified as for `pull`, and the same errors are raised.
+
+        **Durability**: when this method returns, the offset is as durable as an acknowledged
+        message.
         """
         if offset < 0:
-            raise ValueError(f"offset {offset}: 0 or more is expected")
+            raise ValueError(f"offset must be 0 or greater, not {offset}")
         queue = await self._puller.find(topic, queue_id, broker)
         await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)
 
     async def reset_offset(self, group: str, topic: str, to: From) -> dict[Queue, int]:
-        """Move *group* in every queue of *topic* to a time, or to the first or the last message.
+        """Reset the offsets of *group* in all queues of *topic*, and return them by queue.
 
-        Returns the new offset of each queue. Connected members move with their next pull; what they
-        commit until then is ignored.
+        *to* is `"first"`, `"last"`, or a `datetime` with a time zone. Connected consumers move to
+        the new offset on their next pull, and their commits are ignored until then.
 
-        **Durability**: on return it is as safe as an acknowledged message. **Raises** ResponseError
-        with code 26 if there is no such group.
+        **Durability**: when this method returns, the offsets are as durable as an acknowledged
+        message.
+
+        **Raises** ResponseError with code 26 (SUBSCRIPTION_GROUP_NOT_EXIST) if the consumer group
+        does not exist.
         """
         return await self._puller.reset_offset(
             checked_group(group), checked_topic(topic), checked_place(to), self._timeout_s

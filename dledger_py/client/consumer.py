@@ -1,4 +1,4 @@
-"""Consuming as a member of a group: handing out messages, and hearing what became of them.
+"""The `Consumer`, which delivers messages to the application and tracks their outcomes.
 
     async with mq.consumer("billing", {"Orders": "paid || shipped"}) as messages:
         async for message in messages:
@@ -7,20 +7,19 @@
 
 Invariants:
 
-* Delivery is at least once. A queue's committed offset never passes a message that was not
-  acknowledged, so a crash, or a queue that moves to another member, repeats messages and skips
-  none.
-* A message that failed is sent back to the broker, which counts the retry and delivers it later to
-  any member, or moves it to the dead letters. It is complete here once the broker has it. If the
-  broker does not accept it, this member delivers it again itself.
-* When broadcasting, a message that failed is tried again by its own member; past the consumer's
-  limit, if it has one, it is dropped and logged.
-* In order, a message that failed blocks its queue and is tried again here; past the consumer's
-  limit, if it has one, it goes to the dead letters.
-* At most `concurrency` messages are handed out, or on their way back to the broker, at a time. Any
-  number of tasks may iterate.
+* Delivery is at least once. A queue's committed offset never passes an unacknowledged message, so a
+  crash or a rebalance may repeat messages but never skips any.
+* A failed message is sent back to the broker, which counts the retry and later redelivers the
+  message to any consumer, or makes it a dead letter. The message is complete once the broker has
+  accepted it. If the broker does not accept it, this consumer redelivers it locally.
+* In broadcast mode, a failed message is retried locally. If it exceeds the consumer's retry limit,
+  it is logged and dropped.
+* In ordered mode, a failed message blocks its queue and is retried locally. If it exceeds the
+  consumer's retry limit, it becomes a dead letter.
+* At most `concurrency` messages are being handled or sent back to the broker at a time. Any number
+  of tasks may iterate over the consumer.
 
-See also: `assignment` (which queues this member reads), `queue_reader` (reading one of them).
+See also: `consume.assignment` decides which queues to read, and `consume.queue_reader` reads them.
 """
 
 import heapq
@@ -61,23 +60,27 @@ from dledger_py.remoting.wire.message import parse_offset_message_id
 logger = logging.getLogger(__name__)
 
 CLOSE_S = 5.0
-"""How long a consumer that ends may take to commit and to leave the group, even when cancelled."""
+"""The time allowed for committing and leaving the group on close, even after a cancellation."""
 
 SEND_BACK_S = 5.0
-"""How long to try to send a message back to the broker, before it is delivered again here."""
+"""How long to try sending a message back to the broker before redelivering it locally."""
 
 DEAD_LETTER = -1
-"""The delay level that means: to the dead letters."""
+"""The delay level that makes a message a dead letter."""
 
 SOON = 1
 """The shortest delay level: 1 s."""
 
 NEVER_DEAD = 2**31 - 1
-"""The maximum of retries for a message that did not fail: it never becomes a dead letter."""
+"""The retry limit for a message that did not fail, so that it never becomes a dead letter."""
 
 
 class Consumer:
-    """The messages of one member of a group, as an async iterator. `Client.consumer` makes it."""
+    """An async iterator over the messages of a consumer, created by `Client.consumer`.
+
+    Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
+    block exits. It raises ConsumerFailed if the consumer cannot continue.
+    """
 
     def __init__(
         self,
@@ -85,26 +88,28 @@ class Consumer:
         tasks: Starter,
         group: str,
         subscriptions: Mapping[str, Subscription],
-        manner: ConsumeOptions,
+        options: ConsumeOptions,
         metrics: ClientMetrics | None = None,
     ) -> None:
         self.group = group
-        self._delivering: dict[Queue, QueueReader] = {}  # kept only for a probe
+        self._delivering: dict[Queue, QueueReader] = {}  # Filled only if there is a probe.
         self._probe: Probe | None = None
         self._services = services
         self._tasks = tasks
-        self._options = manner
+        self._options = options
         self._tracer = services.tracer
         self._metrics = metrics
-        self._assignment = QueueAssignment(services, tasks, group, subscriptions, manner, self)
-        self._stall = Stall(group, manner.concurrency)
+        self._assignment = QueueAssignment(services, tasks, group, subscriptions, options, self)
+        self._stall = Stall(group, options.concurrency)
         self._ready: deque[tuple[Message, QueueReader]] = deque()
         self._handed: dict[int, tuple[Message, QueueReader]] = {}
         self._returning: dict[int, QueueReader] = {}
-        self._by_queue: InOrder[QueueReader, Message] | None = InOrder() if manner.ordered else None
+        self._by_queue: InOrder[QueueReader, Message] | None = (
+            InOrder() if options.ordered else None
+        )
         self._deferred: list[tuple[float, int, Message, QueueReader]] = []
         self._tick = count()
-        self._news = anyio.Event()
+        self._changed = anyio.Event()
         self._to_redeliver = anyio.Event()
         self._failure: ConsumerFailed | None = None
         self._stopping = False
@@ -112,21 +117,22 @@ class Consumer:
 
     @property
     def queues(self) -> tuple[Queue, ...]:
-        """The queues that are assigned to this member."""
+        """The queues that are currently assigned to this consumer."""
         return self._assignment.queues
 
     async def seek(self, queue: Queue, to: int | From) -> None:
-        """Continue reading *queue*, one of `queues`, at an offset, a time, or its first or last
-        message.
+        """Continue reading *queue* at a different position.
 
-        Messages of the queue that were read and not acknowledged are dropped, and acknowledging
-        them has no effect. The new place is committed like any other.
+        *queue* must be one of `queues`. *to* is an offset, a `datetime` with a time zone, `"first"`
+        or `"last"`. Unacknowledged messages from the queue are dropped, and acknowledging them has
+        no effect. The new position is committed as usual.
 
-        **Raises** NoQueue if the queue is not assigned to this member; ClientError.
+        **Raises** NoQueue if the queue is not assigned to this consumer, and ClientError if the
+        offset could not be looked up.
         """
         if isinstance(to, int):
             if to < 0:
-                raise ValueError(f"offset {to}: 0 or more is expected")
+                raise ValueError(f"offset must be 0 or greater, not {to}")
         else:
             checked_place(to)
         await self._assignment.seek(queue, to)
@@ -155,29 +161,30 @@ class Consumer:
                         if self._metrics is not None:
                             self._metrics.handed_out(message, self.group)
                         return message
-            if self._news.is_set():
-                self._news = anyio.Event()
+            if self._changed.is_set():
+                self._changed = anyio.Event()
             held_back = self._by_queue is not None and self._by_queue.holds_back
-            await self._stall.wait(self._news, len(self._handed), held_back=held_back)
+            await self._stall.wait(self._changed, len(self._handed), held_back=held_back)
 
     def stop(self) -> None:
-        """Hand out no more messages: each iteration ends after its current message.
+        """Stop delivering messages. Each loop over this consumer ends after its current message.
 
-        The end of the block waits up to 10 s for messages that other tasks still handle.
+        On exit, the `async with` block waits up to 10 s for messages that other tasks are still
+        handling.
         """
         self._stopping = True
-        self._news.set()
+        self._changed.set()
 
     async def drain(self) -> None:
-        """After `stop`: wait for the messages that are being handled."""
+        """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(IN_WORK_S):
             while self._stopping and self._handed:
-                if self._news.is_set():
-                    self._news = anyio.Event()
-                await self._news.wait()
+                if self._changed.is_set():
+                    self._changed = anyio.Event()
+                await self._changed.wait()
 
     def acknowledge(self, message: Received) -> None:
-        """*message* was handled; only the first call about a delivery counts."""
+        """Record that *message* was handled. Only the first outcome of a delivery takes effect."""
         if self._tracer is not None:
             self._tracer.delivery_ended(message, self.group, success=True)
         if self._metrics is not None:
@@ -188,33 +195,32 @@ class Consumer:
             self._complete(*handed)
 
     def give_back(self, message: Received, after_s: float | None) -> None:
-        """*message* failed: deliver it again, after *after_s* or after a growing pause."""
-        handed = self._taken_back(message)
+        """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
+        handed = self._end_delivery(message)
         if handed is None:
             return
         if self._by_queue is None and not self._options.broadcast:
             level = 0 if after_s is None else retry.delay_level(after_s)
             self._return(*handed, level, after_s)
             return
-        most = self._options.max_reconsume_times
-        if most is None or message.delivery_attempt <= most:
+        retries_max = self._options.max_reconsume_times
+        if retries_max is None or message.delivery_attempt <= retries_max:
             self._deliver_again(*handed, after_s)
         else:
             self._dead_letter(*handed, after_s)
 
     def give_up(self, message: Received) -> None:
-        """Send *message* to the dead letters of the group."""
-        if (handed := self._taken_back(message)) is not None:
+        """Send *message* to the consumer group's dead-letter queue."""
+        if (handed := self._end_delivery(message)) is not None:
             self._dead_letter(*handed, None)
 
     def put_back(self, message: Received) -> None:
-        """*message* was not handled: deliver it to this member again."""
-        if (handed := self._taken_back(message)) is not None:
+        """Redeliver an unhandled message to this consumer, without counting a failure."""
+        if (handed := self._end_delivery(message)) is not None:
             self._deliver_again(*handed, None, failed=False)
 
-    def _taken_back(self, message: Received) -> tuple[Message, QueueReader] | None:
-        """*message*, which was not handled, if it is still handed out. It is not handed out after
-        this."""
+    def _end_delivery(self, message: Received) -> tuple[Message, QueueReader] | None:
+        """End an unsuccessful delivery. Return its message and reader, or None if it has ended."""
         if self._tracer is not None:
             self._tracer.delivery_ended(message, self.group, success=False)
         if self._metrics is not None:
@@ -229,7 +235,7 @@ class Consumer:
         properties: Mapping[str, str] | None,
         timeout_s: float | None,
     ) -> None:
-        """Reply to the request *message*."""
+        """Send a reply to the request *message*."""
         left_s = within(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, left_s)
 
@@ -238,20 +244,25 @@ class Consumer:
             following = self._by_queue.done(reader)
             if following is not None:
                 self._ready.append((following, reader))
-        self._news.set()
+        self._changed.set()
 
     def _dead_letter(self, message: Message, reader: QueueReader, after_s: float | None) -> None:
         if not self._options.broadcast:
             self._return(message, reader, DEAD_LETTER, after_s)
             return
-        logger.error("%s drops message %s of %s", self.group, message.message_id, message.queue)
+        logger.error(
+            "consumer group %s dropped failed message %s from %s",
+            self.group,
+            message.message_id,
+            message.queue,
+        )
         self._complete(message, reader)
 
     def _return(
         self, message: Message, reader: QueueReader, level: int, after_s: float | None
     ) -> None:
         if self._ended:
-            return  # the group was left: the next reader of the queue gets it again
+            return  # The consumer has left the group, so the queue's next reader gets the message.
         self._returning[id(message)] = reader
         name = f"{self.group} sends {message.message_id} back"
         self._tasks.start_soon(self._send_back, message, reader, level, after_s, name=name)
@@ -260,10 +271,11 @@ class Consumer:
         self, message: Message, reader: QueueReader, level: int, after_s: float | None
     ) -> None:
         try:
-            await self._ask_back(message, level, self._options.max_reconsume_times)
+            await self._request_send_back(message, level, self._options.max_reconsume_times)
         except ClientError as error:
             logger.warning(
-                "%s: the broker does not take %s back, it is delivered again from here: %s",
+                "consumer group %s could not send message %s back to the broker, and will "
+                "redeliver it locally: %s",
                 self.group,
                 message.message_id,
                 error,
@@ -273,9 +285,9 @@ class Consumer:
             self._complete(message, reader)
         finally:
             del self._returning[id(message)]
-            self._news.set()
+            self._changed.set()
 
-    async def _ask_back(self, message: Message, level: int, times_max: int | None) -> None:
+    async def _request_send_back(self, message: Message, level: int, times_max: int | None) -> None:
         request = SendBack(
             offset=parse_offset_message_id(message.offset_message_id)[2],
             group=self.group,
@@ -288,40 +300,47 @@ class Consumer:
         await self._services.asker.ask(message.queue, request, SEND_BACK_S)
 
     async def return_stragglers(self, reader: QueueReader) -> None:
-        """Send back to the broker the messages that are being handled and have acknowledged ones
-        behind them, so that the acknowledged ones are not repeated together with them. Those that
-        the broker does not accept are repeated so."""
-        if not self._assignment.has_retries():
-            return  # such a broker drops messages that are sent back
+        """Send back the unfinished messages that precede acknowledged ones in their queue.
 
-        async def give(message: Message) -> None:
+        This lets the offset advance, so that the acknowledged messages are not redelivered. If the
+        broker rejects a message, the messages after it are redelivered with it.
+        """
+        if not self._assignment.has_retries():
+            return  # Without a retry topic, the broker drops messages that are sent back.
+
+        async def send_back(message: Message) -> None:
             try:
-                await self._ask_back(message, SOON, NEVER_DEAD)
+                await self._request_send_back(message, SOON, NEVER_DEAD)
             except ClientError as error:
-                logger.debug("%s: %s is not taken back: %s", self.group, message.message_id, error)
+                logger.debug(
+                    "consumer group %s could not send message %s back: %s",
+                    self.group,
+                    message.message_id,
+                    error,
+                )
             else:
                 reader.complete(message)
 
         async with anyio.create_task_group() as tasks:
             for message in reader.stragglers():
-                tasks.start_soon(give, message)
+                tasks.start_soon(send_back, message)
 
     def _deliver_again(
         self, message: Message, reader: QueueReader, after_s: float | None, *, failed: bool = True
     ) -> None:
-        self._news.set()
-        again = evolve(message, delivery_attempt=message.delivery_attempt + failed)
-        if not reader.replace(message, again):
-            return  # the queue is assigned to another member
+        self._changed.set()
+        redelivery = evolve(message, delivery_attempt=message.delivery_attempt + failed)
+        if not reader.replace(message, redelivery):
+            return  # The queue has moved to another consumer.
         if after_s is None:
             failures = message.delivery_attempt
             after_s = retry.REDELIVERY_BACK_OFF.pause_s(failures, random.random())
         due = anyio.current_time() + after_s
-        heapq.heappush(self._deferred, (due, next(self._tick), again, reader))
+        heapq.heappush(self._deferred, (due, next(self._tick), redelivery, reader))
         self._to_redeliver.set()
 
     def deliver(self, reader: QueueReader, messages: Sequence[Message]) -> None:
-        """Take the *messages* that *reader* has read."""
+        """Accept the *messages* that *reader* has fetched."""
         if self._probe is not None:
             self._delivering[reader.queue] = reader
         if self._metrics is not None:
@@ -330,44 +349,46 @@ class Consumer:
             first = self._by_queue.add(reader, messages)
             messages = () if first is None else (first,)
         self._ready.extend((message, reader) for message in messages)
-        self._news.set()
+        self._changed.set()
 
     def forget(self, reader: QueueReader) -> None:
-        """Hand out nothing more that *reader* has read."""
+        """Stop delivering the messages that *reader* has fetched."""
         if self._by_queue is not None:
             self._by_queue.forget(reader)
 
     async def wait_completed(self, reader: QueueReader) -> None:
-        """Wait until no message of *reader* is handed out or on its way back to the broker."""
-        while any(each is reader for _, each in self._handed.values()) or any(
-            each is reader for each in self._returning.values()
+        """Wait until no message from *reader* is being handled or sent back to the broker."""
+        while any(owner is reader for _, owner in self._handed.values()) or any(
+            owner is reader for owner in self._returning.values()
         ):
-            if self._news.is_set():
-                self._news = anyio.Event()
-            await self._news.wait()
+            if self._changed.is_set():
+                self._changed = anyio.Event()
+            await self._changed.wait()
 
-    wait_settled = wait_completed  # the released name
+    wait_settled = wait_completed  # This alias is part of the released API.
 
     def fail(self, error: ConsumerFailed) -> None:
-        """End the consumer: every iteration raises *error*."""
+        """Fail the consumer, so that every loop over it raises *error*."""
         self._failure = self._failure or error
-        self._news.set()
+        self._changed.set()
 
     def _activity(self) -> Activity:
         return Activity(
             handling=bool(self._ready or self._handed or self._deferred),
             reporting=bool(self._returning),
-            positions={each.queue: each.position for each in tuple(self._delivering.values())},
+            positions={
+                reader.queue: reader.position for reader in tuple(self._delivering.values())
+            },
         )
 
     # --- the tasks -------------------------------------------------------------------------------
 
     def rebalance_soon(self) -> None:
-        """Check now which queues are assigned to this member."""
+        """Trigger a rebalance."""
         self._assignment.rebalance_soon()
 
     async def run(self) -> None:
-        """Assign queues, commit and redeliver, until cancelled."""
+        """Rebalance, commit offsets and redeliver messages until cancelled."""
         async with anyio.create_task_group() as loops:
             loops.start_soon(self._redeliver)
             loops.start_soon(self._assignment.run)
@@ -385,18 +406,17 @@ class Consumer:
                 continue
             _, _, message, reader = heapq.heappop(self._deferred)
             self._ready.append((message, reader))
-            self._news.set()
+            self._changed.set()
 
     async def close(self) -> None:
-        """Wait until the messages on their way back arrive, commit what is acknowledged, and leave
-        the group."""
+        """Finish sending back failed messages, commit the offsets, and leave the group."""
         self._ended = True
-        self._news.set()
+        self._changed.set()
         with anyio.move_on_after(CLOSE_S / 2, shield=True):
             while self._returning:
-                if self._news.is_set():
-                    self._news = anyio.Event()
-                await self._news.wait()
+                if self._changed.is_set():
+                    self._changed = anyio.Event()
+                await self._changed.wait()
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self._assignment.close()
             await self._services.membership.leave(self.group)
@@ -412,14 +432,14 @@ async def open_consumer(
     version: int,
     metrics: ClientMetrics | None = None,
 ) -> AsyncIterator[Consumer]:
-    """A member of *group* for as long as the block lasts."""
-    everything = dict(subscriptions)
+    """Run a consumer in *group* for the duration of the block."""
+    all_subscriptions = dict(subscriptions)
     if not options.broadcast:
         retries = retries_of(group)
-        everything[retries.topic] = retries
+        all_subscriptions[retries.topic] = retries
     async with open_tasks() as tasks:
-        consumer = Consumer(services, tasks, group, everything, options, metrics)
-        data = consumer_data(group, everything, options, version)
+        consumer = Consumer(services, tasks, group, all_subscriptions, options, metrics)
+        data = consumer_data(group, all_subscriptions, options, version)
         on_taken = None if options.broadcast else consumer.fail
         services.membership.join(data, consumer.rebalance_soon, on_taken)
         tasks.start_soon(consumer.run, name=f"consumer {group}")

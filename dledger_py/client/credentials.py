@@ -1,9 +1,9 @@
-"""The keys that a client signs its requests with: from arguments, the environment, or a file.
+"""Loads the keys for signing requests from arguments, environment variables or a file.
 
 Invariants:
 
-* Both keys come from one source: half of a pair is an error, and is not completed from elsewhere.
-* No repr and no error holds a secret key, or any text of a credentials file.
+* Both keys come from the same source. If a source has only one of them, that is an error.
+* No repr or error message contains a secret key or any text from a credentials file.
 """
 
 import json
@@ -28,20 +28,23 @@ FilePath = str | os.PathLike[str]
 
 @frozen
 class Credentials:
-    """A user's name and secret."""
+    """A user's access key and secret key."""
 
     access_key: str
     secret_key: str = field(repr=False)
 
     def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
-        """The fields of a request, with the access key and the signature added."""
+        """Return the request's fields with the access key and signature added."""
         signed = {**fields, ACCESS_KEY: self.access_key}
         signed[SIGNATURE] = signature_of(self.secret_key.encode(), signed, body)
         return signed
 
     @classmethod
     def read(cls, path: FilePath) -> "Credentials":
-        """Those of a TOML file that other users cannot read. **Raises** InvalidSetting."""
+        """Read credentials from a TOML file, which must not be readable by other users.
+
+        **Raises** InvalidSetting if the file is unreadable, unprotected or malformed.
+        """
         try:
             text = read_secret_file(Path(os.path.expanduser(path)))
         except ValueError as error:
@@ -51,15 +54,16 @@ class Credentials:
         except ValueError as error:
             raise InvalidSetting(
                 f"{path} is not a credentials file: {error}",
-                hint='it has two lines, with the quotes: access_key = "..." and secret_key = "..."',
+                hint='it must contain the two lines access_key = "..." and secret_key = "...", '
+                "including the quotes",
             ) from None
 
     def save(self, path: Path) -> None:
-        """Write a new credentials file. **Raises** OSError, also if it exists."""
+        """Write a new credentials file. **Raises** OSError if it exists or cannot be written."""
         create_secret_file(path, self.as_file())
 
     def as_file(self) -> str:
-        """The text of a credentials file, with the secret in clear."""
+        """Return the contents of a credentials file, with the secret key in plain text."""
         name, secret = (
             json.dumps(key, ensure_ascii=False) for key in (self.access_key, self.secret_key)
         )
@@ -69,13 +73,18 @@ class Credentials:
 def find_credentials(
     access_key: str | None, secret_key: str | None, file: FilePath | None
 ) -> Credentials | None:
-    """The first that is given: the keys, the file, the keys in the environment, the file that the
-    environment names. **Raises** InvalidSetting."""
+    """Return the credentials from the first source that is set, or None.
+
+    The order is: the key arguments, *file*, the keys in the environment, and the file named in the
+    environment.
+
+    **Raises** InvalidSetting if that source is incomplete or invalid.
+    """
     if access_key is not None or secret_key is not None:
         return _pair({"access_key=": access_key, "secret_key=": secret_key})
     if file is not None:
         return Credentials.read(file)
-    # A variable that was filled from a file often has the line's end.
+    # A variable that was filled from a file often has a trailing newline.
     variables = {
         name: os.environ.get(name, "").rstrip("\r\n")
         for name in (ACCESS_KEY_VARIABLE, SECRET_KEY_VARIABLE)
@@ -89,7 +98,7 @@ def find_credentials(
 def _pair(keys: Mapping[str, str | None]) -> Credentials:
     for name, key in keys.items():
         if not key:
-            raise InvalidSetting(f"{name} is missing or empty: {' and '.join(keys)} go together")
+            raise InvalidSetting(f"{name} is missing or empty; set both {' and '.join(keys)}")
         if not is_key(key):
-            raise InvalidSetting(f"{name}: text without control characters is expected")
+            raise InvalidSetting(f"{name} must be a string without control characters")
     return Credentials(*map(str, keys.values()))

@@ -1,7 +1,7 @@
-"""What a client takes from outside: connections, the wall clock, and randomness for names.
+"""The client's external dependencies: the network, the wall clock and randomness for ids.
 
-The defaults are those of this process; simulations replace them. Pauses and their jitter are not
-here, since simulations set the event loop's clock and the `random` module themselves.
+Simulations replace the defaults. Sleeping and jitter are not included, because simulations control
+the event loop's clock and the `random` module directly.
 """
 
 import os
@@ -14,29 +14,30 @@ from anyio.abc import ByteStream
 from attrs import frozen
 
 Dial = Callable[[str, int], Awaitable[ByteStream]]
-"""Opens a connection to a host and port. The stream has `SocketAttribute.local_address`; every
-failure to open it is an OSError."""
+"""A function that connects to a host and port. The stream must provide
+`SocketAttribute.local_address`, and every failure must be an OSError.
+"""
 
 
 async def dial(host: str, port: int) -> ByteStream:
-    """A TCP connection.  **Raises** OSError."""
+    """Open a TCP connection. **Raises** OSError if that fails."""
     return await anyio.connect_tcp(host, port)
 
 
 @frozen(kw_only=True)
 class ClientEnvironment:
-    """The outside world of one client."""
+    """The network, clock and source of randomness that a client uses."""
 
     dial: Dial = dial
 
     now_s: Callable[[], float] = time.time
-    """Seconds since 1970: written into messages, and not used to measure time."""
+    """Returns Unix time in seconds. It is used for timestamps, not for measuring durations."""
 
     pid: Callable[[], int] = os.getpid
-    """Part of the client's id and of the unique ids of its messages."""
+    """Returns the process id, which is part of the client id and of unique message ids."""
 
     randbits: Callable[[int], int] = secrets.randbits
-    """That many random bits, different in every process."""
+    """Returns the given number of random bits, which must differ between processes."""
 
 
 THIS_MACHINE = ClientEnvironment()

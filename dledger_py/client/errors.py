@@ -1,12 +1,11 @@
-"""Errors of the client: one tree, in two halves.
+"""The client's exceptions. Each derives from one of two subclasses of `ClientError`.
 
-* `Refused` is definite: what was asked for did not happen.
-* `Indefinite` covers every timeout and every lost connection: it may have happened. A send that
-  ends so says "may have been stored"; its `unique_id` finds the message, if there is one.
+* `Refused` means that the operation definitely did not happen.
+* `Indefinite` means that it may have happened, as after a timeout or a lost connection. For a send,
+  the message says "may have been stored", and `unique_id` can be used to search for the message.
 
-Each error says whether the same call may succeed later (`retryable`) and what a person can do about
-it (`hint`). Wrong arguments raise `ValueError` and `TypeError`, which are not part of this tree;
-`InvalidAddress` and `InvalidSetting` are both, since they come from settings.
+Invalid arguments raise plain `ValueError` or `TypeError`. `InvalidAddress` and `InvalidSetting` are
+both `Refused` and `ValueError`, because their values usually come from configuration.
 """
 
 import re
@@ -26,7 +25,11 @@ _DENIAL = re.compile(
 
 
 class ClientError(Exception):
-    """The base of all errors of the client; not raised itself."""
+    """The base class of all client errors. It is never raised directly.
+
+    `retryable` says whether the same call may succeed later. `hint` suggests what the user can do,
+    and may be empty.
+    """
 
     retryable: bool = False
     hint: str = ""
@@ -44,56 +47,59 @@ class ClientError(Exception):
 
 
 class Refused(ClientError):
-    """Definite: what was asked for did not happen."""
+    """The operation definitely did not happen."""
 
 
 class Indefinite(ClientError):
-    """What was asked for may have happened, or may still happen."""
+    """The operation may have happened, or may still happen."""
 
     retryable = True
 
 
 def worded(code: int, remark: str | None) -> str:
-    """A server's result code and remark as text. Remarks of RocketMQ may begin with a blank."""
+    """Format a response code and its remark, which in RocketMQ may start with a space."""
     text = (remark or "").strip()
     return f"{code}: {text}" if text else f"{code}"
 
 
 class ResponseError(Refused):
-    """A server answered with a code other than success."""
+    """A server responded with an error. `code` is the response code, and `remark` its text."""
 
     def __init__(
         self, code: int, remark: str | None, *, retryable: bool = False, hint: str = ""
     ) -> None:
         super().__init__(
-            f"answered with code {worded(code, remark)}", retryable=retryable, hint=hint
+            f"the server responded with code {worded(code, remark)}", retryable=retryable, hint=hint
         )
         self.code = code
         self.remark = remark
 
 
 class AccessDenied(ResponseError):
-    """Access control refused the request: the keys are wrong, or the user lacks a permission."""
+    """Access control rejected the request, because of wrong keys or a missing permission."""
 
     def __init__(self, address: str, remark: str | None, access_key: str | None) -> None:
-        hint = f"asked of {address} as {access_key!r}"
+        hint = f"the request was sent to {address} as user {access_key!r}"
         if access_key is None:
             hint = (
-                f"asked of {address} without credentials: set DLEDGER_CREDENTIALS_FILE, or"
-                " DLEDGER_ACCESS_KEY and DLEDGER_SECRET_KEY"
+                f"the request was sent to {address} without credentials; set "
+                "DLEDGER_CREDENTIALS_FILE, or DLEDGER_ACCESS_KEY and DLEDGER_SECRET_KEY"
             )
         super().__init__(ResponseCode.NO_PERMISSION, remark, hint=hint)
         self.args = (remark,)
 
 
 def is_denial(code: int, remark: str | None) -> bool:
-    """Whether this answer is one of `NOT_ADMITTED`. The same code says that an operator has closed
-    a topic or group, which consumers wait out."""
+    """Check whether a response corresponds to one of the `NOT_ADMITTED` errors.
+
+    Brokers use the same code when an operator has disabled a topic or consumer group. Consumers
+    keep retrying in that case.
+    """
     return code == ResponseCode.NO_PERMISSION and _DENIAL.search(remark or "") is not None
 
 
 class Unreachable(Refused):
-    """No connection to the address could be opened, so nothing was sent."""
+    """The client could not connect to `address`, so nothing was sent. `reason` says why."""
 
     retryable = True
 
@@ -102,21 +108,21 @@ class Unreachable(Refused):
         self.address = address
         self.reason = reason
         self.at_once = at_once
-        """Whether the failure is definite: nothing listens there, or there is no such host."""
+        """Whether the attempt failed immediately, as for a closed port or an unknown host."""
 
 
 class TlsFailed(Unreachable):
-    """A certificate was not accepted, or only one side uses TLS; no request was carried out."""
+    """A certificate was rejected, or only one side uses TLS. No request was executed."""
 
     retryable = False
 
 
 NOT_ADMITTED = (AccessDenied, TlsFailed)
-"""The errors that last until a person changes keys, policies or certificates."""
+"""The errors that persist until an operator changes keys, policies or certificates."""
 
 
 class NoNameServer(Unreachable):
-    """None of the addresses given to `connect` answers as a name server."""
+    """No name server responded at any of the addresses passed to `connect`."""
 
     def __init__(
         self, addresses: Sequence[str], listed: str, *, hint: str, retryable: bool = True
@@ -128,65 +134,65 @@ class NoNameServer(Unreachable):
 
 
 class InvalidAddress(Refused, ValueError):
-    """The text is not an address, so nothing was tried."""
+    """An address is not in the form host:port. No connection was attempted."""
 
 
 class InvalidSetting(Refused, ValueError):
-    """Credentials or files for TLS cannot be used, so nothing was tried."""
+    """The credentials or TLS files are unusable. No connection was attempted."""
 
 
 class NoRoute(Refused):
-    """The name servers know no broker for the topic."""
+    """The name servers have no route to a broker for `topic`."""
 
     retryable = True
 
     def __init__(self, topic: str, reason: str) -> None:
         super().__init__(
             f"no route for topic {topic!r}: {reason}",
-            hint="create the topic, allow its creation on use, "
-            "or check that the brokers have registered with this name server",
+            hint="create the topic, enable automatic topic creation, or check that the brokers "
+            "have registered with this name server",
         )
         self.topic = topic
 
 
 class NoQueue(Refused):
-    """The topic has no such queue, or none that allows the operation."""
+    """The queue does not exist, or is not available for this operation."""
 
 
 class UnsupportedCompression(Refused):
-    """The body is compressed by an algorithm that this client cannot decompress."""
+    """The client cannot decompress the message body."""
 
     def __init__(self, algorithm: str) -> None:
         super().__init__(
-            f"the body is compressed with {algorithm}; only zlib can be read",
-            hint="`Message.stored_body` has the bytes as they are",
+            f"cannot decompress the message body ({algorithm}); only valid zlib data is supported",
+            hint="use `Message.stored_body` to get the raw bytes",
         )
 
 
 class ConsumerFailed(Refused):
-    """The consumer cannot continue: for instance, a broker refused its subscription."""
+    """The consumer cannot continue, for example because a broker rejected its subscription."""
 
 
 class ClientIdTaken(ConsumerFailed):
-    """Another client of the group uses the same client id, so both get every message."""
+    """Another consumer in the group has the same `client_id`, so both receive every message."""
 
     def __init__(self, client_id: str, remark: str) -> None:
         super().__init__(
-            remark or f"client id {client_id!r} is taken",
-            hint="leave client_id= out: the id that `connect` makes is unique",
+            remark or f"client id {client_id!r} is already in use",
+            hint="omit client_id= to let `connect` generate a unique id",
         )
         self.client_id = client_id
 
 
 class ClientClosed(Refused):
-    """The client's `async with` block has ended."""
+    """The client was used after it was closed, usually by leaving its `connect` block."""
 
     def __init__(self) -> None:
         super().__init__("the client is closed", hint="use it inside its `with` block")
 
 
 class ClientForked(Refused):
-    """The client belongs to the parent process of this one; nothing was sent."""
+    """The client was used in a forked child process. Nothing was sent."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -196,11 +202,11 @@ class ClientForked(Refused):
 
 
 class ConnectionLost(Indefinite):
-    """The connection ended before the answer came."""
+    """The connection closed before the response arrived."""
 
 
 class GarbageReceived(ConnectionLost):
-    """The server sent bytes that are not the protocol, and this client closed the connection."""
+    """The server sent data that is not valid in RocketMQ's protocol, so the client disconnected."""
 
     def __init__(
         self,
@@ -213,24 +219,24 @@ class GarbageReceived(ConnectionLost):
         hint = hint or (f"it speaks {protocol}" if protocol else "")
         super().__init__(message, retryable=retryable, hint=hint)
         self.protocol = protocol
-        """The protocol that the server speaks instead, if that is known."""
+        """The protocol that the server speaks instead, or None if it was not recognised."""
 
 
 class MalformedAnswer(Indefinite):
-    """An answer came that cannot be read: the request may have been carried out."""
+    """The response could not be parsed. The request may have been executed."""
 
     retryable = False
 
     def __init__(self, address: str, why: str) -> None:
-        super().__init__(f"the answer of {address} cannot be read: {why}")
+        super().__init__(f"received a malformed response from {address}: {why}")
 
 
 class CallTimedOut(Indefinite):
-    """No answer came within the deadline of the call."""
+    """No response arrived before the timeout expired."""
 
 
 class SendRefused(Refused):
-    """The message was not stored."""
+    """The message with `unique_id` was not stored in `topic`."""
 
     def __init__(
         self, topic: str, unique_id: str, reason: str, *, retryable: bool, hint: str = ""
@@ -245,24 +251,27 @@ class SendRefused(Refused):
 
 
 class SendUncertain(Indefinite):
-    """The message may have been stored: the outcome of at least one attempt is not known."""
+    """The message may have been stored, because the outcome of at least one attempt is unknown.
+
+    Search `topic` for `unique_id` to find out.
+    """
 
     def __init__(self, topic: str, unique_id: str, reason: str) -> None:
         super().__init__(
             f"message {unique_id} for {topic!r} may have been stored: {reason}",
-            hint="search for the unique id before sending again, or let consumers drop copies",
+            hint="search for the unique id before resending, or have consumers discard duplicates",
         )
         self.topic = topic
         self.unique_id = unique_id
 
 
 class CommitUncertain(Indefinite):
-    """The block of a transaction succeeded, but its commit was not confirmed in time.
+    """A transaction's block succeeded, but the commit was not confirmed in time.
 
-    The half message is stored, and this client remembers that it is to be committed. The broker
-    asks for the outcome; this client answers for as long as it is connected, and after that other
-    processes of its producer group answer by their `check`. So do not undo what the block did, and
-    do not send the message again.
+    The half message is stored, and the broker will check the outcome. While this client is
+    connected, it responds with a commit. After that, other processes in the producer group respond
+    using their `check` function. Do not undo the block's work, and do not resend the message.
+    `topic` and `unique_id` identify the message.
     """
 
     retryable = False
@@ -270,50 +279,55 @@ class CommitUncertain(Indefinite):
     def __init__(self, topic: str, unique_id: str, reason: str) -> None:
         super().__init__(
             f"message {unique_id} for {topic!r} may not be committed yet: {reason}",
-            hint="keep what the block did: the broker will ask, and this client will answer commit",
+            hint="do not undo the block's work; this client will commit the message when the "
+            "broker checks the transaction",
         )
         self.topic = topic
         self.unique_id = unique_id
 
 
 class NoReply(Indefinite):
-    """The request was stored, and no reply came in time: it may have been handled, or still will
-    be."""
+    """The request was stored, but no reply arrived in time. It may have been or may still be
+    handled.
+
+    `topic` and `unique_id` identify the request message.
+    """
 
     def __init__(self, topic: str, unique_id: str, timeout_s: float) -> None:
         super().__init__(
             f"request {unique_id} to {topic!r} got no reply within {timeout_s:g} s",
-            hint="is there a consumer of the topic that replies?",
+            hint="check that a consumer of the topic is running and calls reply()",
         )
         self.topic = topic
         self.unique_id = unique_id
 
 
 def no_such_queue(topic: str, queue: int, count: int) -> NoQueue:
-    """The error for a *queue* beyond the *count* that the topic has."""
-    expected = f"only 0-{count - 1} exist" if count else "it has none for this"
-    return NoQueue(f"queue {queue} of {topic!r}: {expected}")
+    """Return the error for a queue id that does not exist in a topic with *count* queues."""
+    available = f"it has queues 0 to {count - 1}" if count else "it has no usable queues"
+    return NoQueue(f"topic {topic!r} has no queue {queue!r} ({available})")
 
 
 def ambiguous_queue(topic: str, queue_id: int, found: list[Queue]) -> NoQueue:
-    """The error for a queue number that several broker groups have."""
+    """Return the error for a queue id that exists in several broker groups."""
     names = ", ".join(sorted(queue.broker for queue in found))
     return NoQueue(
         f"queue {queue_id} of {topic!r} exists in several broker groups: {names}",
-        hint="name one with broker=",
+        hint="choose one with broker=",
     )
 
 
 def consumer_not_admitted(group: str, error: ClientError) -> ConsumerFailed:
-    """The end of a consumer by one of `NOT_ADMITTED`, which is its `__cause__`."""
+    """Return the error that fails a consumer because of a `NOT_ADMITTED` *error*."""
     failure = ConsumerFailed(f"group {group!r} cannot consume: {error}")
     failure.__cause__ = error
     return failure
 
 
 def subscription_refused(expression: str, error: ResponseError) -> ConsumerFailed:
-    """The error for an *expression* that a broker refuses."""
+    """Return the error for a filter expression that a broker rejected."""
     return ConsumerFailed(
-        f"the subscription {expression!r} was refused: {worded(error.code, error.remark)}",
-        hint="docs/features/filters.md says what an expression may look like",
+        f"the broker rejected the filter {expression!r} with code "
+        f"{worded(error.code, error.remark)}",
+        hint="see docs/features/filters.md for the filter syntax",
     )

@@ -1,4 +1,4 @@
-"""`connect`: from the address of a name server to a client that lasts as long as its block."""
+"""The `connect` function, which finds a name server and creates a `Client`."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -37,43 +37,51 @@ async def connect(
     tls: Tls = None,
     surroundings: ClientEnvironment = THIS_MACHINE,
 ) -> AsyncIterator[Client]:
-    """A client for as long as the block lasts.
+    """Return a context manager that connects to a cluster and yields a `Client`.
 
-    *name_servers* is "host:port;host:port". *timeout_s* is the default deadline of each call, and
-    of finding a name server here. If all of the addresses refuse connections, `connect` gives up
-    after *startup_wait_s* (by default 3 s, or *timeout_s* if that is less), so that a name server
-    may start a moment later than its clients.
+    Use it as `async with connect("127.0.0.1:9876") as mq`. The client is closed when the block
+    exits. Credentials and TLS settings that are omitted come from environment variables, as
+    described in docs/client.md.
 
-    Requests are signed with *access_key* and *secret_key*, or with those in *credentials_file*.
-    *tls* is True, the file of a certificate authority, or an `ssl.SSLContext`. What is left out
-    comes from the environment, as docs/client.md describes.
+    - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list.
+    - *producer_group*: the producer group that this client sends as.
+    - *check*: an async function that determines the outcome of a transaction that another client
+      of *producer_group* started. It requires an explicit *producer_group*. See
+      `Client.transaction`.
+    - *trace*: whether to record message traces in the topic `RMQ_SYS_TRACE_TOPIC`.
+    - *metrics*: a prometheus_client registry to add metrics to, or True for the default registry.
+    - *client_id*: the id under which brokers know this client. By default a unique id is generated.
+    - *timeout_s*: the default timeout for each call, and the timeout for finding a name server.
+    - *startup_wait_s*: how long to keep trying if all addresses refuse connections, so that a name
+      server may start shortly after its clients. The default is the smaller of 3 s and *timeout_s*.
+    - *access_key*, *secret_key*: the credentials for signing requests.
+    - *credentials_file*: a file that contains those two keys.
+    - *tls*: True, False, the path of a CA file, or an `ssl.SSLContext`.
+    - *surroundings*: replaces the clock, network and randomness in simulations.
 
-    *check* finds out what became of a transaction of *producer_group* that this client did not
-    send: see `Client.transaction`. With *trace*, the client records what becomes of each message in
-    the topic RMQ_SYS_TRACE_TOPIC. *metrics* is a registry of prometheus_client, or True for its
-    default one. *surroundings* replaces clock, connections and randomness in simulations.
-
-    **Raises** NoNameServer, an Unreachable, if no address answers as a name server. InvalidAddress,
-    a ValueError, if one is not an address. AccessDenied, TlsFailed, InvalidSetting.
+    **Raises** on entry: NoNameServer if no name server responds, InvalidAddress if an address is
+    malformed, InvalidSetting if the credentials or TLS files are unusable, AccessDenied if the
+    credentials are rejected, and TlsFailed if the TLS handshake fails.
     """
     addresses = parse_name_servers(name_servers)
     checked_group(producer_group)
     checked_text("client_id", client_id or "")
-    if not within(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # NaN neither
-        raise ValueError(f"timeout_s {timeout_s}: 0 or more seconds are expected")
+    if not within(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
+        raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
     if startup_wait_s is not None and not within(startup_wait_s, 0) >= 0:
-        raise ValueError(f"startup_wait_s {startup_wait_s}: 0 or more seconds are expected")
+        raise ValueError(f"startup_wait_s must be 0 or greater, not {startup_wait_s}")
     if check is not None and producer_group == PRODUCER_GROUP:
         raise ValueError(
-            f"check= needs a producer_group= of its own: other programs may use {PRODUCER_GROUP!r},"
-            " and brokers ask any member about the transactions of all"
+            f"check= requires an explicit producer_group=, because other programs may use the"
+            f" default {PRODUCER_GROUP!r}, and a broker may ask any producer in a group"
+            " about any of its transactions"
         )
     credentials = find_credentials(access_key, secret_key, credentials_file)
     context = find_context(tls)
-    made: list[Client] = []
+    clients: list[Client] = []
 
     def on_request(connection: Connection, frame: Frame) -> None:
-        for client in made:  # none yet while a name server is looked for
+        for client in clients:  # The list is empty until a name server is found.
             client._serve(connection, frame)
 
     async with AsyncExitStack() as stack, open_tasks() as tasks:
@@ -95,7 +103,7 @@ async def connect(
             timeout_s=timeout_s,
             surroundings=surroundings,
         )
-        made.append(client)
+        clients.append(client)
         tasks.start_soon(routes.run, name="routes")
         tasks.start_soon(client._heartbeat, name="heartbeats")
         try:

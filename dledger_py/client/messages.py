@@ -1,4 +1,4 @@
-"""Messages to send, receipts, and received messages."""
+"""Outgoing messages, receipts and received messages, and validation of their fields."""
 
 import logging
 import re
@@ -27,18 +27,19 @@ from dledger_py.remoting.wire.message import (
 logger = logging.getLogger(__name__)
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
-"""The largest body, and the largest batch: the default limit of RocketMQ's brokers and clients."""
+"""The maximum size of a body or a batch. This is RocketMQ's default limit."""
 
 INFLATED_BYTES_MAX = 64 * 1024 * 1024
-"""The largest size a compressed body may have when decompressed: sixteen times the largest body, so
-that a small malicious message cannot fill the memory."""
+"""The maximum size of a decompressed body. It keeps a small malicious message from exhausting
+memory.
+"""
 
 TOPIC_CHARACTERS_MAX = 127
 
 _TOPIC_ALPHABET = frozenset("%|-_0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ")
 
 _POP_RETRY_TOPIC = re.compile(r"%RETRY%[%|+\w-]{1,248}", re.ASCII)
-"""Brokers name these after a group and a topic, so they are longer and may contain a plus."""
+"""Pop retry topics are named after a group and a topic, so they are longer and may contain "+"."""
 
 _SET_BY_ARGUMENTS = frozenset(
     {
@@ -57,20 +58,23 @@ _ARGUMENTS = {
 }
 
 _RESENT_EXTRA_BYTES = 256
-"""By how much the properties of a dead letter may grow when it is sent again with a new unique id.
-The broker makes room by leaving out some of its own."""
+"""The extra property bytes allowed when a dead letter is resent with a new unique id. The broker
+makes room by omitting some of its own properties.
+"""
 
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
 
 
 def not_text(what: str, value: object) -> TypeError:
-    """The error for a *value* that is not a string. Values are not converted: consumers would get
-    back a string where a number was sent."""
-    return TypeError(f"{what} {value!r} is {type(value).__name__}: str is expected")
+    """Return the error for a *value* that should be a string.
+
+    Values are not converted, because consumers would then receive a string where a number was sent.
+    """
+    return TypeError(f"{what} must be a str, not {type(value).__name__} ({value!r:.80})")
 
 
 def as_keys(keys: Iterable[str]) -> tuple[str, ...]:
-    """*keys* as a tuple of words; a single string is one key."""
+    """Validate *keys* and return them as a tuple. A single string counts as one key."""
     if isinstance(keys, str):
         keys = (keys,)
     found = tuple(keys)
@@ -78,13 +82,18 @@ def as_keys(keys: Iterable[str]) -> tuple[str, ...]:
         if not isinstance(key, str):
             raise not_text("key", key)
         if not key or key.split() != [key]:
-            raise ValueError(f"key {key!r}: a word without blanks is expected")
+            raise ValueError(
+                f"key {key!r} must not be empty or contain whitespace; pass several keys as a list"
+            )
     return found
 
 
 @frozen(kw_only=True)
 class Outgoing:
-    """One message of a batch: see `Client.send_batch`."""
+    """One message in a batch for `Client.send_batch`.
+
+    `body`, `tag`, `keys` and `properties` have the same meaning as in `Client.send`.
+    """
 
     body: bytes
     tag: str | None = None
@@ -93,44 +102,50 @@ class Outgoing:
 
 
 class Receipt(Struct, frozen=True, kw_only=True, gc=False):
-    """Where a message was stored; the broker has acknowledged it."""
+    """The broker's acknowledgement of a message.
 
-    # A msgspec struct: one is made per message, and a frozen attrs class takes a tenth of a send.
+    The message is stored at `queue_offset` in queue `queue_id` of `topic`, on the broker group
+    named `broker`.
+    """
+
+    # This is a msgspec struct because creating a frozen attrs instance takes a tenth of a send.
 
     message_id: str
-    """The unique id, made by this client; the same for every attempt of a send."""
+    """The unique id that the client generated. All attempts of a send use the same id."""
 
     offset_message_id: str
-    """The broker's id: its address and the message's position in its log."""
+    """The id that the broker assigned. It encodes the broker address and the log position."""
 
     topic: str
     broker: str
     queue_id: int
     queue_offset: int
     recall_handle: str | None = None
-    """Identifies a delayed message to `Client.recall`; None for any other message."""
+    """The handle that `Client.recall` uses for a delayed message, or None for other messages."""
 
     status: int = 0
-    """0; or 10 or 12 if the message was not flushed in time, 11 if no replica has it."""
+    """The response code: 0 (SUCCESS), 10 (FLUSH_DISK_TIMEOUT) or 12 (FLUSH_SLAVE_TIMEOUT) if the
+    message was not flushed in time, or 11 (SLAVE_NOT_AVAILABLE) if no replica has it.
+    """
 
 
 class MessageSource(Protocol):
-    """The consumer that handed out a message, and that is told what became of it.
+    """The consumer that delivered a message, and to which the outcome is reported.
 
-    Only the first call about a delivery counts.
+    Only the first outcome reported for a delivery takes effect.
     """
 
     def acknowledge(self, message: "Received") -> None:
-        """*message* was handled."""
+        """Record that *message* was handled successfully."""
 
     def give_back(self, message: "Received", after_s: float | None) -> None:
-        """*message* failed: deliver it again, after *after_s* or after a growing pause."""
+        """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
 
     def put_back(self, message: "Received") -> None:
-        """*message* was not handled, and did not fail: deliver it to this member again."""
+        """Redeliver an unhandled message to this consumer, without counting a failure."""
 
     def give_up(self, message: "Received") -> None:
-        """Send *message* to the dead letters of the group."""
+        """Send *message* to the consumer group's dead-letter queue."""
 
     async def reply(
         self,
@@ -139,12 +154,12 @@ class MessageSource(Protocol):
         properties: Mapping[str, str] | None,
         timeout_s: float | None,
     ) -> None:
-        """Reply to the request *message*."""
+        """Send a reply to the request *message*."""
 
 
 @frozen
 class _AckScope:
-    """The scope of `Message.ack_on_success`."""
+    """The context manager that `Message.ack_on_success` returns."""
 
     message: "Message"
     source: MessageSource
@@ -172,17 +187,16 @@ def report_outcome(
     after_s: float | None,
     error: BaseException | None,
 ) -> bool:
-    """Tell the consumer how the block that handled *message* ended; returns whether *error* is
-    suppressed."""
+    """Report a handler's outcome to the consumer, and return whether to suppress *error*."""
     if error is None:
         source.acknowledge(message)
         return False
-    if not isinstance(error, Exception):  # a cancellation, or the end of the program
+    if not isinstance(error, Exception):  # The task was cancelled, or the program is exiting.
         source.put_back(message)
         return False
     source.give_back(message, after_s)
     logger.warning(
-        "message %s of %s failed at attempt %d",
+        "handling message %s from %s failed on attempt %d",
         message.message_id,
         message.queue,
         message.delivery_attempt,
@@ -193,32 +207,42 @@ def report_outcome(
 
 @frozen(kw_only=True)
 class Received:
-    """What a received message has in both clients, with and without async."""
+    """A received message: the fields and methods that the async and sync clients share.
+
+    - `queue_offset`: the message's offset in `queue`.
+    - `offset_message_id`: the id that the broker assigned.
+    - `tag`, `keys`: the tag and search keys that the producer set.
+    - `born_at`, `born_host`: when the message was sent, and from which address.
+    - `stored_at`: when the broker stored the message.
+
+    Only the first `ack`, `nack` or `reject` of a delivery takes effect. These methods raise
+    RuntimeError for a message that did not come from a consumer.
+    """
 
     topic: str
-    """The topic that the message was sent to, also when it was read from a retry topic."""
+    """The topic that the message was sent to, even if it was read from a retry topic."""
 
     queue: Queue
-    """The queue it was read from."""
+    """The queue that the message was read from."""
 
     queue_offset: int
     message_id: str
-    """The unique id that the producer gave it; the offset message id if there is none."""
+    """The unique id that the producer generated, or `offset_message_id` if there is none."""
 
     offset_message_id: str
     tag: str | None
     keys: tuple[str, ...]
     properties: Mapping[str, str]
-    """All properties: the producer's and the broker's."""
+    """All properties of the message, including those that the broker added."""
 
     born_at: datetime
     born_host: str
     stored_at: datetime
     reconsume_times: int
-    """How often the message was sent back to the broker."""
+    """The number of times the message was sent back to the broker."""
 
     delivery_attempt: int = 1
-    """1 for the first delivery, and one more for each failure that this member knows of."""
+    """1 for the first delivery, plus one for each failure that this consumer knows about."""
 
     stored_body: bytes = field(repr=False)
     """The body as the broker stores it, possibly compressed."""
@@ -228,57 +252,63 @@ class Received:
 
     @property
     def body(self) -> bytes:
-        """The body as it was sent.
+        """The body as it was sent, decompressed if necessary.
 
-        **Raises** UnsupportedCompression for lz4 and zstd, and if zlib cannot decompress it.
+        **Raises** UnsupportedCompression if the body uses lz4 or zstd, or is invalid zlib data.
         """
         if not self.sys_flag & COMPRESSED:
             return self.stored_body
         return _inflate(self.stored_body, self.sys_flag & COMPRESSION_TYPE_MASK)
 
     def ack(self) -> None:
-        """Acknowledge: once the offset is committed, the group does not get this message again."""
+        """Acknowledge the message. Once the broker has recorded that, it is not redelivered."""
         self._checked_source().acknowledge(self)
 
     def nack(self, retry_after: float | timedelta | None = None) -> None:
-        """Report a failure: the message is delivered again, after a growing pause or *retry_after*
-        (seconds).
+        """Report a failure, so that the message is redelivered.
 
-        The broker takes the message back and counts its retries; after the maximum of the group, or
-        of the consumer, it becomes a dead letter. Spans are rounded up to the broker's levels: 1 s,
-        5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h, 2 h.
+        *retry_after* is the delay, as a number of seconds or a `timedelta`. By default the delay
+        grows with each failure. A delay is rounded up to one of the broker's delay levels: 1 s, 5
+        s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
+
+        The broker counts the retries. When they exceed the limit of the consumer group or the
+        consumer, the message becomes a dead letter.
+
+        **Raises** ValueError if *retry_after* is negative.
         """
         self._checked_source().give_back(self, as_seconds(retry_after))
 
     def reject(self) -> None:
-        """Send the message to the dead letters of the group at once, without retries."""
+        """Send the message to the consumer group's dead-letter queue, without any retries."""
         self._checked_source().give_up(self)
 
     def _checked_source(self) -> MessageSource:
-        """The consumer that is told what became of this message.
+        """Return the consumer that delivered this message.
 
-        **Raises** RuntimeError if the message was pulled, or is a reply: neither is acknowledged.
+        **Raises** RuntimeError if the message was pulled or is a reply.
         """
         if self._source is None:
-            raise RuntimeError("only messages of a consumer are acknowledged: this one was pulled")
+            raise RuntimeError(
+                "this message was pulled or is a reply; only messages from a consumer can be "
+                "acknowledged or replied to. After pull(), record progress with commit_offset()"
+            )
         return self._source
 
-    settled_by = _checked_source  # the released name
+    settled_by = _checked_source  # This alias is part of the released API.
 
 
 @frozen(kw_only=True)
 class Message(Received):
-    """A received message."""
+    """A message received by the async client. See `Received` for its fields."""
 
     def ack_on_success(
         self, retry_after: float | timedelta | None = None
     ) -> AbstractAsyncContextManager["Message", bool]:
-        """A scope that acknowledges the message when its block succeeds, and reports a failure if
-        it raises.
+        """Return a context manager that acknowledges the message if its block succeeds.
 
-        An `Exception` is logged and suppressed, so that the loop around the block goes on; the
-        message is then delivered again as after `nack(retry_after)`. A cancellation propagates and
-        does not count as a failure: the message is delivered again.
+        If the block raises an `Exception`, the exception is logged and suppressed so that the
+        surrounding loop continues, and the message is redelivered as by `nack(retry_after)`. A
+        cancellation propagates, and the message is redelivered without counting a failure.
         """
         return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
@@ -289,16 +319,18 @@ class Message(Received):
         properties: Mapping[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Reply to a request (see `Client.request`). This does not acknowledge the message.
+        """Reply to a message that was sent with `Client.request`. This does not acknowledge it.
 
-        **Raises** ResponseError if the requester is gone or has stopped waiting; ValueError if this
-        message is not a request.
+        *body*, *properties* and *timeout_s* are the same as for `Client.send`.
+
+        **Raises** ResponseError if the requester has disconnected or stopped waiting, and
+        ValueError if this message is not a request.
         """
         await self._checked_source().reply(self, checked_body(body), properties, timeout_s)
 
 
 def as_message(record: Record, queue: Queue, source: MessageSource | None = None) -> Message:
-    """A stored *record* that was read from *queue*, as a message."""
+    """Convert a stored *record* from *queue* to a `Message`."""
     properties = property_text.decode(record.properties)
     offset_message_id = record.offset_message_id
     keys = properties.get(property_text.KEYS)
@@ -329,29 +361,34 @@ def render_properties(
     group: str | None,
     properties: Mapping[str, str] | None,
 ) -> str:
-    """The property string of a message to send.
+    """Return the encoded property string of an outgoing message.
 
-    **Raises** ValueError for an empty value, a separator or a lone surrogate inside one, or a
-    reserved name; TypeError for a value that is not a string.
+    **Raises** ValueError if a name is reserved, or a value is empty or contains a separator or a
+    lone surrogate. Raises TypeError if a value is not a string.
     """
     text = f"UNIQ_KEY\x01{unique_id}\x02WAIT\x01true\x02"
     if tag is not None:
-        text += _pair(property_text.TAGS, checked_tag(tag))
+        text += _encode_property(property_text.TAGS, checked_tag(tag))
     if keys != () and (keys := as_keys(keys)):
-        text += _pair(property_text.KEYS, " ".join(keys))
+        text += _encode_property(property_text.KEYS, " ".join(keys))
     if group is not None:
         if not isinstance(group, str):
             raise not_text("group", group)
-        text += _pair(property_text.SHARDING_KEY, group)
+        text += _encode_property(property_text.SHARDING_KEY, group)
     if properties:
         if type(properties) is not dict and not isinstance(properties, Mapping):
-            raise TypeError(f"properties are {type(properties).__name__}: a mapping is expected")
+            raise TypeError(
+                f"properties must be a mapping such as a dict, not {type(properties).__name__}"
+            )
         for name, value in properties.items():
             if name in _SET_BY_ARGUMENTS:
-                raise ValueError(f"property {name!r} is set by an argument of its own")
+                raise ValueError(
+                    f"property {name!r} is reserved for the client; use tag=, keys= or group= to "
+                    "set the tag, keys or message group"
+                )
             if not isinstance(value, str):
-                raise not_text(f"property {name!r}:", value)
-            text += _pair(name, value)
+                raise not_text(f"property {name!r}", value)
+            text += _encode_property(name, value)
     if len(text) > property_text.PROPERTIES_SIZE_MAX or not text.isascii():
         _check_properties(text)
     return text
@@ -368,17 +405,20 @@ def _check_properties(text: str) -> None:
             checked_text("the property name", name)
             checked_text(_ARGUMENTS.get(name) or f"property {name!r}:", value)
     elif size > property_text.PROPERTIES_SIZE_MAX + _RESENT_EXTRA_BYTES * _is_resent(text):
-        raise ValueError(f"properties of {size} bytes: at most 32767 fit")
+        raise ValueError(
+            f"the properties are {size} bytes in total, which exceeds the limit of 32767 bytes; "
+            "move large values to the body"
+        )
 
 
 def _is_resent(text: str) -> bool:
-    """Whether these are the properties of a message that was a retry or a dead letter."""
+    """Check whether these properties belong to a resent retry or dead letter."""
     names = (property_text.RETRY_TOPIC, property_text.ORIGIN_MESSAGE_ID)
     return any(property_text.find(text, name) for name in names)
 
 
 def checked_text(what: str, text: str) -> str:
-    """*text*, if it can be encoded as UTF-8."""
+    """Return *text*, or raise ValueError if it cannot be encoded as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError as error:
@@ -393,81 +433,101 @@ def checked_text(what: str, text: str) -> str:
 
 
 def delay_properties(delay: timedelta | datetime) -> dict[str, str]:
-    """The properties that make a message a delayed one.
+    """Return the properties that delay a message.
 
-    A span counts from when the broker stores the message, by the broker's clock, in milliseconds.
-    **Raises** ValueError for a negative span and for a time without a zone; TypeError for a number,
-    since its unit is not known.
+    A duration is measured in milliseconds on the broker's clock, from the time the message is
+    stored.
+
+    **Raises** ValueError for a negative duration or a datetime without a time zone, and TypeError
+    for a number, whose unit would be ambiguous.
     """
     if isinstance(delay, timedelta):
         if delay < timedelta():
-            raise ValueError(f"delay {delay}: a span of 0 or more is expected")
+            raise ValueError(f"delay must not be negative, but is {delay.total_seconds():g} s")
         return {property_text.TIMER_DELAY_MS: str(-(-delay // _MILLISECOND))}
     if not isinstance(delay, datetime):
-        raise TypeError(f"delay {delay!r}: a timedelta or a datetime is expected")
+        raise TypeError(
+            f"delay must be a timedelta or a datetime, not {delay!r}; for example, use "
+            "timedelta(seconds=30)"
+        )
     if delay.tzinfo is None:
-        raise ValueError(f"delay {delay}: a datetime with a time zone is expected")
+        raise ValueError(
+            f"delay {delay} has no time zone; call .astimezone() on it, or use datetime.now(UTC)"
+        )
     return {property_text.TIMER_DELIVER_MS: str(-((_EPOCH - delay) // _MILLISECOND))}
 
 
-@lru_cache(maxsize=1024)  # topics repeat, and each send asks
+@lru_cache(maxsize=1024)  # Every send validates its topic, and topics repeat.
 def checked_topic(topic: str) -> str:
-    """*topic*, if it is a valid topic name."""
+    """Return *topic*, or raise ValueError or TypeError if it is not a valid topic name."""
     if isinstance(topic, str) and _POP_RETRY_TOPIC.fullmatch(topic):
         return topic
     return checked_name("topic", topic)
 
 
 def checked_name(what: str, name: str) -> str:
-    """*name*, if it is valid for a topic or a group. Topics are named after groups, so one rule
-    holds."""
+    """Validate a topic or group name. One rule covers both, as topics are named after groups."""
     if not isinstance(name, str):
         raise not_text(what, name)
     if not 0 < len(name) <= TOPIC_CHARACTERS_MAX or not _TOPIC_ALPHABET.issuperset(name):
-        raise ValueError(f"{what} {name!r}: 1-127 letters, digits or % | - _ are expected")
+        raise ValueError(
+            f"invalid {what} name {name!r}; use 1 to 127 ASCII letters, digits or the characters "
+            "% | - _"
+        )
     return name
 
 
 def checked_body(body: bytes) -> bytes:
-    """*body* as bytes, if a message can hold it."""
+    """Validate the type and size of *body*, and return it as bytes."""
     if type(body) is not bytes and not isinstance(body, bytes | bytearray | memoryview):
-        raise TypeError(f"body is {type(body).__name__}: bytes are expected")
+        raise TypeError(
+            f"the message body must be bytes, not {type(body).__name__}; encode text with "
+            "str.encode(), and serialise other values first"
+        )
     if len(body) > BODY_BYTES_MAX:
-        raise ValueError(f"body of {len(body)} bytes: at most {BODY_BYTES_MAX} fit")
+        raise ValueError(
+            f"the message body is {len(body)} bytes, which exceeds the limit of {BODY_BYTES_MAX} "
+            "bytes"
+        )
     return bytes(body)
 
 
 def checked_tag(tag: str) -> str:
-    """*tag*, if a subscription can select it."""
+    """Return *tag*, or raise ValueError if no tag filter could select it."""
     if not isinstance(tag, str):
         raise not_text("tag", tag)
     if not tag or tag != tag.strip() or "||" in tag or tag == "*":
-        raise ValueError(f"tag {tag!r}: one word that is not * and holds no || is expected")
+        raise ValueError(
+            f"invalid tag {tag!r}; a message has a single tag, which must not be empty or '*', "
+            "contain '||', or start or end with whitespace"
+        )
     return tag
 
 
 def within(timeout_s: float | None, default_s: float) -> float:
-    """*timeout_s*, or *default_s* if it is None. What is left of a deadline may be negative.
+    """Return *timeout_s*, or *default_s* if it is None.
 
-    **Raises** TypeError if it is not a number.
+    Negative values are allowed, because callers may pass the time left until a past deadline.
+
+    **Raises** TypeError if *timeout_s* is not a number.
     """
     if timeout_s is None:
         return default_s
     if not isinstance(timeout_s, int | float):
-        raise TypeError(f"timeout_s {timeout_s!r}: a number of seconds is expected")
+        raise TypeError(f"timeout_s must be a number of seconds, not {timeout_s!r}")
     return timeout_s
 
 
 def as_seconds(pause: float | timedelta | None) -> float | None:
-    """*pause* in seconds."""
-    found = pause.total_seconds() if isinstance(pause, timedelta) else pause
-    if found is not None and not found >= 0:  # NaN neither
-        raise ValueError(f"retry_after {pause}: a span of 0 or more is expected")
-    return found
+    """Convert a retry delay to seconds."""
+    seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
+    if seconds is not None and not seconds >= 0:  # This also rejects NaN.
+        raise ValueError(f"retry_after must be 0 or greater, not {pause}")
+    return seconds
 
 
 def as_datetime(timestamp_ms: int) -> datetime:
-    """The time *timestamp_ms* in UTC; the first or last datetime there is if it lies beyond."""
+    """Convert a timestamp to a UTC datetime, or to the epoch or `datetime.max` on overflow."""
     try:
         return _EPOCH + timedelta(milliseconds=timestamp_ms)
     except OverflowError:
@@ -478,11 +538,17 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 
 
-def _pair(name: str, value: str) -> str:
+def _encode_property(name: str, value: str) -> str:
     if not name or not value:
-        raise ValueError(f"property {name!r}={value!r}: empty ones do not arrive")
+        raise ValueError(
+            f"property {name!r}={value!r} has an empty name or value, so it would not reach "
+            "consumers; omit it"
+        )
     if "\x01" in name or "\x02" in name or "\x01" in value or "\x02" in value:
-        raise ValueError(f"property {name!r}: 0x01 and 0x02 separate properties")
+        raise ValueError(
+            f"property {name!r} must not contain the characters 0x01 or 0x02, which the protocol "
+            "uses as separators"
+        )
     return f"{name}\x01{value}\x02"
 
 
@@ -494,8 +560,8 @@ def _inflate(body: bytes, kind: int) -> bytes:
     try:
         inflated = inflater.decompress(body, INFLATED_BYTES_MAX)
     except zlib.error as error:
-        raise UnsupportedCompression(f"zlib, and damaged: {error}") from error
+        raise UnsupportedCompression(f"corrupt zlib data: {error}") from error
     if not inflater.eof:
-        why = f"more than {INFLATED_BYTES_MAX} bytes" if inflater.unconsumed_tail else "cut short"
-        raise UnsupportedCompression(f"zlib, and {why}")
+        why = f"more than {INFLATED_BYTES_MAX} bytes" if inflater.unconsumed_tail else "truncated"
+        raise UnsupportedCompression(f"zlib data, {why}")
     return inflated

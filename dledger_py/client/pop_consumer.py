@@ -1,4 +1,4 @@
-"""Consuming by pops: messages from any queue, each invisible to other members for a while.
+"""The `PopConsumer`, which receives from any queue and temporarily hides messages from others.
 
     async with mq.pop_consumer("billing", "Orders", invisible_s=60) as messages:
         async for message in messages:
@@ -7,17 +7,18 @@
 
 Invariants:
 
-* Queues are not assigned, and offsets not committed: the broker knows which message is invisible
-  until when, and a group may have more members than queues.
-* A message is acknowledged to the broker by its handle, once (`pop_acks`). If the acknowledgement
-  is missing or lost, the broker delivers the message again after its invisible time, to any member.
-* A message that the application never saw does not expire here (`pop_prefetch`). If it has to be
+* Queues are not assigned and offsets are not committed. The broker tracks how long each message is
+  invisible, so a group may have more consumers than queues.
+* Each message is acknowledged once, using its handle (see `pop_acks`). If the acknowledgement is
+  missing or lost, the broker redelivers the message to any consumer after its invisible time.
+* A message does not expire before the application has seen it (see `pop_prefetch`). If it has to be
   returned, the broker is asked not to count the delivery as an attempt.
-* In order, the messages of a queue are handed out one after the other, and the broker gives out no
-  more of the queue meanwhile. If one fails, those popped behind it are given back with it. A pop
-  whose answer was lost is repeated with the same attempt id, so its messages are not lost.
+* In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
+  rest of the queue meanwhile. If a message fails, the messages popped after it are returned with
+  it. If a pop's response is lost, the pop is repeated with the same attempt id to recover its
+  messages.
 
-The guarantees of the broker are in docs/features/pop.md.
+See docs/features/pop.md for the broker's guarantees.
 """
 
 import logging
@@ -72,23 +73,22 @@ from dledger_py.remoting.wire.schema import Malformed
 logger = logging.getLogger(__name__)
 
 POP_MESSAGES = 32
-"""Messages per pop; brokers return no more."""
+"""The maximum number of messages that brokers return for one pop."""
 
 POLL_S = 15.0
-"""How long the broker may hold a pop that finds nothing; Java's value."""
+"""How long the broker may suspend a pop that finds no messages. Java uses the same value."""
 
-LOOK_S = 20.0
-"""How often to look for new brokers of a topic."""
+ROUTE_CHECK_S = 20.0
+"""How often to check whether a topic has new brokers."""
 
 CLOSE_S = 5.0
 
 RESPONSE_S = 0.1
-"""How long a consumer that closes waits for the response to a pop. After that, the broker is
-assumed to hold the pop."""
+"""How long a closing consumer waits for a pop response before assuming that it is suspended."""
 
 UNHELD_PAUSE_S = 0.05
 PUT_BACK_S = 1.0
-"""After how long a message comes again that was handed out and not handled."""
+"""The delay before redelivering a message whose handler was cancelled."""
 
 FOUND = (
     ResponseCode.SUCCESS,
@@ -99,7 +99,11 @@ FOUND = (
 
 
 class PopConsumer:
-    """The messages that one member pops, as an async iterator. `Client.pop_consumer` makes it."""
+    """An async iterator over popped messages, created by `Client.pop_consumer`.
+
+    Any number of tasks may iterate over it. Iteration ends after `stop`, or when the `async with`
+    block exits. It raises ConsumerFailed if the consumer cannot continue.
+    """
 
     def __init__(
         self,
@@ -134,18 +138,18 @@ class PopConsumer:
             invisible_s=self._invisible_ms / 1000,
             waiting_max=concurrency,
             order=PopOrder() if ordered else None,
-            on_renewed=self._tell,
+            on_renewed=self._notify,
         )
         self._stall = Stall(group, concurrency)
         self._late = False
         self._missed: set[str] = set()
-        self._receivers = 0  # tasks that wait for a message
+        self._receivers = 0  # The number of tasks waiting for a message.
         self._handed: dict[int, PoppedMessage] = {}
         self._completing = 0
         self._popping: set[Queue] = set()
-        self._asked_at: dict[Queue, float] = {}  # of the pops in flight
+        self._requested_at: dict[Queue, float] = {}  # The start times of the pops in flight.
         self._sends_own_time: set[Queue] = set()
-        self._news = anyio.Event()
+        self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
         self._failure: ConsumerFailed | None = None
         self._stopping = False
@@ -166,11 +170,11 @@ class PopConsumer:
         self._receivers += 1
         try:
             if self._prefetch.is_limited:
-                self._tell()  # messages are popped on demand
+                self._notify()  # Wake the pop loops, which are popping on demand.
             while True:
-                if self._news.is_set():
-                    self._news = anyio.Event()
-                await self._stall.wait(self._news, len(self._handed))
+                if self._changed.is_set():
+                    self._changed = anyio.Event()
+                await self._stall.wait(self._changed, len(self._handed))
                 if (message := self._hand_out()) is not None:
                     return message
         finally:
@@ -186,7 +190,7 @@ class PopConsumer:
         waiting = len(self._prefetch)
         popped = self._prefetch.take(self._probe.watch.advanced_to_ms if self._probe else 0)
         if len(self._prefetch) < waiting:
-            self._tell()
+            self._notify()
         if popped is None:
             return None
         self._handed[id(popped.message)] = popped
@@ -195,47 +199,47 @@ class PopConsumer:
         return popped.message
 
     def stop(self) -> None:
-        """Hand out no more messages: each iteration ends after its current message.
+        """Stop delivering messages. Each loop over this consumer ends after its current message.
 
-        The end of the block waits up to 10 s for messages that other tasks still handle.
+        On exit, the `async with` block waits up to 10 s for messages that other tasks are still
+        handling.
         """
         self._stopping = True
-        self._tell()
+        self._notify()
 
     async def drain(self) -> None:
-        """After `stop`: wait for the messages that are being handled."""
+        """Wait for the messages that are still being handled after `stop`."""
         with anyio.move_on_after(IN_WORK_S):
             while self._stopping and self._handed:
                 await self._wait()
 
     def acknowledge(self, message: Received) -> None:
-        """*message* was handled."""
+        """Acknowledge *message* to the broker."""
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=True)
-        if (popped := self._taken_back(message)) is not None:
+        if (popped := self._end_delivery(message)) is not None:
             self._complete(popped, self._ack)
-            self._go_on(popped)
+            self._release_next(popped)
 
     def give_back(self, message: Received, after_s: float | None) -> None:
-        """*message* failed: it comes again after *after_s*, or after a pause that grows with its
-        failures."""
-        if (popped := self._taken_back(message)) is not None:
+        """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
+        if (popped := self._end_delivery(message)) is not None:
             if after_s is None:
                 after_s = self._pause_s(message.reconsume_times)
-            self._return_later_ones(popped)
+            self._return_successors(popped)
             self._complete(popped, self._change, after_s)
 
     def put_back(self, message: Received) -> None:
-        """*message* was not handled: it comes again soon."""
-        if (popped := self._taken_back(message)) is not None:
-            self._return_later_ones(popped)
+        """Redeliver an unhandled message soon, without counting a failure."""
+        if (popped := self._end_delivery(message)) is not None:
+            self._return_successors(popped)
             self._complete(popped, self._suspend, PUT_BACK_S)
 
     def give_up(self, message: Received) -> None:
-        """Send *message* to the dead letters of the group."""
-        if (popped := self._taken_back(message)) is not None:
+        """Send *message* to the consumer group's dead-letter queue."""
+        if (popped := self._end_delivery(message)) is not None:
             self._complete(popped, self._dead_letter)
-            self._go_on(popped)
+            self._release_next(popped)
 
     async def reply(
         self,
@@ -244,7 +248,7 @@ class PopConsumer:
         properties: Mapping[str, str] | None,
         timeout_s: float | None,
     ) -> None:
-        """Reply to the request *message*."""
+        """Send a reply to the request *message*."""
         left_s = within(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, left_s)
 
@@ -254,18 +258,18 @@ class PopConsumer:
             reporting=self._completing + self._prefetch.renewing > 0,
         )
 
-    def _tell(self) -> None:
-        self._news.set()
+    def _notify(self) -> None:
+        self._changed.set()
 
     async def _wait(self) -> None:
-        if self._news.is_set():
-            self._news = anyio.Event()
-        await self._news.wait()
+        if self._changed.is_set():
+            self._changed = anyio.Event()
+        await self._changed.wait()
 
     # --- settling --------------------------------------------------------------------------------
 
-    def _taken_back(self, message: Received) -> PoppedMessage | None:
-        """*message*, if it is still handed out. It is not handed out after this."""
+    def _end_delivery(self, message: Received) -> PoppedMessage | None:
+        """End the delivery of *message* and return its state, or None if it has already ended."""
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
@@ -273,8 +277,9 @@ class PopConsumer:
         if popped is not None and not self._late and popped.until < anyio.current_time():
             self._late = True
             logger.warning(
-                "%s: message %s was completed after its %g s: another member may have it by now."
-                " Raise invisible_s= above what a handler takes",
+                "consumer group %s finished message %s after its invisible time of %g s, so "
+                "another consumer may have received it. Set invisible_s= higher than the time "
+                "your handler needs",
                 self.group,
                 message.message_id,
                 self._invisible_ms / 1000,
@@ -282,49 +287,49 @@ class PopConsumer:
         return None if self._ended else popped
 
     def _pause_s(self, returns: int) -> float:
-        """The pause before a failed message comes again. In order its queue waits too, so the pause
-        is shorter."""
+        """Return the redelivery delay, which is shorter in ordered mode as it blocks a queue."""
         if self._ordered:
             return retry.REDELIVERY_BACK_OFF.pause_s(returns + 1, random.random())
         return retry.DELAY_LEVELS_S[min(2 + returns, len(retry.DELAY_LEVELS_S) - 1)]
 
-    def _go_on(self, popped: PoppedMessage) -> None:
-        """*popped* is complete: hand out the next message of its queue."""
+    def _release_next(self, popped: PoppedMessage) -> None:
+        """In ordered mode, release the next message in the queue of the completed *popped*."""
         if self._ordered:
             self._prefetch.done(popped)
-            self._tell()
+            self._notify()
 
-    def _return_later_ones(self, popped: PoppedMessage) -> None:
-        """*popped* will be redelivered: in order, the messages popped after it follow it."""
+    def _return_successors(self, popped: PoppedMessage) -> None:
+        """In ordered mode, return the messages after *popped*, so that they cannot overtake it."""
         for later in self._prefetch.release(popped):
             self._complete(later, self._suspend, 0.0)
 
     def _complete(
-        self, popped: PoppedMessage, how: Callable[..., Awaitable[None]], *arguments: object
+        self, popped: PoppedMessage, report: Callable[..., Awaitable[None]], *arguments: object
     ) -> None:
         self._completing += 1
-        self._tasks.start_soon(self._complete_now, popped, how, arguments)
+        self._tasks.start_soon(self._complete_now, popped, report, arguments)
 
     async def _complete_now(
         self,
         popped: PoppedMessage,
-        how: Callable[..., Awaitable[None]],
+        report: Callable[..., Awaitable[None]],
         arguments: tuple[object, ...],
     ) -> None:
         try:
             while popped.is_renewing:
                 await self._wait()
-            await how(popped, *arguments)
+            await report(popped, *arguments)
         except ClientError as error:
             logger.warning(
-                "%s: the broker was not told what became of %s, so it comes again: %s",
+                "consumer group %s could not report the outcome of message %s to the broker, so "
+                "it will be redelivered: %s",
                 self.group,
                 popped.message.message_id,
                 error,
             )
         finally:
             self._completing -= 1
-            self._tell()
+            self._notify()
 
     async def _ack(self, popped: PoppedMessage) -> None:
         await self._acknowledger.acknowledge(popped.message.queue, popped.handle)
@@ -333,7 +338,7 @@ class PopConsumer:
         await popped.change_time(self._services.asker, self.group, after_s)
 
     async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
-        """Return a message that was not attempted."""
+        """Return a message to the broker without counting a delivery attempt."""
         if popped.until > anyio.current_time():
             await popped.change_time(self._services.asker, self.group, after_s, suspend=True)
 
@@ -353,7 +358,7 @@ class PopConsumer:
     # --- popping ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Pop from every broker of every topic, until cancelled."""
+        """Pop from every broker group of every topic until cancelled."""
         with self._loops:
             await self._run()
 
@@ -366,7 +371,7 @@ class PopConsumer:
                         if queue not in self._popping:
                             self._popping.add(queue)
                             self._services.tasks.start_soon(self._pop_loop, queue, subscription)
-                with anyio.move_on_after(LOOK_S if self._popping else 1.0):
+                with anyio.move_on_after(ROUTE_CHECK_S if self._popping else 1.0):
                     await anyio.sleep_forever()
 
     async def _keep_waiting_messages(self) -> None:
@@ -377,7 +382,7 @@ class PopConsumer:
             self._prefetch.keep_invisible()
 
     async def _brokers(self, topic: str) -> list[Queue]:
-        """One queue of each broker group, which stands for the group."""
+        """Return one queue per broker group of *topic*, to address requests to that group."""
         try:
             route = await self._services.routes.get(topic)
         except ClientClosed:
@@ -389,16 +394,18 @@ class PopConsumer:
         except ClientError as error:
             level = logging.DEBUG if topic in self._missed else logging.WARNING
             self._missed.add(topic)
-            logger.log(level, "%s waits for topic %r: %s", self.group, topic, error)
+            logger.log(
+                level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
+            )
             return []
         if any(queue.topic == topic for queue in self._popping):
             await self._services.membership.register_with(route.addresses)
-        else:  # the brokers may know this client, but not as a member of the group
+        else:  # The brokers may know this client without knowing that it has joined the group.
             await self._services.membership.heartbeat(route.addresses)
         return [Queue(topic, name, 0) for name in sorted({q.broker for q in route.read_queues})]
 
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
-        """A task of the client: it outlives the consumer until its last pop has a response."""
+        """Pop in a client task, which outlives the consumer until its last pop has a response."""
         try:
             await self._pop_until_stopped(queue, subscription)
         finally:
@@ -431,16 +438,22 @@ class PopConsumer:
                     return
                 failures += 1
                 level = logging.WARNING if failures == 3 else logging.DEBUG
-                logger.log(level, "%s cannot pop %s at the moment: %s", self.group, queue, error)
+                logger.log(
+                    level,
+                    "consumer group %s cannot pop from %s and will retry: %s",
+                    self.group,
+                    queue,
+                    error,
+                )
                 await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
     def _capacity(self) -> int:
-        """How many more messages may be popped."""
-        here = len(self._handed) + len(self._prefetch) + self._completing
-        return max(0, min(self._concurrency - here, self._prefetch.wanted(self._receivers)))
+        """Return how many more messages may be popped."""
+        unfinished = len(self._handed) + len(self._prefetch) + self._completing
+        return max(0, min(self._concurrency - unfinished, self._prefetch.wanted(self._receivers)))
 
     async def _pop(self, queue: Queue, subscription: Subscription, attempt_id: str | None) -> None:
-        asked_at = anyio.current_time()
+        requested_at = anyio.current_time()
         request = PopMessage(
             consumer_group=self.group,
             topic=queue.topic,
@@ -448,8 +461,8 @@ class PopConsumer:
             max_msg_nums=min(POP_MESSAGES, self._capacity()),
             invisible_time=self._invisible_ms,
             poll_time=int(POLL_S * 1000),
-            # With 0 the broker counts from its own clock. Early brokers of RocketMQ 5 take it for
-            # 1970 and respond immediately; then the next pop carries this machine's time.
+            # With 0, the broker uses its own clock. Early RocketMQ 5 brokers interpret 0 as 1970
+            # and respond immediately. In that case, the next pop carries this machine's time.
             born_time=int(self._now_s() * 1000) if queue in self._sends_own_time else 0,
             init_mode=self._init_mode,
             exp_type=subscription.expression_type,
@@ -457,20 +470,20 @@ class PopConsumer:
             order=self._ordered,
             attempt_id=attempt_id,
         )
-        self._asked_at[queue] = asked_at
+        self._requested_at[queue] = requested_at
         try:
             reply = await self._services.asker.once(queue, request, POLL_S + HELD_SLACK_S, FOUND)
         finally:
-            del self._asked_at[queue]
+            del self._requested_at[queue]
             if self._stopping:
-                self._tell()
+                self._notify()
         if reply.code == ResponseCode.SUCCESS:
             found = self._messages_of(queue, reply)
             if self._is_leaving:
                 await self._return_now(found)
             else:
-                self._take(subscription, found)
-        elif anyio.current_time() - asked_at < UNHELD_PAUSE_S:
+                self._accept(subscription, found)
+        elif anyio.current_time() - requested_at < UNHELD_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
                 self._sends_own_time ^= {queue}
             await anyio.sleep(UNHELD_PAUSE_S)
@@ -486,7 +499,7 @@ class PopConsumer:
         for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
             if self._ordered:
                 record = evolve(record, reconsume_times=count)
-            if record.topic != queue.topic:  # a retry whose properties have no room for a handle
+            if record.topic != queue.topic:  # A retry whose properties have no room for a handle.
                 record = evolve(record, topic=queue.topic)
             message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), self)
             found.append(
@@ -496,40 +509,40 @@ class PopConsumer:
             )
         return found
 
-    def _take(self, subscription: Subscription, found: Sequence[PoppedMessage]) -> None:
+    def _accept(self, subscription: Subscription, found: Sequence[PoppedMessage]) -> None:
         by_queue: dict[StoredQueue, list[PoppedMessage]] = {}
         for popped in found:
             if subscription.wants(popped.message.tag):
                 by_queue.setdefault(popped.stored_queue, []).append(popped)
-            else:  # its tag has the same hash as one that is subscribed to
+            else:  # The tag's hash collides with that of a subscribed tag.
                 self._complete(popped, self._ack)
         for queue, wanted in by_queue.items():
             if self._metrics is not None:
                 self._metrics.received((popped.message for popped in wanted), self.group)
             self._prefetch.add(queue, wanted)
-        self._tell()
+        self._notify()
 
     def _fail(self, error: ConsumerFailed) -> None:
         self._failure = self._failure or error
-        self._tell()
+        self._notify()
 
     # --- leaving ---------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Return the messages that were not handed out, finish the requests about the others, and
-        leave the group.
+        """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
-        A broker may still hold a pop of this member, and would respond to it with the returned
-        messages. So they stay invisible until no pop is held any more, or for `POLL_S`.
+        A broker may still have a suspended pop from this consumer, and would respond to it with the
+        returned messages. They therefore stay invisible until all pops have completed, or for
+        `POLL_S`.
         """
         self.stop()
         self._loops.cancel()
         parked: Sequence[PoppedMessage] = ()
         with anyio.move_on_after(CLOSE_S / 2, shield=True):
-            await self._wait_for_pops(max(self._asked_at.values(), default=0.0) + RESPONSE_S)
+            await self._wait_for_pops(max(self._requested_at.values(), default=0.0) + RESPONSE_S)
             self._is_leaving = True
             ready, later = self._prefetch.remove_all()
-            parked = ready if self._asked_at else ()
+            parked = ready if self._requested_at else ()
             for popped in later:
                 self._complete(popped, self._suspend, 0.0)
             for popped in ready:
@@ -541,16 +554,16 @@ class PopConsumer:
             await self._services.membership.leave(self.group)
             if parked:
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_S)
-                if not self._asked_at:
+                if not self._requested_at:
                     await self._return_now(parked)
 
     async def _wait_for_pops(self, deadline: float) -> None:
         with anyio.CancelScope(deadline=deadline):
-            while self._asked_at:
+            while self._requested_at:
                 await self._wait()
 
     async def _return_now(self, unseen: Sequence[PoppedMessage]) -> None:
-        """Make messages that were not handed out visible immediately, and wait for the broker."""
+        """Make undelivered messages visible immediately, and wait for the broker to confirm."""
         self._completing += len(unseen)
         async with anyio.create_task_group() as calls:
             for popped in unseen:
@@ -570,7 +583,7 @@ async def open_pop_consumer(
     now_s: Callable[[], float],
     metrics: ClientMetrics | None = None,
 ) -> AsyncIterator[PopConsumer]:
-    """A member of *group* that pops, for as long as the block lasts."""
+    """Run a pop consumer in *group* for the duration of the block."""
     version = int(now_s() * 1000)
     async with open_tasks() as tasks:
         consumer = PopConsumer(
@@ -588,7 +601,9 @@ async def open_pop_consumer(
         data = ConsumerData(
             group_name=group,
             consume_type=ConsumeType.CONSUME_POP,
-            subscription_data_set=tuple(each.data(version) for each in subscriptions.values()),
+            subscription_data_set=tuple(
+                subscription.data(version) for subscription in subscriptions.values()
+            ),
         )
         services.membership.join(data, lambda: None)
         tasks.start_soon(consumer.run, name=f"{group} pops")

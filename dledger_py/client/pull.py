@@ -1,4 +1,4 @@
-"""Reading any queue from any offset, without being a member of a group."""
+"""Reads any queue from any offset, without joining a consumer group."""
 
 from datetime import datetime
 from enum import Enum
@@ -42,15 +42,20 @@ PULL_CODES = (
     ResponseCode.PULL_RETRY_IMMEDIATELY,
     ResponseCode.PULL_OFFSET_MOVED,
 )
-"""The answers to a pull that name an offset to continue at."""
+"""The pull response codes that come with an offset to continue from."""
 
 HELD_SLACK_S = 7.0
-"""How much longer than its waiting time a held pull may take: Java's brokers hold up to 5 s
-longer."""
+"""The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""
 
 
 class PullStatus(Enum):
-    """What a pull found."""
+    """The outcome of a pull.
+
+    - `FOUND`: the result contains messages.
+    - `NOTHING_NEW`: the offset is at the end of the queue.
+    - `NO_MATCH`: the queue has messages, but none of them matched the filter.
+    - `OFFSET_MOVED`: the offset is outside the queue. Continue at `next_offset`.
+    """
 
     FOUND = "messages"
     NOTHING_NEW = "the end of the queue"
@@ -63,16 +68,20 @@ _STATUSES = dict(zip(PULL_CODES, PullStatus, strict=True))
 
 @frozen(kw_only=True)
 class PullResult:
-    """The answer to one pull."""
+    """The result of `Client.pull`.
+
+    `status` is the outcome, `messages` contains the messages in queue order, and `min_offset` is
+    the offset of the oldest message that the queue still stores.
+    """
 
     status: PullStatus
     messages: tuple[Message, ...]
     next_offset: int
-    """The offset of the next pull."""
+    """The offset to pass to the next pull."""
 
     min_offset: int
     max_offset: int
-    """The offset that the next message will get."""
+    """The offset that the queue's next message will get."""
 
 
 class Puller:
@@ -81,14 +90,14 @@ class Puller:
     def __init__(self, routes: RouteCache, asker: QueueRequester) -> None:
         self._routes = routes
         self._asker = asker
-        self._checked_filter = ("", "*")  # the last one, so that a loop of pulls warns once
+        self._checked_filter = ("", "*")  # Remembered so that a pull loop warns only once.
 
     async def queues(self, topic: str) -> tuple[Queue, ...]:
-        """The queues of *topic* that can be read."""
+        """Return the readable queues of *topic*."""
         return (await self._routes.get(topic)).read_queues
 
     async def find(self, topic: str, queue_id: int, broker: str | None) -> Queue:
-        """The queue with this number. **Raises** NoQueue if there is none, or more than one."""
+        """Return the queue with this id. **Raises** NoQueue if it is missing or ambiguous."""
         for fresh in (False, True):
             route = await self._routes.get(topic)
             if fresh:
@@ -116,8 +125,7 @@ class Puller:
         wait_s: float,
         timeout_s: float,
     ) -> PullResult:
-        """Messages of *queue* from *offset* on: up to *max_messages*, or fewer if the broker's
-        limit is lower."""
+        """Read up to *max_messages* messages from *queue*, starting at *offset*."""
         if isinstance(tags, str) and (queue.topic, tags) != self._checked_filter:
             check_tag_filter(queue.topic, checked_text("tag filter", tags))
             self._checked_filter = (queue.topic, tags)
@@ -137,25 +145,24 @@ class Puller:
         )
 
     async def min_offset(self, queue: Queue, timeout_s: float) -> int:
-        """The first offset that the queue still has."""
+        """Return the offset of the oldest message that the queue still stores."""
         request = GetMinOffset(topic=queue.topic, queue_id=queue.queue_id)
         return (await self._asker.ask(queue, request, timeout_s)).header.offset
 
     async def max_offset(self, queue: Queue, timeout_s: float) -> int:
-        """The offset that the next message will get."""
+        """Return the offset that the next message will get."""
         request = GetMaxOffset(topic=queue.topic, queue_id=queue.queue_id)
         return (await self._asker.ask(queue, request, timeout_s)).header.offset
 
     async def search_offset(self, queue: Queue, at: datetime, timeout_s: float) -> int:
-        """The offset of the first message stored at or after *at*; the next offset if there is
-        none."""
+        """Return the first offset stored at or after *at*, or the next offset if there is none."""
         request = SearchOffset(
             topic=queue.topic, queue_id=queue.queue_id, timestamp=as_timestamp_ms(at)
         )
         return (await self._asker.ask(queue, request, timeout_s)).header.offset
 
     async def committed_offset(self, queue: Queue, group: str, timeout_s: float) -> int | None:
-        """The offset that *group* has committed for *queue*; None if there is none."""
+        """Return the offset that *group* has committed for *queue*, or None."""
         request = QueryConsumerOffset(
             consumer_group=group,
             topic=queue.topic,
@@ -182,7 +189,7 @@ class Puller:
     async def reset_offset(
         self, group: str, topic: str, to: From, timeout_s: float
     ) -> dict[Queue, int]:
-        """Move *group* to that place in every queue of *topic*; returns the new offsets."""
+        """Reset the offsets of *group* in all queues of *topic*, and return the new offsets."""
         at_ms = as_timestamp_ms(to) if isinstance(to, datetime) else {"first": 0, "last": -1}[to]
         route = await self._routes.get(topic)
         found: dict[Queue, int] = {}
@@ -194,8 +201,10 @@ class Puller:
             except MalformedBody as error:
                 raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
             found |= {
-                Queue(each.topic, each.broker_name, each.queue_id): offset
-                for each, offset in table.items()
+                Queue(
+                    message_queue.topic, message_queue.broker_name, message_queue.queue_id
+                ): offset
+                for message_queue, offset in table.items()
             }
         return found
 
@@ -203,8 +212,11 @@ class Puller:
 def pull_request(
     queue: Queue, offset: int, *, group: str, max_messages: int, wanted: Selection, wait_s: float
 ) -> PullMessage:
-    """A pull that carries its subscription, so that a broker can answer which has not had a
-    heartbeat of this client yet, such as a newly elected leader."""
+    """Build a pull request that includes its subscription.
+
+    This lets a broker respond before it has received a heartbeat from this client, as a newly
+    elected leader must.
+    """
     return PullMessage(
         consumer_group=group,
         topic=queue.topic,
@@ -219,7 +231,7 @@ def pull_request(
 
 
 def records(queue: Queue, body: bytes) -> list[Record]:
-    """The records in a pull's *body*."""
+    """Decode the records in the body of a pull response."""
     try:
         return decode_records(body)
     except MalformedRecord as error:
@@ -227,9 +239,11 @@ def records(queue: Queue, body: bytes) -> list[Record]:
 
 
 def as_timestamp_ms(at: datetime) -> int:
-    """*at* as the protocol's timestamp."""
+    """Convert *at* to a timestamp in milliseconds."""
     if at.tzinfo is None:
-        raise ValueError(f"time {at}: one with a time zone is expected")
+        raise ValueError(
+            f"the time {at} has no time zone; call .astimezone() on it, or use datetime.now(UTC)"
+        )
     return int(at.timestamp() * 1000)
 
 

@@ -1,7 +1,7 @@
-"""The name of one queue: topic, broker group and number. Pure.
+"""The `Queue` identifier.
 
-A queue is named by its broker *group*, not by an address: addresses change with every election, the
-group does not.
+A queue is identified by its broker group rather than by an address, because the leader's address
+changes with every election.
 """
 
 from attrs import frozen
@@ -9,8 +9,10 @@ from attrs import frozen
 
 @frozen(order=True, cache_hash=True)
 class Queue:
-    """One queue of a topic. Queues are ordered by topic, broker and number, alike for all members
-    of a group."""
+    """Identifies queue number `queue_id` of `topic` on the broker group named `broker`.
+
+    Queues sort by topic, broker group and id, so all consumers agree on their order.
+    """
 
     topic: str
     broker: str

@@ -1,20 +1,20 @@
-"""SharedClient: one client without async for the life of a process, for web applications and
-workers.
+"""`SharedClient`, a process-wide synchronous client for web applications and workers.
 
     from dledger_py.client.shared import SharedClient
 
-    mq = SharedClient("127.0.0.1:9876")  # a module's variable; nothing is connected yet
+    mq = SharedClient("127.0.0.1:9876")  # A module-level variable; it does not connect yet.
 
     def view(request):
         mq.send("Orders", b"...")
 
 Invariants:
 
-* It connects with the first call, once per process, from any thread. If connecting fails, that call
-  raises, and the next one tries again.
-* A forked process (gunicorn, uWSGI, Celery) connects again, and does not touch the connection of
-  its parent.
-* It is closed when the process exits, or by `close`; after `close` every call raises ClientClosed.
+* The client connects once per process, on the first call from any thread. If connecting fails, that
+  call raises and the next call tries again.
+* A forked process (gunicorn, uWSGI, Celery) opens a new connection, and leaves its parent's
+  connection alone.
+* The client is closed by `close` or when the process exits. After that, every call raises
+  ClientClosed.
 """
 
 import atexit
@@ -34,15 +34,15 @@ from dledger_py.client.telemetry.metrics import Metrics
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.tls import Tls
 
-_OF_THE_CONNECTION = frozenset({"_thread", "_client", "client_id"})
-"""The attributes that `Client` sets when it connects. This class looks them up in the connected
-client."""
+_DELEGATED_ATTRIBUTES = frozenset({"_thread", "_client", "client_id"})
+"""The attributes that `Client` sets on connecting. `SharedClient` delegates them."""
 
 
 class SharedClient(Client):
-    """A client that connects at its first use and stays connected. Any thread may use it.
+    """A thread-safe client that connects on first use and stays connected.
 
-    The arguments are those of `dledger_py.client.sync.connect`, the methods those of its client.
+    It accepts the same arguments as `dledger_py.client.sync.connect`, and has the same methods as
+    `dledger_py.client.sync.Client`. The first call may also raise any error that `connect` raises.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class SharedClient(Client):
         _clients.add(self)
 
     def _start_over(self) -> None:
-        """Forget the connection: it belongs to another process."""
+        """Reset to the unconnected state. After a fork, the connection belongs to the parent."""
         self._lock = threading.Lock()
         self._connected: Client | None = None
         self._stack = ExitStack()
@@ -100,13 +100,12 @@ class SharedClient(Client):
             return self._connected
 
     def __getattr__(self, name: str) -> Any:
-        if name in _OF_THE_CONNECTION:
+        if name in _DELEGATED_ATTRIBUTES:
             return getattr(self._connection(), name)
         raise AttributeError(f"{type(self).__name__} has no attribute {name!r}")
 
     def close(self) -> None:
-        """Send what is waiting, and disconnect. Calls under way in other threads raise
-        ClientClosed."""
+        """Flush pending data and disconnect. Any calls in progress raise ClientClosed."""
         with self._lock:
             self._closed = True
             self._stack.close()
@@ -126,5 +125,5 @@ def _close_all() -> None:
 
 
 atexit.register(_close_all)
-if hasattr(os, "register_at_fork"):  # where it is missing, there is no fork
+if hasattr(os, "register_at_fork"):  # Platforms without this function cannot fork.
     os.register_at_fork(after_in_child=_forked)

@@ -1,4 +1,4 @@
-"""What a group reads: topics, which of their messages, and from where on."""
+"""Subscriptions: the topics that a consumer group reads, their filters, and where to start."""
 
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -21,48 +21,53 @@ from dledger_py.remoting.commands.heartbeats import (
 RETRY_PREFIX = "%RETRY%"
 
 GROUP_CHARACTERS_MAX = 120
-"""Longer names make retry topics that clients of other languages cannot read."""
+"""Longer names would produce retry topics that clients in other languages cannot read."""
 
 From = Literal["last", "first"] | datetime
-"""Where a group starts in a queue for which it has committed no offset."""
+"""Where a consumer group starts in a queue for which it has no committed offset."""
 
 
-def _an_expression(_sql: "Sql", _attribute: object, expression: str) -> None:
+def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> None:
     if not isinstance(expression, str) or not expression.strip():
-        raise ValueError(f'expression {expression!r}: one like "amount > 5" is expected')
+        raise ValueError(f'Sql() needs a non-empty string such as "amount > 5", not {expression!r}')
     checked_text("expression", expression)
 
 
 @frozen
 class Sql:
-    """Selects messages by an expression over their properties: see docs/features/filters.md."""
+    """A filter that selects messages with an SQL92 `expression` over their properties.
 
-    expression: str = field(validator=_an_expression)
+    An example is `Sql("amount > 5")`. See docs/features/filters.md for the syntax.
+
+    **Raises** ValueError if the expression is empty or not a string.
+    """
+
+    expression: str = field(validator=_validate_expression)
 
 
 Selection = str | Sql
-"""Which messages of a topic: tags ("a || b", "*" for all), or an expression."""
+"""A message filter: a tag expression ("a || b", or "*" for all messages) or a `Sql` filter."""
 
 
 @frozen(kw_only=True)
 class Subscription:
-    """What a group reads of one topic."""
+    """A consumer group's subscription to one topic."""
 
     topic: str
     expression: str
     expression_type: str = TAG_EXPRESSION
     tags: frozenset[str]
-    """Empty for all messages, and for an SQL92 expression."""
+    """The selected tags. The set is empty for "*" and for an SQL92 expression."""
 
     @property
     def selection(self) -> Selection:
-        """The selection as the user wrote it."""
+        """The filter in the form that the user passed."""
         if self.expression_type == TAG_EXPRESSION:
             return self.expression
         return Sql(self.expression)
 
     def data(self, version: int = 0) -> SubscriptionData:
-        """The subscription as heartbeats carry it."""
+        """Return the subscription in its heartbeat format."""
         if self.expression_type == TAG_EXPRESSION:
             return tag_subscription(self.topic, self.expression, version)
         return SubscriptionData(
@@ -73,59 +78,64 @@ class Subscription:
         )
 
     def wants(self, tag: str | None) -> bool:
-        """Whether the group reads a message with *tag*."""
+        """Check whether a message with *tag* matches the subscription."""
         return not self.tags or tag in self.tags
 
 
 @frozen(kw_only=True)
 class ConsumeOptions:
-    """How a group is consumed."""
+    """The options of `Client.consumer`."""
 
     concurrency: int
     from_: From
     max_reconsume_times: int | None
-    """None for the broker's setting of the group, usually 16; in order: without limit."""
+    """None means the group's setting on the broker (usually 16), or no limit in ordered mode."""
 
     ordered: bool = False
-    """One message of a queue after the other, and one member for each queue."""
+    """Whether each queue is read by one consumer, one message at a time."""
 
     broadcast: bool = False
-    """Every member reads everything, and no offsets are committed."""
+    """Whether every consumer reads all messages, without committing offsets."""
 
 
 def checked_group(group: str) -> str:
-    """*group*, if it is a valid group name."""
+    """Return *group*, or raise ValueError or TypeError if it is not a valid group name."""
     checked_name("group", group)
     if len(group) > GROUP_CHARACTERS_MAX:
-        raise ValueError(f"group {group!r}: at most {GROUP_CHARACTERS_MAX} characters are expected")
+        raise ValueError(
+            f"group name {group!r} is too long; use at most {GROUP_CHARACTERS_MAX} characters"
+        )
     return group
 
 
 def checked_place(where: From) -> From:
-    """*where*, if it is a valid place to start."""
+    """Return *where*, or raise ValueError if it is not a valid start position."""
     if isinstance(where, datetime):
         if where.tzinfo is None:
-            raise ValueError(f"{where}: a datetime with a time zone is expected")
+            raise ValueError(
+                f"the time {where} has no time zone; call .astimezone() on it, or use "
+                "datetime.now(UTC)"
+            )
     elif where not in ("last", "first"):
-        raise ValueError(f"{where!r}: 'last', 'first' or a datetime is expected")
+        raise ValueError(f"the start position must be 'last', 'first' or a datetime, not {where!r}")
     return where
 
 
 def retries_of(group: str) -> Subscription:
-    """The subscription of the group's retry topic, which every member reads."""
+    """Return the subscription to the group's retry topic, which every consumer reads."""
     return Subscription(topic=RETRY_PREFIX + group, expression="*", tags=frozenset())
 
 
 def parse_subscriptions(
     subscriptions: Mapping[str, Selection] | Sequence[str] | str, check: Callable[[str], str]
 ) -> dict[str, Subscription]:
-    """The subscriptions that a user gave: topics with tags or expressions, or topics alone."""
+    """Validate and normalise the *subscriptions* argument of `Client.consumer`."""
     if isinstance(subscriptions, str):
         subscriptions = {subscriptions: "*"}
     elif not isinstance(subscriptions, Mapping):
         subscriptions = dict.fromkeys(subscriptions, "*")
     if not subscriptions:
-        raise ValueError("subscriptions: at least one topic is expected")
+        raise ValueError("subscriptions is empty; pass at least one topic")
     found = {}
     for topic, selection in subscriptions.items():
         check(topic)
@@ -138,14 +148,14 @@ def parse_subscriptions(
             )
         elif selection is not None and not isinstance(selection, str):
             raise TypeError(
-                f"{selection!r} of topic {topic!r}: '*', tags as in 'paid || shipped', or Sql(...)"
-                " is expected"
+                f"invalid filter {selection!r} for topic {topic!r}; use '*', a tag expression "
+                "such as 'paid || shipped', or Sql(...)"
             )
         else:
-            meant = tag_subscription(topic, checked_text("tag filter", selection or "*"))
-            check_tag_filter(topic, meant.sub_string)
+            parsed = tag_subscription(topic, checked_text("tag filter", selection or "*"))
+            check_tag_filter(topic, parsed.sub_string)
             found[topic] = Subscription(
-                topic=topic, expression=meant.sub_string, tags=frozenset(meant.tags_set)
+                topic=topic, expression=parsed.sub_string, tags=frozenset(parsed.tags_set)
             )
     return found
 
@@ -153,8 +163,8 @@ def parse_subscriptions(
 def consumer_data(
     group: str, subscriptions: Mapping[str, Subscription], options: ConsumeOptions, version: int
 ) -> ConsumerData:
-    """A membership as heartbeats carry it."""
-    where = {
+    """Return a consumer's registration in its heartbeat format."""
+    start_positions = {
         "last": ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET,
         "first": ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET,
     }
@@ -163,7 +173,11 @@ def consumer_data(
         group_name=group,
         message_model=MessageModel.BROADCASTING if options.broadcast else MessageModel.CLUSTERING,
         consume_from_where=(
-            where[from_] if isinstance(from_, str) else ConsumeFromWhere.CONSUME_FROM_TIMESTAMP
+            start_positions[from_]
+            if isinstance(from_, str)
+            else ConsumeFromWhere.CONSUME_FROM_TIMESTAMP
         ),
-        subscription_data_set=tuple(each.data(version) for each in subscriptions.values()),
+        subscription_data_set=tuple(
+            subscription.data(version) for subscription in subscriptions.values()
+        ),
     )

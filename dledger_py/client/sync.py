@@ -1,4 +1,4 @@
-"""The client without async: the same names, for programs that have no event loop.
+"""The synchronous client, for programs without an event loop.
 
     from dledger_py.client.sync import connect
 
@@ -9,17 +9,17 @@
                 with message.ack_on_success():
                     handle(message)
 
-Arguments, results, errors and guarantees are those of the async client.
+Names, arguments, results, errors and guarantees are the same as in the async client.
 
 Invariants:
 
-* An event loop runs in one thread for as long as the `with` block lasts, and the async client runs
-  there. Each call blocks the thread that makes it.
-* Any number of threads may use one client, and one consumer.
-* Every call has a deadline. A loop over a consumer has none: it ends with the block, by `stop`, or
-  by Ctrl-C.
-* A client belongs to the process that made it. In a forked child every call raises ClientForked,
-  and leaving the block does not touch the parent's connections.
+* The async client runs on an event loop in a background thread for the duration of the `with`
+  block. Each call blocks the calling thread.
+* Any number of threads may share a client or a consumer.
+* Every call has a timeout. A loop over a consumer has none, and runs until the block exits, `stop`
+  is called, or the user presses Ctrl-C.
+* A client belongs to the process that created it. In a forked child, every call raises
+  ClientForked, and leaving the block does not affect the parent's connections.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -67,15 +67,16 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Check = Callable[[Received], TransactionState]
-"""Finds out what became of a transaction; called in a worker thread."""
+"""A function that determines the outcome of a transaction. It is called in a worker thread."""
 
 
-def _like(
+def _same_signature_as(
     method: Callable[Concatenate[AsyncClient, P], object],
 ) -> Callable[[Callable[..., T]], Callable[Concatenate["Client", P], T]]:
-    """Declare that a method takes the arguments of this *method* of the async client.
+    """Declare that a method accepts the same arguments as *method* of the async client.
 
-    Type checkers, editors and `help` then show those arguments; `help` shows its documentation too.
+    Type checkers, editors and `help` then show those arguments, and `help` also shows the
+    docstring.
     """
 
     def declare(function: Callable[..., T]) -> Callable[Concatenate["Client", P], T]:
@@ -86,7 +87,7 @@ def _like(
 
 @frozen
 class _ThreadedSource:
-    """Passes on what became of a message to its consumer, in the thread of the event loop."""
+    """Forwards a message's outcome to its consumer in the event loop thread."""
 
     thread: LoopThread
     source: MessageSource
@@ -121,7 +122,7 @@ class _ThreadedSource:
 
 @frozen
 class _AckScope:
-    """The scope of `Message.ack_on_success`."""
+    """The context manager that `Message.ack_on_success` returns."""
 
     message: "Message"
     source: MessageSource
@@ -145,16 +146,15 @@ class _AckScope:
 
 @frozen(kw_only=True)
 class Message(Received):
-    """A received message."""
+    """A message received by the synchronous client. See `Received` for its fields."""
 
     def ack_on_success(
         self, retry_after: float | timedelta | None = None
     ) -> AbstractContextManager["Message", bool]:
-        """A scope that acknowledges the message when its block succeeds, and reports a failure if
-        it raises.
+        """Return a context manager that acknowledges the message if its block succeeds.
 
-        An `Exception` is logged and suppressed; the message is then delivered again as after
-        `nack(retry_after)`. Ctrl-C does not count as a failure.
+        If the block raises an `Exception`, the exception is logged and suppressed, and the message
+        is redelivered as by `nack(retry_after)`. Ctrl-C propagates and does not count as a failure.
         """
         return _AckScope(self, self._checked_source(), as_seconds(retry_after))
 
@@ -165,14 +165,19 @@ class Message(Received):
         properties: Mapping[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        """Reply to a request (see `Client.request`). This does not acknowledge the message."""
+        """Reply to a message that was sent with `Client.request`. This does not acknowledge it.
+
+        The arguments and errors are the same as for `dledger_py.client.Message.reply`.
+        """
         source = self._checked_source()
         assert isinstance(source, _ThreadedSource)
         source.reply_now(async_messages.checked_body(body), properties, timeout_s)
 
 
 _FIELDS = tuple(
-    (each.name, str(each.alias)) for each in fields(Received) if each.alias != "settlement"
+    (attribute.name, str(attribute.alias))
+    for attribute in fields(Received)
+    if attribute.alias != "settlement"
 )
 
 
@@ -185,7 +190,7 @@ def _wrapped(
 
 
 class _Messages:
-    """The messages of a consumer, as an iterator."""
+    """An iterator over a consumer's messages."""
 
     def __init__(
         self, thread: LoopThread, consumer: async_consumer.Consumer | async_popping.PopConsumer
@@ -207,17 +212,22 @@ class _Messages:
         return message
 
     def receive(self, timeout_s: float | None = None) -> Message | None:
-        """The next message, waiting for it up to *timeout_s*; None if there was none by then."""
+        """Return the next message, or None if the consumer stops or *timeout_s* expires first.
+
+        By default there is no timeout.
+
+        **Raises** ConsumerFailed if the consumer cannot continue.
+        """
         if self._probe is not None:
             self._probe.asked_by(current_thread())
         message = self._thread.call(self._receive, timeout_s)
         return None if message is None else _wrapped(message, self._thread, from_consumer=True)
 
     def stop(self) -> None:
-        """Hand out no more messages: each loop over this consumer ends after its current message.
+        """Stop delivering messages. Each loop over this consumer ends after its current message.
 
-        A signal handler may call this. The end of the `with` block waits up to 10 s for messages
-        that other threads still handle.
+        This method is safe to call from a signal handler. On exit, the `with` block waits up to 10
+        s for messages that other threads are still handling.
         """
         self._thread.tell(self._messages.stop)
 
@@ -228,8 +238,7 @@ class _Messages:
 
 
 class Consumer(_Messages):
-    """A member of a consumer group; iterating over it gives the messages. `Client.consumer` makes
-    it."""
+    """An iterator over the messages of a consumer, created by `Client.consumer`."""
 
     def __init__(self, thread: LoopThread, consumer: async_consumer.Consumer) -> None:
         super().__init__(thread, consumer)
@@ -237,21 +246,20 @@ class Consumer(_Messages):
 
     @property
     def queues(self) -> tuple[Queue, ...]:
-        """The queues that are assigned to this member."""
+        """The queues that are currently assigned to this consumer."""
         return self._consumer.queues
 
     def seek(self, queue: Queue, to: int | From) -> None:
-        """Continue reading *queue*, one of `queues`, at an offset, a time, or its first or last
-        message."""
+        """Continue reading *queue* at a different position, like the async `Consumer.seek`."""
         self._thread.call(self._consumer.seek, queue, to)
 
 
 class PopConsumer(_Messages):
-    """A member of a group that pops; iterating over it gives the messages."""
+    """An iterator over popped messages, created by `Client.pop_consumer`."""
 
 
 class Client:
-    """A connected client. `connect` makes it."""
+    """A connected synchronous client, created by `connect`. Any number of threads may share it."""
 
     def __init__(self, thread: LoopThread, client: AsyncClient) -> None:
         self._thread = thread
@@ -259,54 +267,54 @@ class Client:
         self.client_id = client.client_id
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        """Run a *method* of the async client in its thread, and wait for the result."""
+        """Run *method* of the async client in the event loop thread, and wait for the result."""
         return self._thread.call(method, self._client, *arguments, **options)
 
     # --- sending ---------------------------------------------------------------------------------
 
-    @_like(AsyncClient.send)
+    @_same_signature_as(AsyncClient.send)
     def send(self, *arguments: Any, **options: Any) -> Receipt:
-        """Store one message and return where it is."""
+        """Send one message, and return a `Receipt` that says where it was stored."""
         receipt: Receipt = self._call(AsyncClient.send, *arguments, **options)
         return receipt
 
-    @_like(AsyncClient.recall)
+    @_same_signature_as(AsyncClient.recall)
     def recall(self, receipt: Receipt) -> None:
-        """Take back a message that was sent with a delay and is not due yet."""
+        """Cancel a delayed message that is not due yet."""
         self._call(AsyncClient.recall, receipt)
 
-    @_like(AsyncClient.send_batch)
+    @_same_signature_as(AsyncClient.send_batch)
     def send_batch(self, *arguments: Any, **options: Any) -> tuple[Receipt, ...]:
-        """Store *messages* together, all or none, in one queue at consecutive offsets."""
+        """Send several messages atomically, and return one `Receipt` for each."""
         receipts: tuple[Receipt, ...] = self._call(AsyncClient.send_batch, *arguments, **options)
         return receipts
 
-    @_like(AsyncClient.send_oneway)
+    @_same_signature_as(AsyncClient.send_oneway)
     def send_oneway(self, *arguments: Any, **options: Any) -> str:
         """Send one message without waiting for an acknowledgement, and return its unique id."""
         return str(self._call(AsyncClient.send_oneway, *arguments, **options))
 
-    @_like(AsyncClient.request)
+    @_same_signature_as(AsyncClient.request)
     def request(self, *arguments: Any, **options: Any) -> Message:
-        """Send a message and wait for the reply of one of its consumers (`Message.reply`)."""
+        """Send a request message, and return the reply from one of its consumers."""
         reply = self._call(AsyncClient.request, *arguments, **options)
         return _wrapped(reply, self._thread, from_consumer=False)
 
-    @_like(AsyncClient.transaction)
+    @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
-        """Send a message if the block succeeds, and only then."""
+        """Return a context manager that sends a message if and only if its block succeeds."""
         return self._thread.open(self._client.transaction(*arguments, **options))
 
     # --- consuming -------------------------------------------------------------------------------
 
-    @_like(AsyncClient.consumer)
+    @_same_signature_as(AsyncClient.consumer)
     def consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[Consumer]:
-        """Join *group* until the block ends, and read the queues assigned to this member."""
+        """Return a context manager that joins a consumer group and yields a `Consumer`."""
         return self._consuming(self._client.consumer(*arguments, **options), Consumer)
 
-    @_like(AsyncClient.pop_consumer)
+    @_same_signature_as(AsyncClient.pop_consumer)
     def pop_consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[PopConsumer]:
-        """Join *group* until the block ends, and pop messages from any queue of the topics."""
+        """Return a context manager that joins a consumer group and yields a `PopConsumer`."""
         return self._consuming(self._client.pop_consumer(*arguments, **options), PopConsumer)
 
     @contextmanager
@@ -318,47 +326,47 @@ class Client:
 
     # --- pulling ---------------------------------------------------------------------------------
 
-    @_like(AsyncClient.queues)
+    @_same_signature_as(AsyncClient.queues)
     def queues(self, topic: str) -> tuple[Queue, ...]:
-        """The queues of *topic* that can be read."""
+        """Return the readable queues of *topic*."""
         found: tuple[Queue, ...] = self._call(AsyncClient.queues, topic)
         return found
 
-    @_like(AsyncClient.pull)
+    @_same_signature_as(AsyncClient.pull)
     def pull(self, *arguments: Any, **options: Any) -> PullResult:
-        """Read a queue from an offset on; with *wait_s*, wait up to that long for a message."""
+        """Read messages from one queue, starting at an offset."""
         result: PullResult = self._call(AsyncClient.pull, *arguments, **options)
         return result
 
-    @_like(AsyncClient.min_offset)
+    @_same_signature_as(AsyncClient.min_offset)
     def min_offset(self, *arguments: Any, **options: Any) -> int:
-        """The first offset that the queue still has."""
+        """Return the offset of the oldest message that the queue still stores."""
         return int(self._call(AsyncClient.min_offset, *arguments, **options))
 
-    @_like(AsyncClient.max_offset)
+    @_same_signature_as(AsyncClient.max_offset)
     def max_offset(self, *arguments: Any, **options: Any) -> int:
-        """The offset that the next message will get."""
+        """Return the offset that the queue's next message will get."""
         return int(self._call(AsyncClient.max_offset, *arguments, **options))
 
-    @_like(AsyncClient.search_offset)
+    @_same_signature_as(AsyncClient.search_offset)
     def search_offset(self, *arguments: Any, **options: Any) -> int:
-        """The offset of the first message stored at or after a time."""
+        """Return the offset of the first message that was stored at or after a given time."""
         return int(self._call(AsyncClient.search_offset, *arguments, **options))
 
-    @_like(AsyncClient.committed_offset)
+    @_same_signature_as(AsyncClient.committed_offset)
     def committed_offset(self, *arguments: Any, **options: Any) -> int | None:
-        """The offset that a group has committed for a queue; None if it never committed one."""
+        """Return the offset that a consumer group has committed for a queue, or None."""
         offset: int | None = self._call(AsyncClient.committed_offset, *arguments, **options)
         return offset
 
-    @_like(AsyncClient.commit_offset)
+    @_same_signature_as(AsyncClient.commit_offset)
     def commit_offset(self, *arguments: Any, **options: Any) -> None:
-        """Set the offset from which a group reads on: for consumers that pull."""
+        """Set the offset at which a consumer group continues reading a queue."""
         self._call(AsyncClient.commit_offset, *arguments, **options)
 
-    @_like(AsyncClient.reset_offset)
+    @_same_signature_as(AsyncClient.reset_offset)
     def reset_offset(self, *arguments: Any, **options: Any) -> dict[Queue, int]:
-        """Move a group in every queue of a topic to a time, or to the first or last message."""
+        """Reset a consumer group's offsets in all queues of a topic."""
         found: dict[Queue, int] = self._call(AsyncClient.reset_offset, *arguments, **options)
         return found
 
@@ -379,10 +387,11 @@ def connect(
     tls: Tls = None,
     backend: Literal["trio", "asyncio"] = "trio",
 ) -> AbstractContextManager[Client]:
-    """A client for as long as the `with` block lasts.
+    """Return a context manager that connects to a cluster and yields a synchronous `Client`.
 
-    *check* is an ordinary function. *backend* is the event loop that runs in the client's thread.
-    The other arguments are those of `dledger_py.client.connect`.
+    *check* is an ordinary function, which is called in a worker thread. *backend* selects the event
+    loop for the client's background thread. The other arguments and the errors are the same as for
+    `dledger_py.client.connect`.
     """
 
     async def checked(message: Received) -> TransactionState:
@@ -403,11 +412,11 @@ def connect(
         credentials_file=credentials_file,
         tls=tls,
     )
-    return _Connected(opening, backend)
+    return _ClientContext(opening, backend)
 
 
-class _Connected:
-    """The thread with the event loop, and the client in it."""
+class _ClientContext:
+    """Starts and stops the event loop thread and the async client that runs in it."""
 
     def __init__(self, connecting: AbstractAsyncContextManager[AsyncClient], backend: str) -> None:
         self._connecting = connecting
@@ -428,7 +437,7 @@ class _Connected:
         trace: TracebackType | None,
     ) -> bool | None:
         if self._thread.forked:
-            self._stack.pop_all()  # it belongs to the parent process
+            self._stack.pop_all()  # The client belongs to the parent process.
             return None
         self._thread.ended = True
         return self._stack.__exit__(kind, error, trace)

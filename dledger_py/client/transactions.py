@@ -1,23 +1,20 @@
-"""Transactional messages: stored as half messages first, then committed or rolled back by how a
-block ends.
+"""Transactional messages, which are committed or rolled back depending on how a block exits.
 
     async with mq.transaction("Orders", body, tag="new"):
         await db.insert(order)
 
 Invariants:
 
-* The half message is stored before the block begins; consumers see it only after the commit.
-* The outcome is remembered before the broker is told. When the broker asks about a transaction of
-  this client, the answer comes from that memory; while the block runs, there is no answer. So a
-  lost commit or roll-back is repaired for as long as this client is connected, with or without a
-  `check`.
-* The client does not guess. About other transactions of the producer group, such as those of an
-  earlier process, `check` decides. If there is none, or it fails, the answer is "unknown", and the
-  broker asks again.
-* A block that fails or is cancelled is rolled back, also while everything around it is being
-  cancelled.
+* The half message is stored before the block starts. Consumers see it only after the commit.
+* The client records the outcome before reporting it to the broker, and responds to the broker's
+  checks from that record. It does not respond while the block is running. A lost commit or rollback
+  is therefore repaired as long as this client stays connected, even without a `check` function.
+* The client never guesses. For other transactions of the producer group, such as those of an
+  earlier process, `check` decides. If it is missing or fails, the outcome stays unknown and the
+  broker checks again.
+* A block that fails or is cancelled is rolled back, even if the enclosing scope is cancelled too.
 
-The guarantees of the broker are in docs/features/transactions.md.
+See docs/features/transactions.md for the broker's guarantees.
 """
 
 import logging
@@ -64,30 +61,33 @@ logger = logging.getLogger(__name__)
 END_OF_TIME_MS = 2**63 - 1
 
 ROLL_BACK_S = 2.0
-"""How long the roll-back of a failed block may take. If the broker has not answered by then, it
-asks later."""
+"""The timeout for a rollback. If it expires, the broker checks the transaction later."""
 
 ENDED_MAX = 10_000
-"""Outcomes remembered: some 2 MB. The oldest are dropped first; `check` decides about them."""
+"""The number of outcomes to remember (about 2 MB). `check` decides for older transactions."""
 
 CHECKS_MAX = 64
-"""Requests of brokers that are answered at the same time; a broker that gets no answer asks again
-in 30 s."""
+"""The maximum number of concurrent checks. A broker repeats an ignored check after 30 s."""
 
-ANSWER_TIMEOUT_S = 3.0
+RESPONSE_TIMEOUT_S = 3.0
 
 REFUSALS_MAX = 3
-"""How often result code 1 is accepted before giving up. It means either that leadership was just
-lost, which passes, or that no such half message is pending, which does not."""
+"""How many SYSTEM_ERROR responses to accept before giving up. The code means either that the broker
+just lost leadership, which is temporary, or that the half message is not pending, which is
+permanent.
+"""
 
 
 class TransactionState(Enum):
-    """The outcome of a transaction; a `check` returns it."""
+    """The outcome of a transaction, as returned by a `check` function.
+
+    `COMMIT` delivers the message to consumers, and `ROLLBACK` discards it.
+    """
 
     COMMIT = COMMIT
     ROLLBACK = ROLLBACK
     UNKNOWN = UNKNOWN
-    """Not known yet: the broker asks again."""
+    """The outcome is not known yet, so the broker will check again."""
 
 
 TRACED = {
@@ -95,35 +95,39 @@ TRACED = {
     TransactionState.ROLLBACK: "ROLLBACK_MESSAGE",
     TransactionState.UNKNOWN: "UNKNOW",
 }
-"""The outcome in a trace, in the protocol's spelling."""
+"""The names of the outcomes in trace records, spelt as in the protocol."""
 
 Check = Callable[[Message], Awaitable[TransactionState]]
-"""Finds out the outcome of the transaction to which a half message belongs."""
+"""A function that determines the outcome of a half message's transaction."""
 
 
 @define(eq=False)
 class Transaction:
-    """A transaction whose half message is stored; it lasts as long as its block."""
+    """An open transaction with a stored half message, created by `Client.transaction`.
+
+    `rolled_back` is true once `roll_back` has been called.
+    """
 
     receipt: Receipt
-    """The receipt of the half message. The committed message has the same `message_id` and another
-    offset."""
+    """The half message's receipt. The committed message has the same `message_id` but a different
+    offset.
+    """
 
     rolled_back: bool = field(default=False, init=False)
 
     @property
     def message_id(self) -> str:
-        """The unique id of the half message, and of the committed one."""
+        """The unique id that the half message and the committed message share."""
         return self.receipt.message_id
 
     def roll_back(self) -> None:
-        """Roll back at the end of the block, even if the block succeeds."""
+        """Roll back the transaction when the block exits, even if the block succeeds."""
         self.rolled_back = True
 
 
 @frozen
-class _Half:
-    """A stored half message, and the request that ends it."""
+class _HalfMessage:
+    """A stored half message, and the request that ends its transaction."""
 
     queue: Queue
     unique_id: str
@@ -132,7 +136,7 @@ class _Half:
 
 
 class TransactionProducer:
-    """The transactions of one client, and the answers to brokers that ask about them."""
+    """Runs a client's transactions and responds to transaction checks from brokers."""
 
     def __init__(
         self,
@@ -157,7 +161,7 @@ class TransactionProducer:
         self._warned = False
 
     def properties(self) -> dict[str, str]:
-        """The properties that make a message a half message."""
+        """Return the properties that mark a message as a half message."""
         return {
             property_text.TRANSACTION_PREPARED: "true",
             property_text.PRODUCER_GROUP: self._group,
@@ -171,8 +175,8 @@ class TransactionProducer:
         if self._check is None and not self._warned:
             self._warned = True
             logger.warning(
-                "transactions of %s have no check=: one whose process dies before its end is "
-                "neither committed nor rolled back",
+                "producer group %s has no check= function. If this process dies during a "
+                "transaction, the transaction will be neither committed nor rolled back",
                 self._group,
             )
         self._membership.heartbeat_everywhere()
@@ -181,22 +185,24 @@ class TransactionProducer:
         self._open.add(unique_id)
         try:
             half = await self._prepare(encoded, timeout_s)
-        except BaseException:  # the half message may be stored, but the block never begins
-            self._verdict(unique_id, TransactionState.ROLLBACK)
+        except BaseException:  # The half message may have been stored, but the block will not run.
+            self._record_outcome(unique_id, TransactionState.ROLLBACK)
             raise
-        receipt, where = half
+        receipt, half_message = half
         transaction = Transaction(receipt)
         try:
             yield transaction
         except BaseException:
-            await self._roll_back(where)
+            await self._roll_back(half_message)
             raise
         if transaction.rolled_back:
-            await self._roll_back(where)
+            await self._roll_back(half_message)
         else:
-            await self._commit(where, timeout_s)
+            await self._commit(half_message, timeout_s)
 
-    async def _prepare(self, encoded: EncodedSend, timeout_s: float) -> tuple[Receipt, _Half]:
+    async def _prepare(
+        self, encoded: EncodedSend, timeout_s: float
+    ) -> tuple[Receipt, _HalfMessage]:
         frame, queue = await self._producer.send(encoded, timeout_s)
         receipt = receipt_of(encoded, frame, queue)
         try:
@@ -213,14 +219,14 @@ class TransactionProducer:
             topic=encoded.topic,
             broker_name=queue.broker,
         )
-        half = _Half(queue, encoded.unique_id, receipt.offset_message_id, end)
-        if receipt.status:  # it may be lost, so the block must not begin; Java and Go do the same
+        half = _HalfMessage(queue, encoded.unique_id, receipt.offset_message_id, end)
+        if receipt.status:  # It may be lost, so do not run the block. Java and Go do the same.
             await self._roll_back(half)
-            why = f"it is stored, but not as safely as asked for (status {receipt.status})"
+            why = f"it was stored, but with less durability than required (status {receipt.status})"
             raise SendUncertain(encoded.topic, encoded.unique_id, why)
         return receipt, half
 
-    async def _commit(self, half: _Half, timeout_s: float) -> None:
+    async def _commit(self, half: _HalfMessage, timeout_s: float) -> None:
         due = anyio.current_time() + timeout_s
         try:
             await self._end(half, TransactionState.COMMIT, timeout_s)
@@ -231,11 +237,11 @@ class TransactionProducer:
                 return
             raise CommitUncertain(half.queue.topic, half.unique_id, str(error)) from error
 
-    async def _is_committed(self, half: _Half, timeout_s: float) -> bool:
-        """Whether the committed message is in its topic.
+    async def _is_committed(self, half: _HalfMessage, timeout_s: float) -> bool:
+        """Check whether the committed message is in its topic.
 
-        If the answer to a commit is lost and leadership changes, the next attempt is refused: the
-        half message is not pending any more, and the new leader does not know how it ended.
+        If a commit's response is lost and the leader changes, the next attempt is rejected. The
+        half message is not pending at that point, and the new leader does not know its outcome.
         """
         request = QueryMessage(
             topic=half.queue.topic,
@@ -246,24 +252,25 @@ class TransactionProducer:
             by_unique_key=True,
         )
         try:
-            reply = await self._asker.ask(half.queue, request, min(timeout_s, ANSWER_TIMEOUT_S))
+            reply = await self._asker.ask(half.queue, request, min(timeout_s, RESPONSE_TIMEOUT_S))
         except ClientError:
             return False
         return bool(reply.body)
 
-    async def _roll_back(self, half: _Half) -> None:
+    async def _roll_back(self, half: _HalfMessage) -> None:
         with anyio.move_on_after(ROLL_BACK_S, shield=True):
             try:
                 await self._end(half, TransactionState.ROLLBACK, ROLL_BACK_S)
             except ClientError as error:
                 logger.warning(
-                    "transaction %s: the roll-back was not confirmed; the broker will ask: %s",
+                    "the rollback of transaction %s was not confirmed, so the broker will check "
+                    "it later: %s",
                     half.unique_id,
                     error,
                 )
 
-    async def _end(self, half: _Half, state: TransactionState, timeout_s: float) -> None:
-        self._verdict(half.unique_id, state)
+    async def _end(self, half: _HalfMessage, state: TransactionState, timeout_s: float) -> None:
+        self._record_outcome(half.unique_id, state)
         refusals = 0
 
         def judge(code: int) -> RetryDecision:
@@ -275,12 +282,12 @@ class TransactionProducer:
         await self._asker.ask(half.queue, request, timeout_s, judge=judge)
         self._trace(half, state)
 
-    def _trace(self, half: _Half, state: TransactionState) -> None:
+    def _trace(self, half: _HalfMessage, state: TransactionState) -> None:
         if self._tracer is not None:
-            where = (half.queue.topic, half.unique_id)
-            self._tracer.ended(*where, TRACED[state], half.offset_message_id, asked=False)
+            identity = (half.queue.topic, half.unique_id)
+            self._tracer.ended(*identity, TRACED[state], half.offset_message_id, asked=False)
 
-    def _verdict(self, unique_id: str, state: TransactionState) -> None:
+    def _record_outcome(self, unique_id: str, state: TransactionState) -> None:
         self._open.discard(unique_id)
         self._ended[unique_id] = state
         while len(self._ended) > ENDED_MAX:
@@ -289,17 +296,19 @@ class TransactionProducer:
     # --- answering brokers -----------------------------------------------------------------------
 
     def asked(self, connection: Connection, frame: Frame) -> None:
-        """Answer a broker that asks for the outcome of a transaction."""
+        """Handle a broker's request for the outcome of a transaction."""
         if len(self._checking) >= CHECKS_MAX:
-            logger.warning("brokers ask about too many transactions at once; one is not answered")
+            logger.warning("ignoring a transaction check, because too many are in progress")
             return
         try:
-            question = schema.decode(CheckTransactionState, frame.fields)
+            request = schema.decode(CheckTransactionState, frame.fields)
             record = decode_record(frame.body)
         except (schema.MalformedHeader, MalformedRecord) as error:
-            logger.warning("%s asked what cannot be read: %s", connection.address, error)
+            logger.warning(
+                "received a malformed transaction check from %s: %s", connection.address, error
+            )
             return
-        broker = question.broker_name or connection.address
+        broker = request.broker_name or connection.address
         message = as_message(record, Queue(record.topic, broker, record.queue_id))
         unique_id = message.message_id
         group = message.properties.get(property_text.PRODUCER_GROUP)
@@ -307,11 +316,11 @@ class TransactionProducer:
             return
         self._checking.add(unique_id)
         self._tasks.start_soon(
-            self._answer, connection, question, message, name=f"what became of {unique_id}"
+            self._respond, connection, request, message, name=f"check transaction {unique_id}"
         )
 
-    async def _answer(
-        self, connection: Connection, question: CheckTransactionState, message: Message
+    async def _respond(
+        self, connection: Connection, request: CheckTransactionState, message: Message
     ) -> None:
         unique_id = message.message_id
         try:
@@ -320,27 +329,27 @@ class TransactionProducer:
                 return
             end = EndTransaction(
                 producer_group=self._group,
-                tran_state_table_offset=question.tran_state_table_offset,
-                commit_log_offset=question.commit_log_offset,
+                tran_state_table_offset=request.tran_state_table_offset,
+                commit_log_offset=request.commit_log_offset,
                 commit_or_rollback=state.value,
                 from_transaction_check=True,
                 msg_id=unique_id,
-                transaction_id=question.transaction_id or unique_id,
+                transaction_id=request.transaction_id or unique_id,
                 topic=message.topic,
-                broker_name=question.broker_name,
+                broker_name=request.broker_name,
             )
-            await connection.call(end, timeout_s=ANSWER_TIMEOUT_S)
+            await connection.call(end, timeout_s=RESPONSE_TIMEOUT_S)
             if self._tracer is not None:
-                where = (message.topic, unique_id)
+                identity = (message.topic, unique_id)
                 offset_id = message.offset_message_id
-                self._tracer.ended(*where, TRACED[state], offset_id, asked=True)
+                self._tracer.ended(*identity, TRACED[state], offset_id, asked=True)
         except ClientError as error:
-            logger.info("transaction %s: the answer was not taken: %s", unique_id, error)
+            logger.info("could not report the outcome of transaction %s: %s", unique_id, error)
         finally:
             self._checking.discard(unique_id)
             if (watch := self._asker.watch) is not None:
                 number = message.properties.get(property_text.TRANSACTION_CHECK_TIMES, "")
-                watch.checks[question.commit_log_offset] = int(number) if number.isdecimal() else 0
+                watch.checks[request.commit_log_offset] = int(number) if number.isdecimal() else 0
 
     async def _state(self, message: Message) -> TransactionState:
         unique_id = message.message_id
@@ -349,16 +358,20 @@ class TransactionProducer:
         if (known := self._ended.get(unique_id)) is not None:
             return known
         if self._check is None:
-            logger.warning("the outcome of transaction %s is not known: no check=", unique_id)
+            logger.warning(
+                "the outcome of transaction %s is unknown, because this client has no check= "
+                "function",
+                unique_id,
+            )
             return TransactionState.UNKNOWN
         try:
             state: object = await self._check(message)
-        except Exception:  # the user's own code; what it raises must not end the client
+        except Exception:  # An error in the application's code must not stop the client.
             logger.exception("the check of transaction %s failed", unique_id)
             return TransactionState.UNKNOWN
         if not isinstance(state, TransactionState):
             logger.error(
-                "the check of transaction %s returned %r: a TransactionState is expected",
+                "the check of transaction %s returned %r instead of a TransactionState",
                 unique_id,
                 state,
             )

@@ -1,6 +1,7 @@
-"""Warnings for users whose consumer does not do what they expect.
+"""Warnings about common mistakes in using a consumer.
 
-Each is logged once per consumer, with the reason and what to do. None changes what happens.
+Each warning is logged once per consumer, and gives the cause and the remedy. Warnings never change
+the consumer's behaviour.
 """
 
 import logging
@@ -12,23 +13,21 @@ from dledger_py.client.consume.tag_filters import SHOWN_MAX, tag_filter_advice
 logger = logging.getLogger(__name__)
 
 STALLED_S = 10.0
-"""How long a full consumer waits without an acknowledgement before it warns."""
+"""How long a consumer at its concurrency limit waits for an acknowledgement before warning."""
 
 BLOCKED_S = 3.0
-"""How late the event loop may be before it is a warning. Heartbeats and locks have some 30 s of
-slack."""
+"""The event loop delay that triggers a warning. Heartbeats and locks tolerate about 30 s."""
 
 UNMATCHED_MAX = 1000
-"""How many messages a subscription may reject, without selecting any, before it looks like a
-mistake."""
+"""How many messages a filter may skip, without matching any, before a warning is logged."""
 
 
 def check_tag_filter(topic: str, expression: str) -> None:
-    """Warn if a tag filter probably does not select what was meant."""
+    """Log a warning if a tag filter is probably a mistake."""
     if advice := tag_filter_advice(expression):
         logger.warning(
-            "the tag filter %r of topic %r may match nothing, and messages that do not match are"
-            " skipped. %s",
+            "the tag filter %r for topic %r may match nothing, and messages that do not match "
+            "are skipped. %s",
             expression[:SHOWN_MAX],
             topic,
             advice,
@@ -36,61 +35,64 @@ def check_tag_filter(topic: str, expression: str) -> None:
 
 
 class Stall:
-    """Notices a user who acknowledges nothing."""
+    """Detects an application that does not acknowledge its messages."""
 
     def __init__(self, group: str, concurrency: int) -> None:
         self.completed = 0
-        """How many messages were acknowledged or handed back."""
+        """The number of messages that were acknowledged or reported as failed."""
         self._group = group
         self._concurrency = concurrency
         self._seen = -1
         self._since = 0.0
         self._warned = False
 
-    async def wait(self, news: anyio.Event, handed: int, *, held_back: bool = False) -> None:
-        """Wait for *news* while *handed* messages are handed out; *held_back*: others wait behind
-        them."""
+    async def wait(self, changed: anyio.Event, handed: int, *, held_back: bool = False) -> None:
+        """Wait for *changed*, and warn if the consumer stays blocked for `STALLED_S`.
+
+        *handed* is the number of unacknowledged messages. *held_back* says whether ordered messages
+        are queued behind them.
+        """
         if not self._warned and (handed >= self._concurrency or held_back):
             now = anyio.current_time()
             if self._seen != self.completed:
                 self._seen, self._since = self.completed, now
             with anyio.move_on_after(self._since + STALLED_S - now):
-                await news.wait()
+                await changed.wait()
                 return
             self._warned = True
             logger.warning(
-                "%s gets no more messages: %d are handed out, and none was acknowledged for %g s."
-                " Each needs ack(), nack() or a block of ack_on_success(). If handlers take that"
-                " long, raise concurrency= (%d)",
+                "consumer group %s is stalled: the application has %d messages and has not "
+                "acknowledged any for %g s. Call ack() or nack() on each message, or use "
+                "ack_on_success(). If your handlers need that long, increase concurrency= (%d)",
                 self._group,
                 handed,
                 STALLED_S,
                 self._concurrency,
             )
-        await news.wait()
+        await changed.wait()
 
 
 class Matches:
-    """Notices a subscription that selects nothing."""
+    """Detects a subscription that matches no messages."""
 
     def __init__(self, group: str, topic: str, expression: str) -> None:
-        self._what = (group, topic, expression)
+        self._subscription = (group, topic, expression)
         self._passed: int | None = 0
 
     def found(self) -> None:
-        """A message matches."""
+        """Record that a message matched."""
         self._passed = None
 
     def passed_over(self, count: int) -> None:
-        """*count* messages do not match."""
+        """Record that *count* messages did not match."""
         if self._passed is None:
             return
         self._passed += count
         if self._passed >= UNMATCHED_MAX:
-            group, topic, expression = self._what
+            group, topic, expression = self._subscription
             logger.warning(
-                "%s: none of %d messages of %r matches %r. Are the tags (or properties) spelt as"
-                " their senders do?",
+                "consumer group %s: none of %d messages in topic %r matched the filter %r. "
+                "Check that it spells the tags or properties as the producers do",
                 group,
                 self._passed,
                 topic,
@@ -100,23 +102,23 @@ class Matches:
 
 
 class LoopLag:
-    """Notices handlers that block the event loop."""
+    """Detects handlers that block the event loop."""
 
     def __init__(self, group: str) -> None:
         self._group = group
         self._warned = False
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep, and measure how late the wake-up was."""
+        """Sleep, and warn if the wake-up is very late."""
         due = anyio.current_time() + seconds
         await anyio.sleep(seconds)
         late_s = anyio.current_time() - due
         if late_s >= BLOCKED_S and not self._warned:
             self._warned = True
             logger.warning(
-                "%s: the event loop stood still for %.0f s, so heartbeats and commits are late, and"
-                " brokers may take this member for gone. Run blocking code in a thread"
-                " (anyio.to_thread.run_sync), or use dledger_py.client.sync",
+                "consumer group %s: the event loop was blocked for %.0f s. This delays "
+                "heartbeats and commits, and brokers may drop the consumer. Run blocking code "
+                "in a thread (anyio.to_thread.run_sync), or use dledger_py.client.sync",
                 self._group,
                 late_s,
             )

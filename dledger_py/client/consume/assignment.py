@@ -1,23 +1,22 @@
-"""Which queues this member of a group reads: assigning, revoking, committing.
+"""Assigns queues to this consumer, revokes them, and commits their offsets.
 
 Invariants:
 
-* Every member computes the assignment for itself, by the same rule (`rebalance`), whenever a broker
-  says that the members changed, and every `REBALANCE_S`. A member that cannot find out who the
-  others are keeps its queues.
-* A member has left when no broker that answers lists it.
-* A queue's committed offset never passes a message that was not acknowledged, so a crash, or a
-  queue that moves to another member, repeats messages and skips none.
-* A revoked queue is read no further. The messages of it that are being handled are waited for (up
-  to `IN_WORK_S`; in order without limit), then the last offset is committed, and after that the
-  next member may read the queue (`handover`).
-* A message that is still being handled then, with acknowledged ones behind it, is sent back to the
-  broker, so that only this one is repeated.
-* A member that leaves the group does the same with all its queues first.
-* When broadcasting, every member reads every queue, and remembers its position for as long as it
-  lives.
+* Every consumer computes the assignment independently with the same algorithm (see `rebalance`). It
+  does so whenever a broker reports a change in the group, and every `REBALANCE_S`. A consumer that
+  cannot list the other consumers keeps its queues.
+* A consumer counts as having left when no responding broker lists it.
+* A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
+  repeat messages but never skips any.
+* When a queue is revoked, the consumer stops reading it and waits for the messages that are being
+  handled (up to `IN_WORK_S`, or indefinitely in ordered mode). It then commits the final offset,
+  after which the next consumer may read the queue (see `handover`).
+* If a message is still being handled at that point and later messages were acknowledged, it is sent
+  back to the broker, so that only that message is repeated.
+* A consumer that leaves the group first gives up all its queues in the same way.
+* In broadcast mode, every consumer reads every queue and keeps its positions in memory.
 
-See also: `queue_reader` (reading one queue), `membership` (heartbeats to the brokers).
+See also: `queue_reader` reads one queue, and `transport.heartbeats` sends the heartbeats.
 """
 
 import logging
@@ -66,13 +65,13 @@ from dledger_py.remoting.wire.codes import ResponseCode
 logger = logging.getLogger(__name__)
 
 REBALANCE_S = 20.0
-"""How often the assignment is checked without a notice from a broker; the period of Java and Go."""
+"""How often to rebalance without a notification from a broker. Java and Go use the same period."""
 
 UNBALANCED_S = 1.0
-"""The pause after an attempt that could not complete the assignment; Java's value."""
+"""The delay before retrying an incomplete rebalance. Java uses the same value."""
 
 COMMIT_S = 5.0
-"""How often offsets are committed; every RocketMQ client does it this often."""
+"""How often offsets are committed. All RocketMQ clients use this period."""
 
 MEMBERS_TIMEOUT_S = 3.0
 CHECK_S = 3.0
@@ -81,14 +80,14 @@ EXPRESSION_REFUSED = frozenset(
     {
         ResponseCode.SUBSCRIPTION_PARSE_FAILED,
         ResponseCode.FILTER_DATA_NOT_EXIST,
-        ResponseCode.SYSTEM_ERROR,  # Apache's brokers, where filtering by SQL92 is not switched on
+        ResponseCode.SYSTEM_ERROR,  # Sent by Apache's brokers if SQL92 filtering is disabled.
     }
 )
 
 
 @frozen
 class Services:
-    """The parts of a client that its consumers use."""
+    """The client components that consumers use."""
 
     pool: Pool
     routes: RouteCache
@@ -96,14 +95,14 @@ class Services:
     membership: Heartbeats
     replier: Replier
     timeout_s: float
-    """The deadline of a call that has none of its own."""
+    """The default timeout for calls."""
     tracer: Tracer | None
     tasks: Starter
-    """Starts tasks that may outlive a consumer; they end with the client."""
+    """Starts tasks that may outlive a consumer. They are cancelled when the client closes."""
 
 
 class QueueAssignment:
-    """The queues of one member of a group."""
+    """Manages the queues that are assigned to one consumer."""
 
     def __init__(
         self,
@@ -123,12 +122,13 @@ class QueueAssignment:
         self._readers: dict[Queue, QueueReader] = {}
         self._retiring: dict[Queue, QueueReader] = {}
         self._matches = {
-            topic: Matches(group, topic, each.expression) for topic, each in subscriptions.items()
+            topic: Matches(group, topic, subscription.expression)
+            for topic, subscription in subscriptions.items()
         }
         self._stopped_at: dict[Queue, int | None] = {}
-        """Broadcasting: the position in each queue that disappeared, and may come again."""
+        """In broadcast mode, the position in each queue that disappeared and may reappear."""
         self._known_members: dict[str, set[str]] = {}
-        """By topic, the members of the last assignment."""
+        """The consumers in the last assignment, keyed by topic."""
         self._locks: QueueLocks | None = None
         self._handover: Handover | None = None
         client_id = services.membership.client_id
@@ -141,11 +141,11 @@ class QueueAssignment:
 
     @property
     def queues(self) -> tuple[Queue, ...]:
-        """The queues assigned to this member now."""
+        """The queues that are currently assigned to this consumer."""
         return tuple(sorted(self._readers))
 
     def has_retries(self) -> bool:
-        """Whether the group has a retry topic with a queue."""
+        """Check whether the consumer group has a retry topic with a readable queue."""
         route = self._services.routes.known(RETRY_PREFIX + self.group)
         return route is not None and bool(route.read_queues)
 
@@ -153,33 +153,34 @@ class QueueAssignment:
         """See `Consumer.seek`."""
         reader = self._reader(queue)
         offset = to if isinstance(to, int) else await reader.find(to)
-        self._reader(queue).seek(offset)  # it may have been revoked meanwhile
+        self._reader(queue).seek(offset)  # The queue may have been revoked in the meantime.
 
     def _reader(self, queue: Queue) -> QueueReader:
         reader = self._readers.get(queue)
         if reader is None:
             raise NoQueue(
-                f"{queue} is not assigned to this member now", hint="`queues` lists those that are"
+                f"{queue} is not assigned to this consumer",
+                hint="`queues` lists the assigned queues",
             )
         return reader
 
     def rebalance_soon(self) -> None:
-        """Check the assignment now."""
+        """Trigger a rebalance."""
         self._to_rebalance.set()
 
     async def run(self) -> None:
-        """Assign and commit, until cancelled or closed."""
+        """Rebalance and commit offsets until cancelled or closed."""
         with self._loops:
             async with anyio.create_task_group() as loops:
-                loops.start_soon(self._commit_again_and_again)
-                loops.start_soon(self._rebalance_again_and_again)
+                loops.start_soon(self._commit_periodically)
+                loops.start_soon(self._rebalance_periodically)
                 if self._locks is not None:
                     loops.start_soon(self._locks.keep)
                 if self._handover is not None:
                     loops.start_soon(self._handover.keep)
 
     async def close(self) -> None:
-        """Stop reading, commit what is acknowledged, and release the queues."""
+        """Stop reading, commit the offsets, and release the queues."""
         self._loops.cancel()
         readers = [*self._readers.values(), *self._retiring.values()]
         for reader in readers:
@@ -199,7 +200,7 @@ class QueueAssignment:
         if self._handover is not None:
             await self._handover.release(queues)
 
-    async def _rebalance_again_and_again(self) -> None:
+    async def _rebalance_periodically(self) -> None:
         try:
             await self._learn_routes()
             if not await self._check_expressions():
@@ -216,47 +217,57 @@ class QueueAssignment:
             self._consumer.fail(consumer_not_admitted(self.group, error))
 
     async def _learn_routes(self) -> None:
-        """Find the brokers that need this client's heartbeat. Brokers of topics that do not exist
-        yet get it later."""
+        """Fetch the routes of the subscribed topics, to find the brokers that need a heartbeat.
+
+        The brokers of topics that do not exist yet receive a heartbeat later.
+        """
         for topic in self._subscriptions:
             if topic.startswith(RETRY_PREFIX):
-                continue  # it appears with the first heartbeat
+                continue  # The first heartbeat creates the retry topic.
             try:
                 await self._services.routes.get(topic)
             except (ClientClosed, *NOT_ADMITTED):
                 raise
             except ClientError as error:
-                logger.warning("%s waits for topic %r: %s", self.group, topic, error)
+                logger.warning(
+                    "consumer group %s is waiting for topic %r: %s", self.group, topic, error
+                )
 
     async def _check_expressions(self) -> bool:
-        """Ask the brokers whether the filter expressions are valid, as Java does: they may drop a
-        heartbeat with an invalid one silently. If none can be asked now, the first pull shows it.
+        """Have the brokers validate the SQL filters, and return False if one is rejected.
+
+        Java does the same, because brokers may silently drop a heartbeat with an invalid filter. If
+        no broker is available, the first pull reports the error instead.
         """
         client_id = self._services.membership.client_id
         for subscription in self._subscriptions.values():
             route = self._services.routes.known(subscription.topic)
             if subscription.expression_type == TAG_EXPRESSION or route is None:
                 continue
-            asked = CheckClientRequestBody(
+            request_body = CheckClientRequestBody(
                 client_id=client_id, group=self.group, subscription_data=subscription.data()
             )
             try:
                 for queue in route.read_queues[:1]:
                     await self._services.asker.once(
-                        queue, CheckClientConfig(), CHECK_S, body=encode_body(asked)
+                        queue, CheckClientConfig(), CHECK_S, body=encode_body(request_body)
                     )
             except ResponseError as error:
                 if error.code in EXPRESSION_REFUSED:
                     self._consumer.fail(subscription_refused(subscription.expression, error))
                     return False
-                logger.debug("%s: the expression was not checked: %s", self.group, error)
+                logger.debug(
+                    "consumer group %s could not validate its filter: %s", self.group, error
+                )
             except ClientClosed:
                 raise
             except ClientError as error:
-                logger.debug("%s: the expression was not checked: %s", self.group, error)
+                logger.debug(
+                    "consumer group %s could not validate its filter: %s", self.group, error
+                )
         return True
 
-    async def _commit_again_and_again(self) -> None:
+    async def _commit_periodically(self) -> None:
         lag = LoopLag(self.group)
         while True:
             await lag.sleep(COMMIT_S)
@@ -271,24 +282,31 @@ class QueueAssignment:
         try:
             await reader.commit()
         except ClientError as error:
-            logger.warning("%s: offset of %s not committed: %s", self.group, reader.queue, error)
+            logger.warning(
+                "consumer group %s could not commit the offset of %s: %s",
+                self.group,
+                reader.queue,
+                error,
+            )
 
     # --- assigning -------------------------------------------------------------------------------
 
     async def _rebalance(self) -> bool:
-        """Assign and revoke queues; False if this could not be completed for a topic."""
+        """Assign and revoke queues. Return False if that is incomplete for any topic."""
         balanced = True
         for subscription in self._subscriptions.values():
             try:
                 balanced &= await self._rebalance_topic(subscription)
             except NoRoute as error:
-                # Retry topics appear with the first heartbeat, others with their first message.
+                # The first heartbeat creates a retry topic, and the first message any other topic.
                 logger.debug("%s: %s", self.group, error)
                 balanced = False
             except (ClientClosed, *NOT_ADMITTED):
                 raise
             except ClientError as error:
-                logger.info("%s: shares stay as they are: %s", self.group, error)
+                logger.info(
+                    "consumer group %s keeps its current queue assignment: %s", self.group, error
+                )
                 balanced = False
         return balanced
 
@@ -296,7 +314,8 @@ class QueueAssignment:
         known = self._services.routes.known(subscription.topic)
         route = await self._services.routes.get(subscription.topic)
         if route is not known:
-            await self._services.membership.heartbeat(group=self.group)  # for new brokers
+            # The route may have new brokers.
+            await self._services.membership.heartbeat(group=self.group)
         share: tuple[Queue, ...] | None = route.read_queues
         if not self._options.broadcast:
             members = await self._members(route)
@@ -309,23 +328,31 @@ class QueueAssignment:
         held = [queue for queue in self._readers if queue.topic == subscription.topic]
         difference = change(held, share)
         if difference:
-            logger.info("%s reads %d queues of %r", self.group, len(share), subscription.topic)
+            logger.info(
+                "consumer group %s: this consumer reads %d queues of %r",
+                self.group,
+                len(share),
+                subscription.topic,
+            )
         self._revoke(difference.lost)
         completed = True
         for queue in difference.gained:
             if queue in self._retiring:
-                completed = False  # its last message is still being handled
+                completed = False  # Its last message is still being handled.
             else:
                 self._assign(queue, subscription)
         return completed
 
     async def _members(self, route: TopicRoute) -> tuple[str, ...]:
-        """The members of the group. A broker that has just restarted lists only those that have
-        reconnected, so the other brokers are asked about the members that it lacks."""
-        asked, listed = await self._first_list(route)
+        """Return the client ids of the group's consumers.
+
+        A broker that has just restarted lists only the consumers that have reconnected, so any
+        missing consumers are looked up on the other brokers.
+        """
+        first_address, listed = await self._first_list(route)
         members = set(listed)
         missing = self._known_members.get(route.topic, set()) - members
-        missing.discard(self._services.membership.client_id)  # it has to register there
+        missing.discard(self._services.membership.client_id)  # This client must register itself.
 
         async def keep_listed_by(address: str) -> None:
             with suppress(ClientError, MalformedBody):
@@ -334,7 +361,7 @@ class QueueAssignment:
         if missing:
             with anyio.move_on_after(MEMBERS_TIMEOUT_S):
                 async with anyio.create_task_group() as tasks:
-                    for address in route.addresses[route.addresses.index(asked) + 1 :]:
+                    for address in route.addresses[route.addresses.index(first_address) + 1 :]:
                         tasks.start_soon(keep_listed_by, address)
         self._known_members[route.topic] = members
         return tuple(sorted(members))
@@ -346,15 +373,15 @@ class QueueAssignment:
         return decode_body(ConsumerIds, reply.body).consumer_id_list
 
     async def _first_list(self, route: TopicRoute) -> tuple[str, tuple[str, ...]]:
-        """The first broker of *route* that lists members, and these members."""
-        failure: ClientError = NoRoute(route.topic, "no broker is in it")
+        """Return the first broker in *route* that lists the consumers, and its list."""
+        failure: ClientError = NoRoute(route.topic, "the route contains no brokers")
         for address in route.addresses:
             try:
                 return address, await self._listed_by(address)
             except ClientClosed:
                 raise
             except MalformedBody as error:
-                failure = NoRoute(route.topic, f"{address} listed no members: {error}")
+                failure = NoRoute(route.topic, f"{address} sent a malformed consumer list: {error}")
             except ClientError as error:
                 if not isinstance(failure, NOT_ADMITTED):
                     failure = error
@@ -362,7 +389,10 @@ class QueueAssignment:
         raise failure
 
     async def _register(self, route: TopicRoute) -> None:
-        """Send a heartbeat to brokers that do not list this member. **Raises** AccessDenied."""
+        """Send a heartbeat to brokers that do not list this consumer.
+
+        **Raises** AccessDenied if a broker denies the heartbeat.
+        """
         await self._services.membership.heartbeat(route.addresses, group=self.group)
         self._services.membership.check_admitted(self.group, route.addresses)
 
@@ -406,7 +436,7 @@ class QueueAssignment:
         self.rebalance_soon()
 
     async def _hand_over(self, reader: QueueReader) -> None:
-        await self._commit_one(reader)  # members of other clients do not wait
+        await self._commit_one(reader)  # Other client libraries do not wait for a handover.
         with anyio.move_on_after(IN_WORK_S):
             await self._consumer.wait_completed(reader)
         await self._consumer.return_stragglers(reader)
@@ -414,9 +444,16 @@ class QueueAssignment:
         try:
             await reader.commit_unless_taken()
         except ClientError as error:
-            logger.warning("%s: offset of %s not committed: %s", self.group, reader.queue, error)
+            logger.warning(
+                "consumer group %s could not commit the offset of %s: %s",
+                self.group,
+                reader.queue,
+                error,
+            )
 
     def _unregistered(self) -> None:
-        """A broker does not know this client: rebalancing begins with a heartbeat when a broker
-        does not list it."""
+        """Handle a broker that does not know this client, by triggering a rebalance.
+
+        The rebalance sends a heartbeat to any broker that does not list the client.
+        """
         self.rebalance_soon()

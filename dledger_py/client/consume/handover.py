@@ -1,19 +1,20 @@
-"""Handing over a queue: its next reader begins when the last one has committed its last offset.
+"""Queue handover: the next reader of a queue waits for the previous reader's final commit.
 
-Every member computes the assignment of queues for itself. So a member may take a queue while
-another one still reads it, ask for an offset that is not committed yet, and repeat acknowledged
-messages. Members of this client prevent that by a lock at the broker: a reader keeps it until its
-last commit is confirmed, and the next reader waits for it.
+Every consumer computes the queue assignment independently. A consumer could therefore start on a
+queue that another is still reading, fetch an outdated offset, and repeat acknowledged messages.
+This client prevents that with a lock on the broker. A reader holds the lock until its final commit
+is confirmed, and the next reader waits for it.
 
 Invariants:
 
-* The locks belong to a group with a name of its own (`lock_group`), since brokers treat a group
-  that locks queues under its own name as one that consumes in order.
-* A lock is advisory. If the broker has no locks, or a member of another client or a hanging member
-  has the queue, it is read after `PATIENCE_S` at the latest, and some messages may be repeated.
-* A member that vanished does not delay the others: one of them releases its locks.
+* The locks use a separate group name (`lock_group`), because brokers assume that a group which
+  locks queues under its own name consumes in order.
+* Locks are advisory. If the broker does not support them, or the queue's reader is hung or uses
+  another client library, reading starts after at most `PATIENCE_S`, and some messages may be
+  repeated.
+* A consumer that disappears does not delay the others, because one of them releases its locks.
 
-See also: `queue_locks` (ownership for consuming in order), `assignment` (who reads which queue).
+See also: `queue_locks` implements the locks, and `assignment` decides who reads each queue.
 """
 
 import logging
@@ -32,26 +33,26 @@ logger = logging.getLogger(__name__)
 LOCK_GROUP_PREFIX = "%HANDOVER%"
 
 IN_WORK_S = 10.0
-"""How long a member that gives up a queue waits for the messages of it that are being handled."""
+"""How long a consumer that gives up a queue waits for the messages that are being handled."""
 
 PATIENCE_S = IN_WORK_S + 5.0
-"""How long the next reader of a queue waits for the last one: for its messages and its commit."""
+"""How long the next reader waits for the previous one to finish its messages and commit."""
 
 RENEW_S = 20.0
-"""How often locks are renewed; brokers forget them after 60 s."""
+"""How often locks are renewed. They expire on the broker after 60 s."""
 
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 0.5
-"""Pauses between two requests for a queue that another member still reads."""
+"""The range of delays between attempts to lock a queue that another consumer is reading."""
 
 
 def lock_group(group: str) -> str:
-    """The name under which the members of *group* lock queues."""
+    """Return the group name under which the consumers of *group* lock queues."""
     return LOCK_GROUP_PREFIX + group
 
 
 class Handover:
-    """The queues that one member reads, locked against the other members."""
+    """Holds the handover locks for the queues that one consumer reads."""
 
     def __init__(self, asker: QueueRequester, client_id: str, group: str) -> None:
         self._asker = asker
@@ -62,17 +63,18 @@ class Handover:
         self._members: dict[str, tuple[str, ...]] = {}
 
     async def wait_free(self, queue: Queue) -> None:
-        """Wait until no other member reads *queue*, or `PATIENCE_S` have passed."""
+        """Wait until no other consumer is reading *queue*, for at most `PATIENCE_S`."""
         self._reading.add(queue)
         due = anyio.current_time() + PATIENCE_S
         pause_s = FIRST_PAUSE_S
         while not await self._lock([queue]):
             if self._alone(queue.topic):
-                return  # the lock belongs to a member that vanished
+                return  # The lock belongs to a consumer that has disappeared.
             if anyio.current_time() >= due:
                 logger.warning(
-                    "%s: another member has not handed %s over within %g s; it is read from the"
-                    " last committed offset, so some messages may come twice",
+                    "consumer group %s: another consumer did not release %s within %g s. "
+                    "Reading starts at the last committed offset, so some messages may be "
+                    "delivered twice",
                     self._group,
                     queue,
                     PATIENCE_S,
@@ -82,17 +84,20 @@ class Handover:
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
     async def _lock(self, queues: Sequence[Queue]) -> bool:
-        """Whether *queues* are free to be read, as far as the broker can tell."""
+        """Try to lock *queues*, and return False only if another consumer holds one of them."""
         try:
             return (await self._locks.ask(queues)).issuperset(queues)
         except ClientClosed:
             raise
-        except ClientError as error:  # brokers that know no locks, or not for such a group
-            logger.debug("%s: %s is read without a lock: %s", self._group, queues[0], error)
+        except ClientError as error:
+            # The broker may not support locks, or not for this group name.
+            logger.debug(
+                "consumer group %s is reading %s without a lock: %s", self._group, queues[0], error
+            )
             return True
 
     async def release(self, queues: Iterable[Queue]) -> None:
-        """Let others read *queues*: everything that is complete there is committed."""
+        """Release *queues* to other consumers. Their offsets must already be committed."""
         released = list(queues)
         self._reading.difference_update(released)
         await self._locks.release(released)
@@ -107,7 +112,7 @@ class Handover:
                 except ClientClosed:
                     return
 
-    # --- members that vanish ---------------------------------------------------------------------
+    # --- consumers that disappear ----------------------------------------------------------------
 
     def _alone(self, topic: str) -> bool:
         return self._members.get(topic) == (self._client_id,)
@@ -115,17 +120,19 @@ class Handover:
     async def members_are(
         self, topic: str, queues: Sequence[Queue], members: Iterable[str]
     ) -> None:
-        """Set the *members* that read *topic*. Locks of members that left are released, by the
-        first of the members that stayed."""
+        """Update the list of consumers that read *topic*.
+
+        The first of the remaining consumers releases the locks of any that have left.
+        """
         ranked = tuple(sorted(set(members)))
         before = self._members.get(topic, ())
         self._members[topic] = ranked
-        left = [each for each in before if each not in ranked]
-        stayed = [each for each in before if each in ranked]
+        left = [client_id for client_id in before if client_id not in ranked]
+        stayed = [client_id for client_id in before if client_id in ranked]
         if not left or stayed[:1] != [self._client_id]:
             return
         for member in left:
-            theirs = averaged(queues, before, member)
-            if theirs:
+            abandoned = averaged(queues, before, member)
+            if abandoned:
                 locks = QueueLocks(self._asker, member, lock_group(self._group))
-                await locks.release(theirs)
+                await locks.release(abandoned)

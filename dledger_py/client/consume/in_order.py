@@ -1,7 +1,7 @@
-"""Hands out one message of a queue after the other. Pure.
+"""Releases each queue's messages one at a time. This module does no I/O.
 
-Invariant: of each queue one message is handed out, or waits for its next attempt. The others wait
-behind it in the order they were read. Queues do not wait for each other.
+Invariant: each queue has at most one message that is being handled or waiting for a retry. The
+others wait in the order in which they were read. Queues do not block each other.
 """
 
 from collections import deque
@@ -16,26 +16,24 @@ ItemT = TypeVar("ItemT")
 
 @define
 class InOrder(Generic[QueueT, ItemT]):
-    """The messages that were read and are not complete; the first of each queue is handed out."""
+    """The unfinished messages of each queue. Only the first one is delivered."""
 
     _by_queue: dict[QueueT, deque[ItemT]] = field(factory=dict)
 
     @property
     def holds_back(self) -> bool:
-        """Whether a message waits for one that is handed out."""
+        """Whether any message is waiting for an earlier one to complete."""
         return any(len(waiting) > 1 for waiting in self._by_queue.values())
 
     def add(self, queue: QueueT, items: Iterable[ItemT]) -> ItemT | None:
-        """Add the *items* that were read; returns the one to hand out now, if none of *queue* is
-        handed out."""
+        """Append *items*. Return the message to deliver if *queue* was idle, or else None."""
         waiting = self._by_queue.setdefault(queue, deque())
         idle = not waiting
         waiting.extend(items)
         return waiting[0] if idle and waiting else None
 
     def done(self, queue: QueueT) -> ItemT | None:
-        """The message of *queue* that was handed out is complete; returns the next one to hand
-        out."""
+        """Complete the current message of *queue*, and return the next one to deliver, if any."""
         waiting = self._by_queue.get(queue)
         if not waiting:
             return None

@@ -1,8 +1,7 @@
-"""How far one queue has been consumed. Pure: offsets in, the offset to commit out.
+"""Computes the offset to commit for one queue. This module does no I/O.
 
-Invariant: the committed offset is the lowest one that is not complete, or the next one to read if
-all are. It never passes a message that was not acknowledged, so a crash repeats messages and loses
-none.
+Invariant: the offset to commit is the lowest unfinished one, or the next one to read if all are
+complete. It never passes an unacknowledged message, so a crash may repeat messages but loses none.
 """
 
 from collections import deque
@@ -12,7 +11,7 @@ from attrs import define, field
 
 @define
 class OffsetTracker:
-    """The messages of one queue that are not complete, oldest first."""
+    """Tracks the unfinished messages of one queue, oldest first."""
 
     next_offset: int
     """The next offset to pull."""
@@ -21,37 +20,38 @@ class OffsetTracker:
     _completed: set[int] = field(factory=set)
 
     def took(self, offsets: list[int], next_offset: int) -> None:
-        """Messages at *offsets* (rising) were read; the next pull begins at *next_offset*."""
+        """Record the ascending *offsets* that were read, and where the next pull starts."""
         for offset in offsets:
             assert not self._open or offset > self._open[-1], (offset, self._open[-1])
             self._open.append(offset)
         self.next_offset = next_offset
 
     def complete(self, offset: int) -> None:
-        """The message at *offset* needs no further delivery."""
+        """Mark the message at *offset* as complete."""
         self._completed.add(offset)
         while self._open and self._open[0] in self._completed:
             self._completed.remove(self._open.popleft())
 
     @property
     def commit_offset(self) -> int:
-        """The offset at which another reader must begin."""
+        """The offset at which another reader would have to start."""
         return self._open[0] if self._open else self.next_offset
 
     @property
     def stragglers(self) -> list[int]:
-        """The offsets that are not complete and lie before the last complete one: because of them,
-        another reader would repeat complete messages."""
+        """The unfinished offsets that precede a completed one.
+
+        They hold back the commit, so another reader would repeat completed messages.
+        """
         last = max(self._completed, default=-1)
         return [offset for offset in self._open if offset < last and offset not in self._completed]
 
     @property
     def span(self) -> int:
-        """How many offsets lie between the oldest message that is not complete and the reading
-        position."""
+        """The distance from the oldest unfinished message to the read position."""
         return self.next_offset - self.commit_offset
 
     @property
     def in_hand(self) -> int:
-        """How many messages are read and not complete."""
+        """The number of messages that have been read but not completed."""
         return len(self._open) - len(self._completed)

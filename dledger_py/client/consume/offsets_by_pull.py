@@ -1,7 +1,7 @@
-"""Finds a place in a queue by pulling, for a consumer whose user has Sub and not Get.
+"""Finds an offset using only pulls, for users who have the Sub permission but not Get.
 
-The requests for a queue's offsets need Get, as in RocketMQ. The answer to any pull has the first
-and the next offset, too, and a binary search finds a time.
+As in RocketMQ, offset queries require Get. However, every pull response includes the queue's
+minimum and maximum offsets, and a binary search finds the offset for a timestamp.
 """
 
 from datetime import datetime
@@ -14,20 +14,23 @@ from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
 
 BEYOND_THE_END: Final = 2**53
-"""A pull from here reads no message."""
+"""An offset past the end of any queue, so that a pull returns no messages."""
 
 
 async def find_by_pulls(
     asker: QueueRequester, queue: Queue, group: str, where: From, timeout_s: float
 ) -> int:
-    """The offset of *where*; *timeout_s* is for each pull. **Raises** ClientError."""
+    """Return the offset for the position *where*. *timeout_s* applies to each pull.
+
+    **Raises** ClientError if a pull fails.
+    """
 
     async def pull(offset: int) -> Reply[PullReply]:
         request = pull_request(queue, offset, group=group, max_messages=1, wanted="*", wait_s=0)
         return await asker.ask(queue, request, timeout_s, PULL_CODES)
 
-    ends = (await pull(BEYOND_THE_END)).header
-    low, high = ends.min_offset, ends.max_offset
+    bounds = (await pull(BEYOND_THE_END)).header
+    low, high = bounds.min_offset, bounds.max_offset
     if not isinstance(where, datetime):
         return low if where == "first" else high
     while low < high:
@@ -35,6 +38,6 @@ async def find_by_pulls(
         found = records(queue, (await pull(middle)).body)
         if found and found[0].store_timestamp_ms < as_timestamp_ms(where):
             low = middle + 1
-        else:  # also without a message: beginning too early skips none
+        else:  # This includes empty results, because starting too early skips no messages.
             high = middle
     return low

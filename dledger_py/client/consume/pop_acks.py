@@ -1,14 +1,14 @@
-"""Acknowledging popped messages, several of them in one request.
+"""Acknowledges popped messages in batches.
 
 Invariants:
 
-* One request at a time is under way to each broker group. Messages acknowledged meanwhile go
-  together into the next one (code 200151). So no message waits for others to come, and a single one
-  goes alone.
-* Each caller gets the answer to its request. In a batch the broker skips handles that are not valid
-  any more; reporting them would change nothing.
-* A broker that does not know batches (before RocketMQ 5.1) gets one request per message from then
-  on.
+* At most one request is in flight to each broker group. Acknowledgements made in the meantime go
+  into the next batch (request code 200151). No acknowledgement waits for a batch to fill, and a
+  single one is sent as an ordinary request.
+* Each caller receives the result of its request. In a batch, the broker silently skips expired
+  handles, since the client could do nothing about them.
+* If a broker does not support batches (before RocketMQ 5.1), it receives one request per message
+  from then on.
 """
 
 from collections import deque
@@ -34,15 +34,14 @@ from dledger_py.remoting.commands.pop import (
 from dledger_py.remoting.wire.codes import ResponseCode
 
 COMPLETE_S = 5.0
-"""How long to try to tell the broker what became of a message; after that the message comes again
-by itself."""
+"""How long to try reporting a message's outcome. If that fails, the broker redelivers it."""
 
 BATCH_MAX = 1024
-"""Messages per request; this broker accepts 16,384."""
+"""The maximum number of messages per request. This project's broker accepts 16,384."""
 
 SPAN_MAX = 8 * BATCH_BYTES_MAX
-"""The offsets of one pop that one row of a batch can name. A filter may leave larger gaps between
-two messages."""
+"""The range of offsets that one batch row can cover. A filter may leave larger gaps within a pop.
+"""
 
 
 @define(eq=False)
@@ -56,8 +55,8 @@ class _PendingAck:
 
 
 @define(eq=False)
-class _Broker:
-    """The acknowledgements for one broker group."""
+class _BrokerAcks:
+    """The pending acknowledgements for one broker group."""
 
     request_lock: anyio.Lock = field(factory=anyio.Lock)
     waiting: deque[_PendingAck] = field(factory=deque)
@@ -66,20 +65,19 @@ class _Broker:
 
 @define(eq=False)
 class Acknowledger:
-    """Acknowledges popped messages of one group to the brokers."""
+    """Sends one consumer group's acknowledgements to the brokers."""
 
     asker: QueueRequester
     group: str
-    _brokers: dict[str, _Broker] = field(factory=dict, init=False)
+    _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
 
     async def acknowledge(self, queue: Queue, handle: Handle) -> None:
-        """Acknowledge the message with *handle*, popped from *queue*; returns when the broker has
-        answered.
+        """Acknowledge the message with *handle* from *queue*, and wait for the broker to confirm.
 
-        **Raises** ClientError if there was no answer within `COMPLETE_S` of the request.
+        **Raises** ClientError if the broker does not confirm within `COMPLETE_S` of the request.
         """
         ack = _PendingAck(queue, handle)
-        broker = self._brokers.setdefault(queue.broker, _Broker())
+        broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
         broker.waiting.append(ack)
         async with broker.request_lock:
             if not ack.answered:
@@ -87,9 +85,9 @@ class Acknowledger:
         if ack.error is not None:
             raise ack.error
 
-    async def _send(self, broker: _Broker, batch: Sequence[_PendingAck]) -> None:
-        compact = [each for each in batch if _span(each.handle) < SPAN_MAX]
-        single = [each for each in batch if _span(each.handle) >= SPAN_MAX]
+    async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
+        compact = [pending for pending in batch if _span(pending.handle) < SPAN_MAX]
+        single = [pending for pending in batch if _span(pending.handle) >= SPAN_MAX]
         batches = len(compact) > 1 and broker.knows_batches
         if not batches or not await self._send_batch(broker, compact):
             single += compact
@@ -100,8 +98,8 @@ class Acknowledger:
             ack.answered = True
             broker.waiting.popleft()
 
-    async def _send_batch(self, broker: _Broker, batch: Sequence[_PendingAck]) -> bool:
-        """Send one request for *batch*; False if the broker does not know such requests."""
+    async def _send_batch(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> bool:
+        """Send *batch* in one request. Return False if the broker does not support batches."""
         queue = batch[0].queue
         body = BatchAcks(broker_name=queue.broker, acks=tuple(_rows(self.group, batch)))
         try:
@@ -136,14 +134,14 @@ def _span(handle: Handle) -> int:
 
 
 def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
-    """One row for all messages of the same pop of the same queue."""
+    """Yield one row for each set of messages from the same pop and queue."""
     pops: dict[tuple[object, ...], list[_PendingAck]] = {}
     for ack in batch:
         handle = ack.handle
         key = (ack.queue.topic, handle.origin, handle.queue_id, handle.first_offset, handle.pop_ms)
         pops.setdefault(key, []).append(ack)
-    for together in pops.values():
-        first = together[0]
+    for same_pop in pops.values():
+        first = same_pop[0]
         handle = first.handle
         yield BatchAck(
             group=group,
@@ -154,5 +152,5 @@ def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
             revive_qid=handle.revive_qid,
             pop_ms=handle.pop_ms,
             invisible_ms=handle.invisible_ms,
-            bits=ack_bits(handle.first_offset, {each.handle.offset for each in together}),
+            bits=ack_bits(handle.first_offset, {pending.handle.offset for pending in same_pop}),
         )

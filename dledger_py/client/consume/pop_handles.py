@@ -1,4 +1,4 @@
-"""A popped message, the handle that identifies it to its broker, and how long that is valid."""
+"""Popped messages, with their handles and invisible times."""
 
 import math
 
@@ -25,38 +25,39 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
 StoredQueue = tuple[Queue, Origin]
-"""A queue of the topic, or the queue with the same id in one of the group's retry topics."""
+"""Identifies a queue in the topic, or the queue with the same id in one of the retry topics."""
 
 
 @define(eq=False, kw_only=True)
 class PoppedMessage:
-    """A popped message. Times in seconds are those of the event loop's monotonic clock."""
+    """A popped message. Times in seconds come from the event loop's monotonic clock."""
 
     message: Message
     handle: Handle
     since: float
-    """When its current invisible time began."""
+    """The start of the current invisible time."""
     since_ms: int
-    """The same by the broker's clock, which an embedded cluster can move."""
+    """The same moment on the broker's clock, which an embedded cluster can advance."""
     until: float
-    """When its current invisible time ends."""
+    """The end of the current invisible time."""
     renewals: int = 0
     is_renewing: bool = False
-    """Whether a request is in flight that replaces the handle."""
+    """Whether a request that replaces the handle is in flight."""
     is_renewable: bool = True
 
     @property
     def stored_queue(self) -> StoredQueue:
-        """The queue whose order the message belongs to."""
+        """The queue within which this message is ordered."""
         return self.message.queue, self.handle.origin
 
     async def change_time(
         self, asker: QueueRequester, group: str, invisible_s: float, *, suspend: bool = False
     ) -> None:
-        """Make the message invisible for *invisible_s* from now on, and keep its new handle. With
-        *suspend*, its next delivery does not count as a further attempt.
+        """Make the message invisible for another *invisible_s* seconds, and store its new handle.
 
-        **Raises** ClientError.
+        With *suspend*, the next delivery does not count as another attempt.
+
+        **Raises** ClientError if the request fails.
         """
         handle, queue = self.handle, self.message.queue
         request = ChangeInvisibleTime(
@@ -68,11 +69,11 @@ class PoppedMessage:
             invisible_time=max(1, int(invisible_s * 1000)),
             suspend=suspend,
         )
-        asked_at = anyio.current_time()
+        requested_at = anyio.current_time()
         try:
             changed = (await asker.ask(queue, request, COMPLETE_S)).header
         except ResponseError as error:
-            if error.code == ResponseCode.NO_MESSAGE:  # the handle is outdated
+            if error.code == ResponseCode.NO_MESSAGE:  # The handle is outdated.
                 self.until = -math.inf
             raise
         self.handle = evolve(
@@ -82,19 +83,21 @@ class PoppedMessage:
             invisible_ms=changed.invisible_time,
             revive_qid=changed.revive_qid,
         )
-        # A message that was popped in order keeps the time of its pop.
-        self.since_ms = max(changed.pop_time, self.since_ms + int((asked_at - self.since) * 1000))
-        self.since, self.until = asked_at, anyio.current_time() + invisible_s
+        # In ordered mode, the broker keeps the time of the original pop.
+        self.since_ms = max(
+            changed.pop_time, self.since_ms + int((requested_at - self.since) * 1000)
+        )
+        self.since, self.until = requested_at, anyio.current_time() + invisible_s
 
 
 def handles_of(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
-    """The handle of each message in *reply*, and how often it was popped in order before.
+    """Return each message's handle and, in ordered mode, its number of earlier pops.
 
-    **Raises** Malformed.
+    **Raises** Malformed if a handle is missing or invalid.
     """
     header = reply.header
     listed = parse_popped(header)
-    places: dict[tuple[Origin, int], int] = {}
+    indexes: dict[tuple[Origin, int], int] = {}
     handles = []
     for record in records(queue, reply.body):
         text = record.property(property_text.POP_CK)
@@ -102,21 +105,21 @@ def handles_of(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]
             handles.append((decode_handle(text), 0))
             continue
         key = (_origin(record.topic, queue.topic), record.queue_id)
-        place = places[key] = places.get(key, -1) + 1
-        of_queue = listed.get(key)
-        if of_queue is None or place >= len(of_queue.offsets):
-            raise Malformed(f"a message of queue {record.queue_id} has no handle")
+        index = indexes[key] = indexes.get(key, -1) + 1
+        queue_info = listed.get(key)
+        if queue_info is None or index >= len(queue_info.offsets):
+            raise Malformed(f"a message from queue {record.queue_id} has no handle")
         handle = Handle(
-            first_offset=of_queue.first_offset,
+            first_offset=queue_info.first_offset,
             pop_ms=header.pop_time,
             invisible_ms=header.invisible_time,
             revive_qid=header.revive_qid,
-            origin=of_queue.origin,
+            origin=queue_info.origin,
             broker_name=queue.broker,
             queue_id=record.queue_id,
-            offset=of_queue.offsets[place],
+            offset=queue_info.offsets[index],
         )
-        handles.append((handle, of_queue.counts[place]))
+        handles.append((handle, queue_info.counts[index]))
     return handles
 
 

@@ -1,13 +1,12 @@
-"""Hands out one popped message of a queue after the other. Pure.
+"""Releases each queue's popped messages one at a time. This module does no I/O.
 
 Invariants:
 
-* The broker gives out no more of a queue until all that was popped of it is acknowledged or visible
-  again. So the messages here of one queue come from one pop. A later pop replaces them: another
-  member had the queue in between.
-* The first message of each queue is handed out; the others follow it one by one.
-* If the first message was not handled, all behind it are given back with it: they come again after
-  it.
+* The broker withholds the rest of a queue until every popped message is acknowledged or visible
+  again, so a queue's messages here all come from one pop. A later pop replaces them, because
+  another consumer may have read the queue in between.
+* Only the first message of each queue is delivered, and the others follow one at a time.
+* If the first message is not handled, the others are returned with it and redelivered after it.
 """
 
 from collections import deque
@@ -21,17 +20,17 @@ ItemT = TypeVar("ItemT")
 
 @define
 class PopOrder(Generic[ItemT]):
-    """The messages popped in order that are not complete. Items are compared by identity."""
+    """The unfinished messages of an ordered pop consumer. Items are compared by identity."""
 
     _by_queue: dict[Hashable, deque[ItemT]] = field(factory=dict)
 
     @property
     def behind(self) -> int:
-        """How many messages wait for another one."""
+        """The number of messages that are waiting for an earlier one."""
         return sum(map(len, self._by_queue.values())) - len(self._by_queue)
 
     def put(self, queue: Hashable, items: Iterable[ItemT]) -> ItemT | None:
-        """Add the *items* of one pop; returns the first, which is to be handed out."""
+        """Store the *items* of one pop, and return the first one for delivery."""
         waiting = deque(items)
         if not waiting:
             self._by_queue.pop(queue, None)
@@ -40,8 +39,7 @@ class PopOrder(Generic[ItemT]):
         return waiting[0]
 
     def done(self, queue: Hashable, item: ItemT) -> ItemT | None:
-        """*item* was acknowledged; returns the next one to hand out, unless *item* was not the
-        first."""
+        """Complete *item*. If it was first in its queue, return the next message to deliver."""
         waiting = self._by_queue.get(queue)
         if waiting is None or waiting[0] is not item:
             return None
@@ -52,8 +50,7 @@ class PopOrder(Generic[ItemT]):
         return waiting[0]
 
     def release(self, queue: Hashable, item: ItemT) -> list[ItemT]:
-        """*item* was not handled; returns the messages that waited for it, which are dropped
-        here."""
+        """Drop the unhandled *item*, and remove and return the messages queued after it."""
         waiting = self._by_queue.get(queue)
         if waiting is None or waiting[0] is not item:
             return []

@@ -1,15 +1,16 @@
-"""Keeps popped messages invisible while they wait in the client for the application.
+"""Keeps prefetched messages invisible until the application receives them.
 
 Invariants:
 
-* A message is handed out with nearly all of its invisible time left. If it has waited for longer
-  than `FRESH_PART` of that time, the time is renewed first. A renewal is not a delivery attempt.
-* A message that is handed out is not renewed: its invisible time is the handler's limit.
-* Messages that had to be renewed show that too many were popped ahead. Each halves the number that
-  may wait, down to none, and each message that is taken promptly raises it by one.
-* An application that takes no message for a whole invisible time does not keep the waiting ones
-  from other members (`overdue`). Neither does a message in order whose handler overruns its time.
-* A message whose time is over is not handed out: another member may have it by then.
+* A message is delivered with nearly all of its invisible time left. If more than `FRESH_PART` of
+  that time has passed, it is renewed first. A renewal does not count as a delivery attempt.
+* A delivered message is not renewed, because its invisible time is the handler's time limit.
+* Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
+  window, down to zero, and each promptly received message increases it by one.
+* If the application receives nothing for a full invisible time, the waiting messages are released
+  to other consumers (see `overdue`). So are the messages queued after an ordered message whose
+  handler overruns.
+* An expired message is never delivered, because another consumer may have received it.
 """
 
 import logging
@@ -28,19 +29,20 @@ from dledger_py.client.transport.tasks import Starter
 logger = logging.getLogger(__name__)
 
 FRESH_PART = 0.05
-"""The part of its invisible time that a message may have used up when it is handed out. Fast
-handlers stay below it, and so need no renewals."""
+"""The fraction of its invisible time that a message may have used on delivery. Fast handlers stay
+below it and need no renewals.
+"""
 
 RENEW_PART = 1 / 3
-"""The part after which a waiting message is renewed; the rest leaves time for an election."""
+"""The fraction after which a waiting message is renewed. The rest leaves time for an election."""
 
 CHECK_PART = 0.1
-"""How often the waiting messages are checked, as a part of the invisible time."""
+"""How often waiting messages are checked, as a fraction of the invisible time."""
 
 
 @define(eq=False, kw_only=True)
 class Prefetch:
-    """The messages of one consumer that are popped and not handed out yet."""
+    """The messages that a consumer has popped but not yet delivered."""
 
     asker: QueueRequester
     tasks: Starter
@@ -50,17 +52,17 @@ class Prefetch:
     order: PopOrder[PoppedMessage] | None
     on_renewed: Callable[[], None]
     renewing: int = field(default=0, init=False)
-    """How many renewals are in flight."""
+    """The number of renewals in flight."""
     _window: int = field(init=False)
-    """How many messages may be popped ahead of the application."""
+    """The number of messages that may be prefetched."""
     _ready: deque[PoppedMessage] = field(factory=deque, init=False)
     _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
-    """The ready messages and, in order, those that wait for an earlier one of their queue."""
+    """The ready messages and, in ordered mode, the messages queued after an earlier one."""
     _handed_in_order: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
     _awaited: PoppedMessage | None = field(default=None, init=False)
-    """The message that was last renewed because the application asked for it."""
+    """The last message that was renewed because the application was about to receive it."""
     _progress_at: float = field(default=0.0, init=False)
-    """When a message was last taken, or arrived while none was waiting."""
+    """When a message was last delivered, or last arrived in an empty buffer."""
     _taken_at: float = field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -71,7 +73,7 @@ class Prefetch:
 
     @property
     def has_ready(self) -> bool:
-        """Whether a message waits only for the application."""
+        """Whether a message is ready for delivery."""
         return bool(self._ready)
 
     @property
@@ -80,16 +82,16 @@ class Prefetch:
         return self._window < self.waiting_max
 
     def wanted(self, receivers: int) -> int:
-        """How many more messages are useful while so many *receivers* wait for one."""
+        """Return how many more messages to pop, given the number of waiting *receivers*."""
         return max(0, receivers - len(self._ready)) + max(0, self._window - len(self._waiting))
 
     def add(self, queue: StoredQueue, popped: Sequence[PoppedMessage]) -> None:
-        """Add the messages that one pop returned of one queue."""
+        """Add the messages that one pop returned from one queue."""
         if not self._waiting:
             self._progress_at = anyio.current_time()
         if self.order is None:
             self._ready.extend(popped)
-        else:  # earlier messages of the queue have become visible, so this pop replaces them
+        else:  # The queue's earlier messages have become visible, so this pop replaces them.
             self._waiting = {old: None for old in self._waiting if old.stored_queue != queue}
             self._ready = deque(old for old in self._ready if old.stored_queue != queue)
             self._handed_in_order.pop(queue, None)
@@ -98,18 +100,18 @@ class Prefetch:
         self._waiting.update(dict.fromkeys(popped))
 
     def take(self, advanced_to_ms: int) -> PoppedMessage | None:
-        """The next message to hand out; None if there is none, or if it is being renewed.
+        """Return the next message to deliver, or None if there is none or it is being renewed.
 
-        *advanced_to_ms* is the time to which an embedded cluster's clock was last moved, or 0.
+        *advanced_to_ms* is the time to which an embedded cluster's clock was last advanced, or 0.
         """
         now = anyio.current_time()
         while self._ready and not (popped := self._ready[0]).is_renewing:
             age_s = _age_s(popped, now, advanced_to_ms)
             if popped.until <= now or advanced_to_ms - popped.since_ms >= self.invisible_s * 1000:
                 del self._waiting[self._ready.popleft()]
-                self.release(popped)  # those after it become visible again, too
+                self.release(popped)  # The messages after it also become visible.
                 continue
-            # A renewal that is slow itself must not be repeated for ever.
+            # Allow more time after a renewal, so that slow renewals do not repeat forever.
             part = RENEW_PART if popped is self._awaited else FRESH_PART
             if age_s > self.invisible_s * part and self._renew(FRESH_PART, advanced_to_ms, popped):
                 return None
@@ -128,7 +130,7 @@ class Prefetch:
             self._handed_in_order[popped.stored_queue] = popped
 
     def done(self, popped: PoppedMessage) -> None:
-        """*popped* is complete: in order, the next message of its queue is ready."""
+        """Complete *popped*. In ordered mode, this makes the queue's next message ready."""
         if self.order is not None:
             self._forget_handed(popped)
             following = self.order.done(popped.stored_queue, popped)
@@ -136,7 +138,7 @@ class Prefetch:
                 self._ready.append(following)
 
     def release(self, popped: PoppedMessage) -> list[PoppedMessage]:
-        """*popped* was not handled: remove and return the messages that must not overtake it."""
+        """Remove and return the messages that must not overtake the unhandled *popped*."""
         if self.order is None:
             return []
         self._forget_handed(popped)
@@ -150,7 +152,7 @@ class Prefetch:
             del self._handed_in_order[popped.stored_queue]
 
     def remove_all(self) -> tuple[list[PoppedMessage], list[PoppedMessage]]:
-        """Remove and return the ready messages, and those that wait for an earlier one."""
+        """Remove all messages, and return the ready ones and the queued ones separately."""
         ready = list(self._ready)
         self._ready.clear()
         firsts = (*ready, *self._handed_in_order.values())
@@ -159,7 +161,7 @@ class Prefetch:
         return ready, later
 
     def overdue(self) -> list[PoppedMessage]:
-        """Remove and return the messages that the application is not going to take soon."""
+        """Remove and return the messages that the application will not receive soon."""
         now = anyio.current_time()
         if self._waiting and now - self._progress_at > self.invisible_s:
             self._window = 0
@@ -169,14 +171,17 @@ class Prefetch:
         return [waiting for handed in late for waiting in self.release(handed)]
 
     def keep_invisible(self) -> None:
-        """Renew the messages that have waited for a while. To be called every `CHECK_PART`."""
+        """Renew the messages that have waited too long. Call this every `CHECK_PART`."""
         self._renew(RENEW_PART, 0)
 
     def _renew(
         self, part: float, advanced_to_ms: int, awaited: PoppedMessage | None = None
     ) -> bool:
-        """Renew all messages that have used this *part* of their time, so that they share a log
-        entry; returns whether *awaited* is one of them."""
+        """Renew all messages that have used more than the fraction *part* of their time.
+
+        Renewing them together lets them share a log entry. Return whether *awaited* is being
+        renewed.
+        """
         now = anyio.current_time()
         for popped in self._waiting:
             if (
@@ -200,8 +205,8 @@ class Prefetch:
         except ClientError as error:
             popped.is_renewable = False
             logger.warning(
-                "%s: the invisible time of waiting message %s was not renewed, so it may be"
-                " delivered again: %s",
+                "consumer group %s could not renew the invisible time of prefetched message %s, "
+                "so it may be redelivered: %s",
                 self.group,
                 popped.message.message_id,
                 error,
@@ -214,5 +219,5 @@ class Prefetch:
 
 
 def _age_s(popped: PoppedMessage, now: float, advanced_to_ms: int) -> float:
-    """How much of its invisible time a message has used."""
+    """Return how many seconds of its invisible time a message has used."""
     return max(now - popped.since, (advanced_to_ms - popped.since_ms) / 1000)

@@ -1,13 +1,13 @@
-"""Owning queues: a consumer in order locks each queue at the broker, and renews the lock.
+"""Acquires and renews the broker locks that give an ordered consumer ownership of queues.
 
 Invariants:
 
-* A member owns a queue for `OWNED_S` from the moment it *asked* for the lock, which is half of what
-  the broker grants. So no other member owns the queue while this one relies on it.
-* A lock that was lost, even for a moment, is not renewed. The member asks for the queue again and
-  reads it from the committed offset, since another member may have read it meanwhile.
+* A consumer owns a queue for `OWNED_S` from the moment it *requested* the lock. That is half the
+  time that the broker grants, so no other consumer can own the queue while this one relies on it.
+* A lock that has lapsed, however briefly, is not renewed. The consumer acquires it again and
+  resumes from the committed offset, because another consumer may have read the queue meanwhile.
 
-Source: docs/features/ordering.md; protocol codes 41 and 42.
+Source: docs/features/ordering.md; request codes 41 and 42.
 """
 
 import logging
@@ -31,19 +31,19 @@ from dledger_py.remoting.commands.statistics import MessageQueue
 logger = logging.getLogger(__name__)
 
 OWNED_S = 30.0
-"""How long a lock counts. Brokers keep it for 60 s; Java's clients count 30 s, too."""
+"""How long the client trusts a lock, as in Java. Brokers keep a lock for 60 s."""
 
 RENEW_S = 10.0
-"""How often locks are renewed. Java's clients renew every 20 s, which leaves one attempt."""
+"""How often locks are renewed. Java's period of 20 s allows only one attempt."""
 
 ASK_S = 8.0
-"""The longest time of one request: longer than an election, and two fit into `OWNED_S`."""
+"""The timeout for a lock request. It exceeds an election, and two attempts fit in `OWNED_S`."""
 
 UNLOCK_TIMEOUT_S = 2.0
 
 
 class QueueLocks:
-    """The queues that one member of a group owns."""
+    """The queue locks of one consumer."""
 
     def __init__(self, asker: QueueRequester, client_id: str, group: str) -> None:
         self._asker = asker
@@ -52,22 +52,25 @@ class QueueLocks:
         self._until: dict[Queue, float] = {}
 
     def owns(self, queue: Queue) -> bool:
-        """Whether this member owns *queue* at the moment."""
+        """Check whether this consumer currently owns *queue*."""
         until = self._until.get(queue)
         if until is None:
             return False
         if until <= anyio.current_time():
             del self._until[queue]
-            logger.warning("%s: the lock on %s could not be kept", self._group, queue)
+            logger.warning("consumer group %s: the lock on %s has expired", self._group, queue)
             return False
         return True
 
     async def acquire(self, queue: Queue) -> bool:
-        """Ask for *queue*; False while another member owns it. **Raises** ClientError."""
-        asked_at = anyio.current_time()
+        """Try to lock *queue*, and return False if another consumer owns it.
+
+        **Raises** ClientError if the request fails.
+        """
+        requested_at = anyio.current_time()
         if queue not in await self.ask([queue]):
             return False
-        self._until[queue] = asked_at + OWNED_S
+        self._until[queue] = requested_at + OWNED_S
         return True
 
     async def keep(self) -> None:
@@ -77,37 +80,39 @@ class QueueLocks:
             await self.renew()
 
     async def renew(self) -> None:
-        """Renew the locks. One that cannot be renewed counts until its time is over."""
+        """Renew all locks. If a request fails, its locks stay valid until they expire."""
         async with anyio.create_task_group() as tasks:
             for queues in self.by_broker(self._until):
                 tasks.start_soon(self._renew, queues)
 
     async def _renew(self, queues: list[Queue]) -> None:
-        asked_at = anyio.current_time()
+        requested_at = anyio.current_time()
         try:
-            found = await self.ask(queues)
+            locked = await self.ask(queues)
         except ClientClosed:
             return
         except ClientError as error:
-            logger.warning("%s: locks are not renewed: %s", self._group, error)
+            logger.warning(
+                "consumer group %s could not renew its queue locks: %s", self._group, error
+            )
             return
         for queue in queues:
-            if queue not in found:
+            if queue not in locked:
                 self._until.pop(queue, None)
             elif self.owns(queue):
-                self._until[queue] = asked_at + OWNED_S
+                self._until[queue] = requested_at + OWNED_S
 
     async def release(self, queues: Iterable[Queue]) -> None:
-        """Release *queues*, also those that were asked for without hearing the answer.
+        """Release *queues*, including any whose lock request received no response.
 
-        Locks that a broker is not told about end by themselves after a minute.
+        If the broker cannot be reached, the locks expire after a minute.
         """
         unlocked = list(queues)
         for queue in unlocked:
             self._until.pop(queue, None)
         async with anyio.create_task_group() as tasks:
-            for some in self.by_broker(unlocked):
-                tasks.start_soon(self._release, some)
+            for broker_queues in self.by_broker(unlocked):
+                tasks.start_soon(self._release, broker_queues)
 
     async def _release(self, queues: list[Queue]) -> None:
         try:
@@ -115,30 +120,34 @@ class QueueLocks:
                 queues[0], UnlockQueues(), UNLOCK_TIMEOUT_S, body=self._body(queues)
             )
         except ClientError as error:
-            logger.debug("%s: locks are not released: %s", self._group, error)
+            logger.debug(
+                "consumer group %s could not release its queue locks: %s", self._group, error
+            )
 
     async def ask(self, queues: Sequence[Queue]) -> frozenset[Queue]:
-        """Lock *queues* of one broker group; returns those that this member has. **Raises**
-        ClientError."""
+        """Lock *queues* of one broker group, and return the queues that this consumer holds.
+
+        **Raises** ClientError if the request fails.
+        """
         reply = await self._asker.ask(queues[0], LockQueues(), ASK_S, body=self._body(queues))
         try:
             locked = decode_body(QueuesLocked, reply.body)
         except MalformedBody as error:
             raise MalformedAnswer(f"the broker of {queues[0]}", str(error)) from error
         return frozenset(
-            Queue(each.topic, each.broker_name, each.queue_id) for each in locked.queues
+            Queue(queue.topic, queue.broker_name, queue.queue_id) for queue in locked.queues
         )
 
     def _body(self, queues: Sequence[Queue]) -> bytes:
         wanted = tuple(
-            MessageQueue(topic=each.topic, broker_name=each.broker, queue_id=each.queue_id)
-            for each in queues
+            MessageQueue(topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id)
+            for queue in queues
         )
-        asked = QueuesOfClient(client_id=self._client_id, consumer_group=self._group, mq_set=wanted)
-        return encode_body(asked)
+        body = QueuesOfClient(client_id=self._client_id, consumer_group=self._group, mq_set=wanted)
+        return encode_body(body)
 
     def by_broker(self, queues: Iterable[Queue]) -> Iterable[list[Queue]]:
-        """*queues*, grouped by broker group."""
+        """Split *queues* into one list per broker group."""
         found: defaultdict[str, list[Queue]] = defaultdict(list)
         for queue in sorted(queues):
             found[queue.broker].append(queue)

@@ -1,21 +1,22 @@
-"""Reading one queue that is assigned to this consumer: from which offset, how fast, how far ahead.
+"""Reads one assigned queue, with flow control, and commits its offset.
 
 Invariants:
 
-* Reading begins at the group's committed offset, or at `from_` if there is none. The offset is
-  asked for once per assignment.
-* At most `IN_HAND_MAX` messages or `IN_HAND_BYTES_MAX` bytes are read and not complete, and never
-  more than `SPAN_MAX` offsets lie behind the oldest of them: that many are repeated after a crash.
-* Reading begins when no other member reads the queue, as far as the broker can tell (`handover`).
-  The commits of one reader follow each other, so that an older offset never replaces the last one.
-* Tags are compared again as strings: a broker compares their hashes, which may collide.
-* When broadcasting, nothing is committed: reading begins at `from_`, or where the previous reader
-  of this member stopped.
-* A reader that was stopped never delivers, completes or commits again.
-* In order (with `locks`), nothing is read, handed out, completed or committed while this member
-  does not own the queue. When it owns it again, reading begins at the committed offset, after the
-  messages that are being handled are complete.
-* A reader that retires hands out nothing new; the messages that are being handled can still be
+* Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
+  fetched once per assignment.
+* Unfinished messages are limited to `IN_HAND_MAX` messages and `IN_HAND_BYTES_MAX` bytes. The
+  reader runs at most `SPAN_MAX` offsets ahead of the oldest one, which limits the number repeated
+  after a crash.
+* Reading starts when the broker knows of no other consumer reading the queue (see `handover`). A
+  reader's commits are sequential, so an older offset never overwrites a newer one.
+* Tags are compared again as strings, because the broker compares hashes, which may collide.
+* In broadcast mode, nothing is committed. Reading starts at `from_`, or where this consumer's
+  previous reader stopped.
+* A stopped reader never delivers or completes another message.
+* In ordered mode (with `locks`), nothing is read, delivered, completed or committed unless this
+  consumer owns the queue. After regaining ownership, it waits for the messages that are being
+  handled, and then resumes from the committed offset.
+* A retiring reader delivers no new messages, but the messages that are being handled can still be
   completed.
 """
 
@@ -71,37 +72,39 @@ from dledger_py.remoting.wire.schema import Request
 logger = logging.getLogger(__name__)
 
 IN_HAND_MAX = 1000
-"""Messages of one queue that are read and not complete; Java's limit."""
+"""The maximum number of unfinished messages per queue. Java has the same limit."""
 
 IN_HAND_BYTES_MAX = 32 * 1024 * 1024
-"""Bytes of those messages; Java allows 100 MiB."""
+"""The maximum total size of those messages. Java allows 100 MiB."""
 
 SPAN_MAX = 2000
-"""Offsets between the oldest message that is not complete and the reading position; Java's
-limit."""
+"""The maximum distance from the oldest unfinished message to the read position, as in Java."""
 
 PULL_MESSAGES = 256
-"""Messages asked for at once. Apache's brokers return at most 32; this broker as many as fit 256
-KiB."""
+"""The number of messages to request per pull. Apache's brokers return at most 32, and this
+project's broker returns as many as fit in 256 KiB.
+"""
 
 PULL_WAIT_S = 15.0
-"""How long the broker may hold a pull that finds nothing; Java's value."""
+"""How long the broker may suspend a pull that finds no messages. Java uses the same value."""
 
 OFFSET_TIMEOUT_S = 5.0
-"""How long one attempt to find the first offset, or to commit, may take."""
+"""The timeout for looking up or committing an offset."""
 
 UNHELD_PAUSE_S = 0.05
-"""The pause after an empty answer that came at once. A broker that does not hold pulls would
-otherwise get thousands of them per second."""
+"""The delay after an immediate empty response. Without it, a broker that does not support long
+polling would receive thousands of pulls per second.
+"""
 
 LAGGING_PAUSE_S = 0.2
-"""The pause before a member that lags behind its leader is asked again."""
+"""The delay before pulling again from a broker that lags behind its leader."""
 
 LOCKED_PAUSE_S = 1.0
-"""The pause before asking again for a queue that another member owns; the period of Java's
-rebalancing while queues are missing."""
+"""The delay before retrying a queue that another consumer owns. Java rebalances at this rate while
+it is missing queues.
+"""
 
-# Not registered yet: the heartbeat is on its way, or the broker has restarted.
+# The consumer is not registered yet: its heartbeat is in flight, or the broker has restarted.
 _UNREGISTERED = frozenset(
     {
         ResponseCode.SUBSCRIPTION_NOT_EXIST,
@@ -112,7 +115,7 @@ _UNREGISTERED = frozenset(
 
 
 class Deliver(MessageSource, Protocol):
-    """The consumer that a reader reads for."""
+    """The interface of the consumer that receives a reader's messages."""
 
     def deliver(self, reader: "QueueReader", messages: Sequence[Message]) -> None: ...
     def forget(self, reader: "QueueReader") -> None: ...
@@ -122,7 +125,7 @@ class Deliver(MessageSource, Protocol):
 
 
 class QueueReader:
-    """One queue, while it is assigned to this consumer."""
+    """Reads one queue for as long as it is assigned to this consumer."""
 
     def __init__(
         self,
@@ -162,11 +165,10 @@ class QueueReader:
         self._pulling = anyio.CancelScope()
         self._seek_to: int | None = None
 
-    # --- settling --------------------------------------------------------------------------------
+    # --- completing messages ---------------------------------------------------------------------
 
     def complete(self, message: Message) -> bool:
-        """*message* needs no further delivery; False, without effect, if it is not in hand any
-        more."""
+        """Mark *message* as complete. Return False if this reader does not hold it any more."""
         if not self._forget(message):
             return False
         assert self._progress is not None
@@ -174,15 +176,15 @@ class QueueReader:
         self._capacity_freed.set()
         return True
 
-    def replace(self, message: Message, again: Message) -> bool:
-        """Replace *message* by *again*, its next delivery; False if it is not in hand any more."""
+    def replace(self, message: Message, redelivery: Message) -> bool:
+        """Replace *message* with its redelivery. Return False if it cannot be redelivered here."""
         if self.retiring or not self.holds(message):
             return False
-        self._held[message.queue_offset] = again
+        self._held[message.queue_offset] = redelivery
         return True
 
     def holds(self, message: Message) -> bool:
-        """Whether *message* is in hand, and the queue is still this member's."""
+        """Check whether *message* is unfinished and this consumer still has its queue."""
         return (
             not self.stopped
             and self._held.get(message.queue_offset) is message
@@ -190,7 +192,7 @@ class QueueReader:
         )
 
     def delivers(self, message: Message) -> bool:
-        """Whether *message* may be handed out."""
+        """Check whether *message* may be delivered to the application."""
         return (
             not self.retiring
             and not self.stopped
@@ -199,7 +201,7 @@ class QueueReader:
         )
 
     def stragglers(self) -> list[Message]:
-        """Messages that are not complete and have complete ones behind them."""
+        """Return the unfinished messages that precede a completed one."""
         if self._progress is None or self.stopped:
             return []
         offsets = self._progress.stragglers
@@ -213,7 +215,7 @@ class QueueReader:
         return True
 
     def seek(self, offset: int) -> None:
-        """Continue at *offset*, and drop the messages that are read and not complete."""
+        """Continue at *offset*, and drop all unfinished messages."""
         self._held.clear()
         self._held_bytes = 0
         self._progress = None
@@ -223,7 +225,7 @@ class QueueReader:
     # --- reading ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Read until `stop`."""
+        """Read the queue until `stop` or `retire` is called."""
         with self._scope:
             if self._handover is not None:
                 try:
@@ -237,7 +239,12 @@ class QueueReader:
                         await self._own(self._locks)
                     if self._progress is None and self._seek_to is None:
                         start = await self._start_offset()
-                        logger.info("%s reads %s from %d", self._group, self.queue, start)
+                        logger.info(
+                            "consumer group %s is reading %s from offset %d",
+                            self._group,
+                            self.queue,
+                            start,
+                        )
                         self._progress = OffsetTracker(start)
                     if self._seek_to is not None:
                         await self._start_over()
@@ -258,18 +265,22 @@ class QueueReader:
                     await self._after_failure(error, failures)
 
     async def _own(self, locks: QueueLocks) -> None:
-        """Wait until this member owns the queue."""
+        """Wait until this consumer owns the queue."""
         self._progress = None
         await self._start_over()
         while not await locks.acquire(self.queue):
-            logger.debug("%s waits for %s: another member owns it", self._group, self.queue)
+            logger.debug(
+                "consumer group %s is waiting for %s, which another consumer owns",
+                self._group,
+                self.queue,
+            )
             await anyio.sleep(LOCKED_PAUSE_S)
 
     async def _start_over(self) -> None:
-        """Drop the messages that are read and not complete."""
+        """Drop all unfinished messages."""
         self._held.clear()
         self._held_bytes = 0
-        if self._locks is not None:  # two messages of a queue are never out together
+        if self._locks is not None:  # Two messages of an ordered queue must never overlap.
             await self._consumer.wait_completed(self)
             self._consumer.forget(self)
 
@@ -277,7 +288,7 @@ class QueueReader:
         if isinstance(error, ResponseError) and error.code in _UNREGISTERED:
             self._on_unregistered()
         level = logging.WARNING if failures == 3 else logging.DEBUG
-        logger.log(level, "%s cannot be read at the moment: %s", self.queue, error)
+        logger.log(level, "cannot read %s, and will retry: %s", self.queue, error)
         await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
     async def _read(self) -> None:
@@ -304,7 +315,7 @@ class QueueReader:
             wanted=self._subscription.selection,
             wait_s=PULL_WAIT_S,
         )
-        asked_at = anyio.current_time()
+        requested_at = anyio.current_time()
         try:
             timeout_s = PULL_WAIT_S + HELD_SLACK_S
             reply = await self._asker.once(self.queue, request, timeout_s, PULL_CODES)
@@ -314,19 +325,19 @@ class QueueReader:
             raise
         match reply.code:
             case ResponseCode.SUCCESS:
-                self._take(progress, reply)
+                self._accept(progress, reply)
             case ResponseCode.PULL_OFFSET_MOVED:
                 await self._move(progress, reply.header)
             case _:
-                self._go_on(progress, reply.header.next_begin_offset)
-                if anyio.current_time() - asked_at < UNHELD_PAUSE_S:
+                self._skip_to(progress, reply.header.next_begin_offset)
+                if anyio.current_time() - requested_at < UNHELD_PAUSE_S:
                     await anyio.sleep(UNHELD_PAUSE_S)
 
-    def _take(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
+    def _accept(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
         found = [
             as_message(record, self.queue, self._consumer)
             for record in records(self.queue, reply.body)
-            # A message before this position was delivered already, or belongs to another reader.
+            # Earlier messages were already delivered, or belong to another reader.
             if record.queue_offset >= progress.next_offset
         ]
         wanted = [message for message in found if self._subscription.wants(message.tag)]
@@ -339,25 +350,29 @@ class QueueReader:
             self._matches.found()
             self._consumer.deliver(self, wanted)
 
-    def _go_on(self, progress: OffsetTracker, next_offset: int) -> None:
-        # A member that lags behind its leader may name an offset that was read already.
+    def _skip_to(self, progress: OffsetTracker, next_offset: int) -> None:
+        # A broker that lags behind its leader may return an offset that was already read.
         if next_offset > progress.next_offset:
             self._matches.passed_over(next_offset - progress.next_offset)
             progress.took([], next_offset)
 
     async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
-        """The broker names another offset: messages have expired, or an operator moved the
-        group."""
+        """Move to the offset that the broker returned, after an expiry or an offset reset."""
         if reply.max_offset < progress.next_offset:
-            # Either messages were lost, or this member lags behind; the leader knows.
+            # Either messages were lost or this broker is lagging. The leader can tell which.
             latest = reply.max_offset
-            with suppress(AccessDenied):  # no pull in its place: that would end a reset
-                latest = await self._ask_place("last")
+            with suppress(AccessDenied):  # Do not fall back to a pull, which would end a reset.
+                latest = await self._query_position("last")
             if latest >= progress.next_offset:
                 await anyio.sleep(LAGGING_PAUSE_S)
                 return
         offset = reply.next_begin_offset
-        logger.warning("%s: %s was moved to offset %d", self._group, self.queue, offset)
+        logger.warning(
+            "consumer group %s: the broker moved the position in %s to offset %d",
+            self._group,
+            self.queue,
+            offset,
+        )
         await self._start_over()
         self._progress = OffsetTracker(offset)
 
@@ -365,8 +380,7 @@ class QueueReader:
 
     @property
     def position(self) -> int | None:
-        """The offset from which another reader would have to begin; None before the first offset is
-        known."""
+        """The offset at which another reader would have to start, or None if not known yet."""
         if self._progress is not None:
             return self._progress.commit_offset
         return self._resume_at if self._seek_to is None else self._seek_to
@@ -385,7 +399,7 @@ class QueueReader:
             consumer_group=self._group, topic=self.queue.topic, queue_id=self.queue.queue_id
         )
         try:
-            self._committed = await self._ask_offset(request)
+            self._committed = await self._query_offset(request)
             return self._committed
         except ResponseError as error:
             if error.code != ResponseCode.QUERY_NOT_FOUND:
@@ -393,44 +407,48 @@ class QueueReader:
             return None
 
     async def _first_offset(self) -> int:
-        """Where a group begins that has committed no offset for this queue."""
+        """Return the start offset for a group that has no committed offset in this queue."""
         return await self.find("first" if self.queue.topic.startswith(RETRY_PREFIX) else self._from)
 
     async def find(self, where: From) -> int:
-        """The offset of a place in this queue. **Raises** ClientError."""
+        """Return the offset for the position *where*. **Raises** ClientError on failure."""
         try:
-            return await self._ask_place(where)
+            return await self._query_position(where)
         except AccessDenied:
             return await find_by_pulls(
                 self._asker, self.queue, self._group, where, OFFSET_TIMEOUT_S
             )
 
-    async def _ask_place(self, where: From) -> int:
+    async def _query_position(self, where: From) -> int:
         topic, queue_id = self.queue.topic, self.queue.queue_id
         if isinstance(where, datetime):
             at = as_timestamp_ms(where)
-            return await self._ask_offset(
+            return await self._query_offset(
                 SearchOffset(topic=topic, queue_id=queue_id, timestamp=at)
             )
         if where == "first":
-            return await self._ask_offset(GetMinOffset(topic=topic, queue_id=queue_id))
-        return await self._ask_offset(GetMaxOffset(topic=topic, queue_id=queue_id))
+            return await self._query_offset(GetMinOffset(topic=topic, queue_id=queue_id))
+        return await self._query_offset(GetMaxOffset(topic=topic, queue_id=queue_id))
 
-    async def _ask_offset(self, request: Request[OffsetReply]) -> int:
+    async def _query_offset(self, request: Request[OffsetReply]) -> int:
         reply = await self._asker.ask(self.queue, request, OFFSET_TIMEOUT_S)
         return reply.header.offset
 
     async def commit(self) -> None:
-        """Commit the progress of this group, if there is any since the last commit.
+        """Commit the offset if it has changed since the last commit.
 
-        **Durability**: on return the offset is in the replicated log. **Raises** ClientError.
+        **Durability**: when this method returns, the offset is in the replicated log.
+
+        **Raises** ClientError if the request fails.
         """
         async with self._committing:
             await self._commit()
 
     async def commit_unless_taken(self) -> None:
-        """As `commit`, unless another member has committed an offset here since the last commit:
-        its progress must not be reset if it did not wait for the handover."""
+        """Commit the offset, unless another consumer has committed one since the last commit.
+
+        This preserves the progress of a consumer that did not wait for the handover.
+        """
         async with self._committing:
             before = self._committed
             if before is None or before == await self._committed_offset():
@@ -454,11 +472,11 @@ class QueueReader:
         self._committed = offset
 
     def retire(self) -> None:
-        """Stop reading and handing out; messages that are being handled can still be completed."""
+        """Stop reading and delivering. Messages that are being handled can still be completed."""
         self.retiring = True
         self._scope.cancel()
 
     def stop(self) -> None:
-        """Stop delivering and completing; what is complete can still be committed."""
+        """Stop delivering and completing messages. The offset can still be committed."""
         self.stopped = True
         self._scope.cancel()

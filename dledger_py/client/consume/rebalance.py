@@ -1,8 +1,8 @@
-"""Computes which queues a member reads. Pure: every member computes it alone, with the same result.
+"""Computes which queues a consumer reads. All consumers independently get the same result.
 
-Invariants: the order in which queues and members are given does not matter. Each queue has exactly
-one reader. Shares differ by at most one queue and are contiguous. Members of other languages take
-part, so this is RocketMQ's AVG strategy (Java: `AllocateMessageQueueAveragely`).
+Invariants: the order of the input queues and consumers does not matter. Each queue has exactly one
+reader. The shares are contiguous, and differ by at most one queue. A group may include clients in
+other languages, so this is RocketMQ's AVG strategy (`AllocateMessageQueueAveragely` in Java).
 
 See also: `assignment`, which applies the result.
 """
@@ -17,24 +17,24 @@ from dledger_py.client.queues import Queue
 def averaged(
     queues: Collection[Queue], members: Collection[str], member: str
 ) -> tuple[Queue, ...] | None:
-    """The queues of *member*; None if it is not among *members*, and should keep what it has.
+    """Return the queues of *member*, or None if it is not in *members* and should keep its queues.
 
-    With seven queues and three members the shares are 0-2, 3-4, 5-6.
+    With seven queues and three consumers, the shares are 0-2, 3-4 and 5-6.
     """
     ranked = sorted(set(members))
     if member not in ranked:
         return None
-    place = ranked.index(member)
+    rank = ranked.index(member)
     ordered = sorted(set(queues))
-    share, left_over = divmod(len(ordered), len(ranked))
-    size = share + (place < left_over)
-    start = place * share + min(place, left_over)
+    share, remainder = divmod(len(ordered), len(ranked))
+    size = share + (rank < remainder)
+    start = rank * share + min(rank, remainder)
     return tuple(ordered[start : start + size])
 
 
 @frozen
 class AssignmentChange:
-    """The queues that an assignment takes from a member, and those that it adds."""
+    """The queues that a consumer loses and gains in a rebalance."""
 
     lost: tuple[Queue, ...]
     gained: tuple[Queue, ...]
@@ -44,6 +44,6 @@ class AssignmentChange:
 
 
 def change(held: Collection[Queue], wanted: Collection[Queue]) -> AssignmentChange:
-    """The difference between the queues *held* and those *wanted*, in queue order."""
+    """Return the difference between the *held* and the *wanted* queues, in queue order."""
     held, wanted = set(held), set(wanted)
     return AssignmentChange(lost=tuple(sorted(held - wanted)), gained=tuple(sorted(wanted - held)))

@@ -1,15 +1,15 @@
-"""Recognizes tag filters that probably do not mean what their author intended.
+"""Recognises tag filters that probably do not mean what their author intended.
 
-Only `||` has a meaning in a tag filter, and everything between is compared literally. A consumer
+`||` is the only operator in a tag filter, and everything else is compared literally. A consumer
 with the filter `paid,shipped` receives nothing, while its offset moves past all messages. Such tags
-are legal, so this is a reason to warn and not to refuse.
+are legal, so the client logs a warning instead of rejecting the filter.
 """
 
 import re
 from typing import Final
 
 SHOWN_MAX: Final = 200
-"""Characters of a filter that are examined and shown; a filter may have 32,767."""
+"""The number of characters of a filter that are examined and shown, out of up to 32,767."""
 
 _SQL: Final = re.compile(r"[=<>]|\s(?:is\s+(?:not\s+)?null|between\s|like\s|in\s*\()", re.I)
 _AND: Final = re.compile(r"&|\sand\s", re.I)
@@ -19,7 +19,7 @@ _QUOTES: Final = "\"'`()[]{}\u2018\u2019\u201c\u201d"
 
 
 def tag_filter_advice(expression: str) -> str | None:
-    """What is suspicious about a tag filter and what to write instead; None if nothing is."""
+    """Return advice on fixing a suspicious tag filter, or None if it looks correct."""
     if expression == "*":
         return None
     text = expression[:SHOWN_MAX]
@@ -39,7 +39,7 @@ def tag_filter_advice(expression: str) -> str | None:
             " '*' alone for all messages"
         )
     words = [word.strip(_QUOTES) for tag in tags for word in _SEPARATOR.split(tag)]
-    meant = [word for word in words if word]
-    if meant and meant != tags:
-        return f"Only '||' separates tags, and they are not quoted. Write {' || '.join(meant)!r}"
+    intended = [word for word in words if word]
+    if intended and intended != tags:
+        return f"Only '||' separates tags, and they are not quoted. Write {' || '.join(intended)!r}"
     return None

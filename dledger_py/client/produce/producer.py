@@ -1,19 +1,19 @@
-"""Sending: one message, a batch, or one-way.
+"""Sends single messages, batches and one-way messages, with retries.
 
 Invariants:
 
-* Every attempt of one send carries the same unique id, so a broker that remembers ids, or a
-  consumer, can tell a copy from a second message.
-* One deadline covers the whole send: finding the route, connecting, all attempts and pauses. Within
-  it, every failure that may pass is tried again, after asking for a new route.
-* A send that had an attempt with unknown outcome ends as `SendUncertain`, whatever followed it; one
-  that was refused each time ends as `SendRefused`.
+* Every attempt of a send carries the same unique id, so a broker or a consumer can recognise
+  duplicates.
+* One deadline covers the whole send, including the route lookup, connecting, and all attempts and
+  delays. Until then, every transient failure is retried after refreshing the route.
+* A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
+  every attempt was rejected.
 
-The request is rendered from a template per queue: building a header object and encoding it costs
-three times as much for every message.
+Requests are rendered from a per-queue template, because building and encoding a header object for
+every message costs three times as much.
 
-See also: `retry` (what a result code means), `queue_choice` (which queue a message goes to),
-`members` (which member of the group is asked).
+See also: `retry` classifies response codes, `queue_choice` selects the queue, and `member_choice`
+selects the broker.
 """
 
 import random
@@ -54,13 +54,12 @@ from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
 
-ANSWERED_ROUTE_ASK_S = 1.0
-"""How often a better route is asked for while sends use the route of the template topic, or one
-without a leader."""
+PROVISIONAL_REFRESH_S = 1.0
+"""How often to refresh a route that comes from the template topic or has no leader."""
 
 _render = msgspec.json.encode
 
-# The compact spelling of a send (a = producer group, b = topic, ...): codes 310 and 320.
+# The compact header of request codes 310 and 320 (a = producer group, b = topic, and so on).
 _FIELDS = (
     b'{"a":%b,"b":%b,"c":"%b","d":"%d","e":"%d","f":"%d","g":"%%d","h":"0","i":%%b,'
     b'"j":"0","k":"false","m":"%b","n":%b}'
@@ -69,9 +68,9 @@ _FIELDS = (
 
 @define
 class EncodedSend:
-    """A send, encoded once for any number of equal attempts.
+    """A send that is encoded once and reused for every attempt.
 
-    Not frozen: one is made per message, and freezing costs a microsecond.
+    The class is not frozen, because that would cost a microsecond per message.
     """
 
     code: int
@@ -85,7 +84,7 @@ class EncodedSend:
 
 
 def receipt_of(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
-    """The receipt in the answer *frame*. **Raises** SendUncertain if it cannot be read."""
+    """Return the receipt in a response. **Raises** SendUncertain if it is malformed."""
     fields = frame.fields
     try:
         return Receipt(
@@ -99,37 +98,40 @@ def receipt_of(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
             status=frame.code,
         )
     except (KeyError, ValueError) as error:
-        why = f"the broker's answer lacks or garbles a field: {error!r}"
+        why = f"the broker's response has a missing or invalid field: {error!r}"
         raise SendUncertain(encoded.topic, encoded.unique_id, why) from error
 
 
 class _Attempts:
-    """The outcome of a send's attempts so far.
+    """The results of a send's attempts so far.
 
-    The class attributes are the initial state: most sends write nothing into it.
+    The initial state is in class attributes, because most sends never change it.
     """
 
     failures = 0
     denials = 0
     uncertain = False
     unknown_only = True
-    reason = "there was no time to try"
+    reason = "the timeout expired before the first attempt"
     avoid: str | None = None
 
-    def note(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
+    def record(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
         self.failures += 1
         self.uncertain |= uncertain
         self.unknown_only &= unknown_topic
         self.reason = reason
 
     def not_admitted(self, encoded: EncodedSend, error: ClientError, attempts_max: int) -> None:
-        """**Raises** at the *attempts_max*-th such error: only another server may admit a send."""
-        self.note(str(error), uncertain=False)
+        """Record an access or TLS error, and raise after *attempts_max* of them.
+
+        Retrying can only succeed on a different server.
+        """
+        self.record(str(error), uncertain=False)
         self.denials += 1
         if self.denials >= attempts_max:
-            raise self.ended(encoded, retryable=False) from error
+            raise self.final_error(encoded, retryable=False) from error
 
-    def ended(self, encoded: EncodedSend, *, retryable: bool, hint: str = "") -> ClientError:
+    def final_error(self, encoded: EncodedSend, *, retryable: bool, hint: str = "") -> ClientError:
         if self.uncertain:
             return SendUncertain(encoded.topic, encoded.unique_id, self.reason)
         return SendRefused(
@@ -138,7 +140,7 @@ class _Attempts:
 
 
 class Sender(Protocol):
-    """A `Producer`, or what wraps one."""
+    """The interface of `Producer` and its wrappers."""
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]: ...
 
@@ -167,17 +169,17 @@ class Producer:
         self._heads: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
             defaultdict(dict)
         )
-        self._asked_at: dict[str, float] = {}
+        self._refreshed_at: dict[str, float] = {}
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
-        """Attempt until the message is stored, is refused for good, or the time is up."""
+        """Retry until the message is stored or permanently rejected, or the timeout expires."""
         due = self._now() + timeout_s
         left_s = timeout_s
         attempts = _Attempts()
         while True:
             budget_s = retry.attempt_timeout_s(left_s)
             if budget_s is None:
-                raise attempts.ended(encoded, retryable=True)
+                raise attempts.final_error(encoded, retryable=True)
             route = self._routes.known(encoded.topic)
             if route is None:
                 route = await self._find_route(encoded, attempts, left_s)
@@ -191,7 +193,7 @@ class Producer:
             left_s = due - self._now()
 
     async def tell(self, encoded: EncodedSend, timeout_s: float) -> None:
-        """Send one-way, without an answer."""
+        """Send a one-way message, which has no response."""
         with anyio.move_on_after(timeout_s):
             route = await self._routes.get(encoded.topic, publish=True)
             queue = self._choose(encoded, route, None)
@@ -200,7 +202,10 @@ class Producer:
             await connection.tell_encoded(head + encoded.body)
             return
         raise SendRefused(
-            encoded.topic, encoded.unique_id, f"no broker found in {timeout_s:g} s", retryable=True
+            encoded.topic,
+            encoded.unique_id,
+            f"no broker was reachable within {timeout_s:g} s",
+            retryable=True,
         )
 
     # --- one attempt -----------------------------------------------------------------------------
@@ -216,12 +221,12 @@ class Producer:
         except NOT_ADMITTED as error:
             attempts.not_admitted(encoded, error, 1)
         except NoRoute as error:
-            attempts.note(str(error), uncertain=False, unknown_topic=True)
+            attempts.record(str(error), uncertain=False, unknown_topic=True)
         except ClientError as error:
-            attempts.note(f"no name server answered: {error}", uncertain=False)
+            attempts.record(f"no name server responded: {error}", uncertain=False)
         except TimeoutError:
-            if not attempts.failures:  # else the earlier reason says more
-                attempts.note(f"no name server answered in {left_s:g} s", uncertain=False)
+            if not attempts.failures:  # An earlier failure is more informative.
+                attempts.record(f"no name server responded within {left_s:g} s", uncertain=False)
         return None
 
     async def _attempt(
@@ -230,7 +235,7 @@ class Producer:
         try:
             queue = self._choose(encoded, route, attempts.avoid)
         except NoRoute as error:
-            attempts.note(str(error), uncertain=False)
+            attempts.record(str(error), uncertain=False)
             return None
         group = route.groups[queue.broker]
         address = self._members.address(group)
@@ -247,38 +252,38 @@ class Producer:
             if isinstance(error, TlsFailed):
                 attempts.not_admitted(encoded, error, len(route.addresses))
             else:
-                attempts.note(str(error), uncertain=isinstance(error, Indefinite))
+                attempts.record(str(error), uncertain=isinstance(error, Indefinite))
             return None
-        verdict = retry.judge_send(frame.code)
-        if verdict is not RetryDecision.DONE:
+        decision = retry.judge_send(frame.code)
+        if decision is not RetryDecision.DONE:
             if is_denial(frame.code, frame.remark):
                 attempts.avoid = queue.broker
                 attempts.not_admitted(encoded, connection.refusal(frame), len(route.groups))
             else:
-                self._refused(encoded, frame, verdict, attempts, route, queue, address)
+                self._refused(encoded, frame, decision, attempts, route, queue, address)
             return None
         if route.inherited or group.leader is None:
-            await self._ask_better_route(route)
+            await self._refresh_provisional_route(route)
         return frame, queue
 
     def _refused(
         self,
         encoded: EncodedSend,
         frame: Frame,
-        verdict: RetryDecision,
+        decision: RetryDecision,
         attempts: _Attempts,
         route: TopicRoute,
         queue: Queue,
         address: str,
     ) -> None:
-        attempts.note(
-            f"{address} answered {worded(frame.code, frame.remark)}",
-            uncertain=verdict is RetryDecision.UNCERTAIN,
+        attempts.record(
+            f"{address} responded with code {worded(frame.code, frame.remark)}",
+            uncertain=decision is RetryDecision.UNCERTAIN,
             unknown_topic=frame.code == ResponseCode.TOPIC_NOT_EXIST,
         )
         bound = encoded.key is not None or len({each.broker for each in route.write_queues}) == 1
-        if verdict is RetryDecision.GIVE_UP or (verdict is RetryDecision.TRY_ELSEWHERE and bound):
-            raise attempts.ended(encoded, retryable=False)
+        if decision is RetryDecision.GIVE_UP or (decision is RetryDecision.TRY_ELSEWHERE and bound):
+            raise attempts.final_error(encoded, retryable=False)
         attempts.avoid = queue.broker
         if retry.member_failed(frame.code):
             self._members.failed(route.groups[queue.broker], address)
@@ -297,7 +302,7 @@ class Producer:
         if not queues:
             wanted = encoded.queue_id
             if wanted is None:
-                raise NoRoute(encoded.topic, "none of its queues can be written to")
+                raise NoRoute(encoded.topic, "it has no writable queues")
             raise no_such_queue(encoded.topic, wanted, len(route.write_queues))
         if encoded.key is not None:
             return queue_choice.by_key(queues, encoded.key)
@@ -311,7 +316,7 @@ class Producer:
         return round_robin.choose(queues, avoid)
 
     def _head(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
-        """The frame up to its body."""
+        """Return the encoded frame without its body."""
         if self._credentials is not None:
             return self._signed_head(self._credentials, encoded, queue, opaque, flag)
         known = self._heads[encoded.code, flag, encoded.sys_flag]
@@ -332,15 +337,15 @@ class Producer:
             render = known[queue] = SendSigner(credentials, encoded.code, flag, template).head
         return render(encoded.body, int(self._now_s() * 1000), encoded.properties, opaque)
 
-    def _template(self, queue: Queue, like: EncodedSend) -> bytes:
-        """The fields of sends of one kind to one queue, but for born timestamp and properties."""
+    def _template(self, queue: Queue, encoded: EncodedSend) -> bytes:
+        """Return the header template for a queue. It omits the born timestamp and properties."""
         names = [
             _render(name).replace(b"%", b"%%") for name in (self._group, queue.topic, queue.broker)
         ]
-        batch = b"true" if like.code == RequestCode.SEND_BATCH_MESSAGE else b"false"
+        batch = b"true" if encoded.code == RequestCode.SEND_BATCH_MESSAGE else b"false"
         template = (DEFAULT_TOPIC.encode(), DEFAULT_TOPIC_QUEUES)
-        where = (queue.queue_id, like.sys_flag)
-        return _FIELDS % (*names[:2], *template, *where, batch, names[2])
+        queue_and_flag = (queue.queue_id, encoded.sys_flag)
+        return _FIELDS % (*names[:2], *template, *queue_and_flag, batch, names[2])
 
     # --- between attempts ------------------------------------------------------------------------
 
@@ -348,39 +353,43 @@ class Producer:
         self, encoded: EncodedSend, attempts: _Attempts, spent_s: float
     ) -> None:
         if attempts.unknown_only and spent_s >= retry.UNKNOWN_TOPIC_PATIENCE_S:
-            raise attempts.ended(
+            raise attempts.final_error(
                 encoded,
                 retryable=True,
-                hint="does the topic exist, and has its broker registered with the name server?",
+                hint="check that the topic exists and that its broker has registered with the "
+                "name server",
             )
 
     async def _pause(
         self, topic: str, route: TopicRoute | None, attempts: _Attempts, due: float
     ) -> None:
-        """Ask for the route, then pause; there is no pause after the first failure."""
+        """Refresh the route and back off. The first retry is immediate."""
         left_s = due - self._now()
         if left_s <= 0:
             return
         with anyio.move_on_after(left_s):
             if route is not None:
-                await self._ask_again(topic, route)
+                await self._refresh_route(topic, route)
             if attempts.failures > 1 or route is None:
                 pause_s = retry.SEND_BACK_OFF.pause_s(attempts.failures, random.random())
                 await anyio.sleep(pause_s)
 
-    async def _ask_again(self, topic: str, route: TopicRoute) -> None:
+    async def _refresh_route(self, topic: str, route: TopicRoute) -> None:
         try:
             await self._routes.refresh(topic, route, publish=True)
         except ClientClosed:
             raise
         except ClientError:
-            pass  # the old route is worth another attempt: its members may have recovered
+            pass  # Try the old route again, because its brokers may have recovered.
 
-    async def _ask_better_route(self, known: TopicRoute) -> None:
-        """The topic exists and has a leader: find that route, but not once per message."""
+    async def _refresh_provisional_route(self, known: TopicRoute) -> None:
+        """Refresh a provisional route after a successful send, with a rate limit."""
         now = self._now()
-        if now - self._asked_at.get(known.topic, -ANSWERED_ROUTE_ASK_S) < ANSWERED_ROUTE_ASK_S:
+        if (
+            now - self._refreshed_at.get(known.topic, -PROVISIONAL_REFRESH_S)
+            < PROVISIONAL_REFRESH_S
+        ):
             return
-        self._asked_at[known.topic] = now
-        with anyio.move_on_after(ANSWERED_ROUTE_ASK_S):
-            await self._ask_again(known.topic, known)
+        self._refreshed_at[known.topic] = now
+        with anyio.move_on_after(PROVISIONAL_REFRESH_S):
+            await self._refresh_route(known.topic, known)

@@ -1,8 +1,8 @@
-"""Which queue the next message goes to. Pure.
+"""Selects the queue for each message. This module does no I/O.
 
-Without a key, queues take turns, and a send that failed on one broker group goes to another if
-there is one. With a key (FIFO), the queue depends on the key and the list of queues alone, and
-every attempt uses it: order matters more than a quicker answer.
+Messages without a message group are distributed round-robin, and a retry prefers another broker
+group. With a message group (FIFO key), the queue depends only on the key and the list of queues.
+Every attempt uses that queue, because order matters more than latency.
 """
 
 from collections.abc import Sequence
@@ -14,23 +14,22 @@ from dledger_py.remoting.wire.message import tags_code
 
 
 def by_key(queues: Sequence[Queue], key: str) -> Queue:
-    """The queue of the FIFO group *key*: the one that Java's `SelectMessageQueueByHash` chooses.
+    """Return the queue for message group *key*, as Java's `SelectMessageQueueByHash` does.
 
-    Keys are hashed by Java's `String.hashCode`, as tags are. A change of the number of queues moves
-    keys; order holds only between such changes.
+    Like tags, keys are hashed with Java's `String.hashCode`. Changing the number of queues moves
+    keys to other queues, so order is not preserved across such a change.
     """
     return queues[abs(tags_code(key)) % len(queues)]
 
 
 @define
 class RoundRobin:
-    """Chooses the queues of one topic in turn, from any of them on, so that many producers
-    spread."""
+    """Cycles through a topic's queues. Producers start at random indexes to spread the load."""
 
     _next: int
 
     def choose(self, queues: Sequence[Queue], avoid_broker: str | None = None) -> Queue:
-        """The next queue; none of *avoid_broker*, if another group has one."""
+        """Return the next queue, avoiding *avoid_broker* if another broker group has a queue."""
         count = len(queues)
         for _ in range(count):
             queue = queues[self._next % count]

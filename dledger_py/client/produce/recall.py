@@ -1,4 +1,4 @@
-"""Taking back a message that was sent with a delay."""
+"""Cancels delayed messages."""
 
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import ResponseError
@@ -8,11 +8,13 @@ from dledger_py.remoting.commands.send import RecallMessage
 
 
 async def recall(receipt: Receipt, services: Services, timeout_s: float) -> None:
-    """Ask the broker group that holds the message. **Raises** as `Client.recall`."""
+    """Send the recall request to the message's broker group. See `Client.recall`."""
     if not isinstance(receipt, Receipt):
-        raise TypeError(f"receipt {receipt!r}: what send returned is expected")
+        raise TypeError(f"recall() needs the Receipt that send() returned, not {receipt!r}")
     if receipt.recall_handle is None:
-        raise ValueError(f"message {receipt.message_id} was not sent with a delay")
+        raise ValueError(
+            f"message {receipt.message_id} was not sent with a delay, so it cannot be recalled"
+        )
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     request = RecallMessage(topic=receipt.topic, recall_handle=receipt.recall_handle)
     try:

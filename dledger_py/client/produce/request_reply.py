@@ -1,18 +1,19 @@
-"""Request and reply: sending a message and waiting for its reply, and replying to one.
+"""Request-reply messaging, for both the requester and the replier.
 
-A request is a message that names its sender. Its consumer sends the reply to a broker, which finds
-the sender among its connections and pushes the reply there. The reply is not stored: it reaches the
-client that is waiting for it, or is lost.
+A request is a message that identifies its sender. The consumer sends the reply to a broker, which
+pushes it over the sender's connection. The reply is not stored, so it is lost if the sender is not
+waiting for it.
 
 Invariants:
 
-* Before the request is sent, the leader of each broker group of the topic knows the sender.
-* A reply is matched by a correlation id that is used once. A late reply is refused, and the replier
-  gets an error.
-* A reply goes to the broker that the request came from, which knows the sender; if it does not, to
-  the others.
+* The sender registers with the leader of each of the topic's broker groups before sending the
+  request.
+* Replies are matched by a single-use correlation id. A late reply is rejected, and the replier
+  receives an error.
+* A reply first goes to the broker group that delivered the request. If that group does not know the
+  sender, the others are tried.
 
-Source: protocol codes 324 and 326; docs/client.md.
+Source: request codes 324 and 326; docs/client.md.
 """
 
 import uuid
@@ -49,7 +50,7 @@ REPLY = "reply"
 
 @define(eq=False)
 class Expected:
-    """A reply that a request waits for."""
+    """A pending reply."""
 
     _arrived: anyio.Event = field(factory=anyio.Event)
     _reply: Message | None = None
@@ -67,7 +68,7 @@ class Expected:
 
 
 class Requests:
-    """The requests of one client that wait for their replies."""
+    """Tracks a client's requests that are waiting for replies."""
 
     def __init__(self, routes: RouteCache, membership: Heartbeats) -> None:
         self._routes = routes
@@ -75,7 +76,7 @@ class Requests:
         self._expected: dict[str, Expected] = {}
 
     def properties(self, timeout_s: float) -> dict[str, str]:
-        """The properties that make a message a request; their correlation id is unique."""
+        """Return the properties that mark a message as a request, with a new correlation id."""
         return {
             property_text.CORRELATION_ID: str(uuid.uuid4()),
             property_text.REPLY_TO_CLIENT: self._membership.client_id,
@@ -83,7 +84,7 @@ class Requests:
         }
 
     async def be_known(self, topic: str) -> None:
-        """Send a heartbeat to the brokers of *topic*, so that replies find this client."""
+        """Send a heartbeat to the brokers of *topic*, so that they can route replies here."""
         self._membership.heartbeat_everywhere()
         route = await self._routes.get(topic, publish=True)
         await self._membership.register_with(
@@ -92,7 +93,7 @@ class Requests:
 
     @asynccontextmanager
     async def expecting(self, correlation_id: str) -> AsyncIterator["Expected"]:
-        """Expect a reply for as long as the block lasts."""
+        """Accept a reply with *correlation_id* for the duration of the block."""
         expected = self._expected[correlation_id] = Expected()
         try:
             yield expected
@@ -100,7 +101,7 @@ class Requests:
             self._expected.pop(correlation_id, None)
 
     def arrived(self, connection: Connection, frame: Frame) -> None:
-        """Take a reply that a broker pushes."""
+        """Handle a reply that a broker has pushed."""
         try:
             pushed = schema.decode(PushReply, frame.fields)
         except schema.MalformedHeader as error:
@@ -134,23 +135,23 @@ class Replier:
         timeout_s: float,
     ) -> None:
         """See `Message.reply`."""
-        given = request.properties
-        client = given.get(property_text.REPLY_TO_CLIENT)
-        cluster = given.get(property_text.CLUSTER)
+        request_properties = request.properties
+        client = request_properties.get(property_text.REPLY_TO_CLIENT)
+        cluster = request_properties.get(property_text.CLUSTER)
         if client is None or cluster is None:
             raise ValueError(
                 f"message {request.message_id} is not a request, so it has no sender to reply to"
             )
-        sent = dict(properties or {})
-        sent[property_text.MSG_TYPE] = REPLY
+        reply_properties = dict(properties or {})
+        reply_properties[property_text.MSG_TYPE] = REPLY
         for name in (
             property_text.CORRELATION_ID,
             property_text.REPLY_TO_CLIENT,
             property_text.TTL,
         ):
-            if name in given:
-                sent[name] = given[name]
-        text = render_properties(self.new_id(), None, (), None, with_context(sent))
+            if name in request_properties:
+                reply_properties[name] = request_properties[name]
+        text = render_properties(self.new_id(), None, (), None, with_context(reply_properties))
         due = anyio.current_time() + timeout_s
         failure: ResponseError | None = None
         for queue in await self._queues(f"{cluster}_REPLY_TOPIC", request.queue.broker):
@@ -167,27 +168,27 @@ class Replier:
             )
             left_s = due - anyio.current_time()
             try:
-                await self.asker.ask(queue, message, left_s, judge=_judge, body=body)
+                await self.asker.ask(queue, message, left_s, judge=_classify_reply_code, body=body)
                 return
             except AccessDenied:
                 raise
             except ResponseError as error:
                 failure = error
         assert failure is not None
-        hint = "the requester is gone, or has stopped waiting"
+        hint = "the requester has disconnected or stopped waiting"
         raise ResponseError(failure.code, failure.remark, hint=hint) from failure
 
     async def _queues(self, topic: str, first: str) -> list[Queue]:
-        """One queue of each broker group, beginning with the group *first*."""
+        """Return one queue per broker group, starting with the broker group named *first*."""
         route = await self.routes.get(topic)
         found = {queue.broker: queue for queue in reversed(route.write_queues)}
         if not found:
-            raise NoRoute(topic, "none of its queues can be written to")
+            raise NoRoute(topic, "it has no writable queues")
         return sorted(found.values(), key=lambda queue: (queue.broker != first, queue))
 
 
-def _judge(code: int) -> RetryDecision:
-    """A broker that does not know the requester, or was refused by it, is not asked again."""
+def _classify_reply_code(code: int) -> RetryDecision:
+    """Classify a response code. An unknown or unwilling requester is a permanent failure."""
     return RetryDecision.GIVE_UP if code == ResponseCode.SYSTEM_ERROR else retry.judge_read(code)
 
 

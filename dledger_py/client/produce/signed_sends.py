@@ -1,7 +1,7 @@
-"""Signs sends that are rendered from a template.
+"""Signs send requests that are rendered from a template.
 
-The signature is that of `remoting.wire.signatures`. The fields are sorted and joined once per
-queue, not once per message.
+The signature is the same as in `remoting.wire.signatures`, but the fields are sorted and joined
+once per queue instead of once per message.
 """
 
 import hmac
@@ -13,12 +13,15 @@ from dledger_py.client.credentials import Credentials
 from dledger_py.remoting.wire.frame import request_renderer
 from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE
 
-_text_of_json = msgspec.json.Decoder(str).decode
+_decode_json_string = msgspec.json.Decoder(str).decode
 
 
 class SendSigner:
-    """Renders signed sends from *template*: the fields as JSON, with `%d` for the born timestamp
-    (g) and `%b` for the properties (i)."""
+    """Renders signed send requests from a template.
+
+    The template contains the header fields as JSON, with `%d` for the born timestamp (g) and `%b`
+    for the properties (i).
+    """
 
     def __init__(self, credentials: Credentials, code: int, flag: int, template: bytes) -> None:
         fields = msgspec.json.decode(template % (0, b'""'), type=dict[str, str])
@@ -31,9 +34,9 @@ class SendSigner:
         self._render = request_renderer(code, flag, template[:-1] + b"," + added[1:])
 
     def head(self, body: bytes, born_ms: int, properties: bytes, opaque: int) -> bytes:
-        """The frame up to its body; *properties* is a JSON string."""
+        """Return the encoded frame without its body. *properties* is a JSON string."""
         mac = self._keyed.copy()
-        mac.update((self._values % (born_ms, _text_of_json(properties))).encode())
+        mac.update((self._values % (born_ms, _decode_json_string(properties))).encode())
         mac.update(body)
         signature = b2a_base64(mac.digest(), newline=False)
         return self._render(len(body), born_ms, properties, signature, opaque)

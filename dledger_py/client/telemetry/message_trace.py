@@ -1,14 +1,14 @@
-"""Message trace: records what became of each message in a trace topic, as RocketMQ's clients do.
+"""Records message events in a trace topic, as RocketMQ's clients do.
 
-The records are messages of the topic `RMQ_SYS_TRACE_TOPIC`. Their keys are the ids and keys of the
-messages they describe; `dledger admin queryTrace`, `mqadmin` and consoles find them by those.
+The records are sent as messages to `RMQ_SYS_TRACE_TOPIC`. They are keyed by the ids and keys of the
+traced messages, which is how `dledger admin queryTrace`, `mqadmin` and consoles find them.
 
 Invariants:
 
-* Tracing is off unless `connect(trace=True)`. No call waits for a trace or fails because of one:
-  records that cannot be sent, or are too many, are dropped, and the loss is logged.
-* A send is recorded when it has ended, also by an error; a delivery when it is handed out, and
-  again when it ends.
+* Tracing is enabled only by `connect(trace=True)`. It never delays or fails a call. Records that
+  cannot be sent or queued are dropped, and the loss is logged.
+* A send is recorded when it succeeds or fails. A delivery is recorded when it starts and again when
+  it ends.
 
 Source: docs/development/protocol/messages.md. `dledger_py.admin.traces` reads the records.
 """
@@ -46,21 +46,21 @@ RECORD_END = "\x02"
 NO_VALUE = "null"
 
 NORMAL, HALF, DELAYED, ORDERED = 0, 1, 3, 4
-"""Kinds of messages, by RocketMQ's numbers."""
+"""RocketMQ's codes for message types."""
 
 SUCCESS, FAILED = 0, 4
-"""How consuming ended, by RocketMQ's numbers."""
+"""RocketMQ's codes for the result of consuming a message."""
 
 FLUSH_S = 1.0
-"""How long a record waits for others; in Java's clients up to 5 s."""
+"""How long records are batched. Java's clients wait up to 5 s."""
 
 BATCH_RECORDS = 100
 BATCH_CHARACTERS = 100_000
 KEYS_CHARACTERS = 16_000
-"""Properties hold 32767 bytes, and the keys are most of them here."""
+"""The limit for a batch's keys, which must fit in the 32,767 bytes allowed for properties."""
 
 QUEUED_MAX = 10_000
-"""Records that may wait to be sent: some megabytes."""
+"""The maximum number of queued records, which take a few megabytes."""
 
 CLOSE_S = 1.0
 SEND_S = 5.0
@@ -84,11 +84,11 @@ class _Record:
 @frozen
 class _Delivery:
     request_id: str
-    began_s: float
+    started_s: float
 
 
 class Tracer:
-    """Collects the trace records of one client, and sends them."""
+    """Collects and sends one client's trace records."""
 
     def __init__(
         self,
@@ -97,31 +97,31 @@ class Tracer:
         new_id: Callable[[], str],
         now_s: Callable[[], float],
     ) -> None:
-        """*producer* sends the trace, and is not traced."""
+        """Create a tracer that sends its records with *producer*, which must not be traced."""
         self._producer = producer
         self._group = producer_group
         self._new_id = new_id
         self._now_s = now_s
         self._records: deque[_Record] = deque()
         self._deliveries: dict[int, _Delivery] = {}
-        self._news = anyio.Event()
+        self._has_records = anyio.Event()
         self._full = anyio.Event()
         self._warned = False
 
-    # --- what happens ----------------------------------------------------------------------------
+    # --- recording events ------------------------------------------------------------------------
 
-    def sent(self, encoded: EncodedSend, began_s: float, receipt: Receipt | None) -> None:
-        """Record a send that has ended; without *receipt* it was not confirmed."""
-        cost_ms = int((anyio.current_time() - began_s) * 1000)
+    def sent(self, encoded: EncodedSend, started_s: float, receipt: Receipt | None) -> None:
+        """Record a finished send. *receipt* is None if the send was not confirmed."""
+        cost_ms = int((anyio.current_time() - started_s) * 1000)
         offset_ids = receipt.offset_message_id.split(",") if receipt is not None else [""]
-        for place, (properties, size) in enumerate(_parts(encoded)):
-            offset_id = offset_ids[min(place, len(offset_ids) - 1)]
+        for index, (properties, size) in enumerate(_parts(encoded)):
+            offset_id = offset_ids[min(index, len(offset_ids) - 1)]
             keys = properties.get(property_text.KEYS)
             unique_id = properties.get(property_text.UNIQ_KEY, encoded.unique_id)
             self._add(
                 (unique_id, *(keys or "").split()),
                 "Pub",
-                int(began_s * 1000),
+                int(started_s * 1000),
                 REGION,
                 self._group,
                 encoded.topic,
@@ -137,7 +137,7 @@ class Tracer:
             )
 
     def ended(self, topic: str, unique_id: str, state: str, offset_id: str, asked: bool) -> None:
-        """Record that the broker was told the outcome of a transaction."""
+        """Record that a transaction's outcome was reported to the broker."""
         self._add(
             (unique_id,),
             "EndTransaction",
@@ -156,12 +156,12 @@ class Tracer:
         )
 
     def recalled(self, receipt: Receipt, success: bool) -> None:
-        """Record that a delayed message was recalled, or could not be."""
-        words = (self._now_ms(), REGION, self._group, receipt.topic, receipt.message_id)
-        self._add((receipt.message_id,), "Recall", *words, _flag(success))
+        """Record an attempt to recall a delayed message."""
+        values = (self._now_ms(), REGION, self._group, receipt.topic, receipt.message_id)
+        self._add((receipt.message_id,), "Recall", *values, _flag(success))
 
     def handed_out(self, message: Message, group: str) -> None:
-        """Record that a consumer got *message*."""
+        """Record that *message* was delivered to the application."""
         if message.properties.get(property_text.TRACE_ON) == "false":
             return
         delivery = _Delivery(uuid.uuid4().hex, anyio.current_time())
@@ -188,7 +188,7 @@ class Tracer:
             "SubAfter",
             delivery.request_id,
             message.message_id,
-            int((anyio.current_time() - delivery.began_s) * 1000),
+            int((anyio.current_time() - delivery.started_s) * 1000),
             _flag(success),
             " ".join(message.keys) or None,
             SUCCESS if success else FAILED,
@@ -196,13 +196,13 @@ class Tracer:
             group,
         )
 
-    def _add(self, keys: Iterable[str], *words: str | int | None) -> None:
+    def _add(self, keys: Iterable[str], *values: str | int | None) -> None:
         if len(self._records) >= QUEUED_MAX:
-            self._warn(f"more than {QUEUED_MAX} records wait")
+            self._warn(f"more than {QUEUED_MAX} records are queued")
             return
-        text = FIELD_END.join(NO_VALUE if word is None else str(word) for word in words)
+        text = FIELD_END.join(NO_VALUE if word is None else str(word) for word in values)
         self._records.append(_Record(text + RECORD_END, tuple(dict.fromkeys(keys))))
-        self._news.set()
+        self._has_records.set()
         if len(self._records) >= BATCH_RECORDS:
             self._full.set()
 
@@ -212,16 +212,16 @@ class Tracer:
     # --- sending ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Send what has been collected, periodically. Ends with the client."""
+        """Send the collected records periodically until the client closes."""
         while True:
-            await self._news.wait()
+            await self._has_records.wait()
             with anyio.move_on_after(FLUSH_S):
                 await self._full.wait()
-            self._news, self._full = anyio.Event(), anyio.Event()
+            self._has_records, self._full = anyio.Event(), anyio.Event()
             await self.flush()
 
     async def close(self) -> None:
-        """Send what is left, for up to `CLOSE_S`."""
+        """Send the remaining records, waiting at most `CLOSE_S`."""
         with anyio.move_on_after(CLOSE_S, shield=True):
             await self.flush()
 
@@ -262,28 +262,27 @@ class Tracer:
     def _warn(self, why: str) -> None:
         level = logging.DEBUG if self._warned else logging.WARNING
         self._warned = True
-        logger.log(level, "message trace is lost: %s", why)
+        logger.log(level, "message trace records were lost: %s", why)
 
 
 class TracedProducer(Producer):
-    """A producer that records its sends. It is a class of its own so that the plain one need not
-    check."""
+    """A producer that traces its sends. As a subclass, it adds no cost to untraced sends."""
 
     tracer: Tracer
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
-        began_s = anyio.current_time()
+        started_s = anyio.current_time()
         try:
             frame, queue = await super().send(encoded, timeout_s)
         except ClientError:
-            self.tracer.sent(encoded, began_s, None)
+            self.tracer.sent(encoded, started_s, None)
             raise
-        self.tracer.sent(encoded, began_s, receipt_of(encoded, frame, queue))
+        self.tracer.sent(encoded, started_s, receipt_of(encoded, frame, queue))
         return frame, queue
 
 
 def _parts(encoded: EncodedSend) -> Iterator[tuple[dict[str, str], int]]:
-    """The properties and size of each message in a send."""
+    """Yield the properties and body size of each message in a send."""
     if encoded.code == RequestCode.SEND_BATCH_MESSAGE:
         for item in split_batch_body(encoded.body):
             yield property_text.decode(item.properties.decode()), len(item.body)
@@ -301,7 +300,7 @@ def _kind(properties: dict[str, str]) -> int:
 
 
 def _host(offset_message_id: str) -> str | None:
-    """The address of the broker that stored a message; None if the id does not contain one."""
+    """Return the broker address in an offset message id, or None if the id is malformed."""
     try:
         host, port, _ = parse_offset_message_id(offset_message_id)
     except MalformedRecord:

@@ -1,7 +1,7 @@
-"""A client's Prometheus metrics, under the names that RocketMQ's 5.x clients report.
+"""A client's Prometheus metrics, named as in RocketMQ's 5.x clients.
 
-Invariants: prometheus_client is imported only for `connect(metrics=...)`. The series of a client
-end with it, because its id is not used again.
+Invariants: prometheus_client is imported only for `connect(metrics=...)`. A client's series are
+removed when it closes, because its id is never reused.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Metrics: TypeAlias = "bool | CollectorRegistry"
 
 TOPICS_MAX: Final = 1000
-"""Of one client; further ones share the label `(other)`."""
+"""The maximum number of topic labels per client. Further topics share the label `(other)`."""
 
 NETWORK_MS: Final = (1, 5, 10, 20, 50, 200, 500)
 AWAIT_MS: Final = (1, 5, 20, 100, 1000, 5000, 10_000)
@@ -39,20 +39,45 @@ class _Instruments:
     def __init__(self, registry: CollectorRegistry) -> None:
         from prometheus_client import Gauge, Histogram
 
-        sent = ("client_id", "topic", "invocation_status")
-        got = ("client_id", "topic", "consumer_group")
-        handled = (*got, "invocation_status")
+        send_labels = ("client_id", "topic", "invocation_status")
+        receive_labels = ("client_id", "topic", "consumer_group")
+        process_labels = (*receive_labels, "invocation_status")
         histograms = [
             Histogram(name, meaning, labels, buckets=buckets, registry=registry)
             for name, meaning, labels, buckets in (
-                ("rocketmq_send_cost_time", "A send with its retries, in ms.", sent, NETWORK_MS),
-                ("rocketmq_delivery_latency", "From stored to received, in ms.", got, NETWORK_MS),
-                ("rocketmq_await_time", "From received to handed out, in ms.", got, AWAIT_MS),
-                ("rocketmq_process_time", "From then to completed, in ms.", handled, PROCESS_MS),
+                (
+                    "rocketmq_send_cost_time",
+                    "Send time including retries, in ms.",
+                    send_labels,
+                    NETWORK_MS,
+                ),
+                (
+                    "rocketmq_delivery_latency",
+                    "Time from storage to receipt, in ms.",
+                    receive_labels,
+                    NETWORK_MS,
+                ),
+                (
+                    "rocketmq_await_time",
+                    "Time buffered in the client, in ms.",
+                    receive_labels,
+                    AWAIT_MS,
+                ),
+                (
+                    "rocketmq_process_time",
+                    "Handler time, in ms.",
+                    process_labels,
+                    PROCESS_MS,
+                ),
             )
         ]
         gauges = [
-            Gauge(name, "Received and not handed out.", got, registry=registry)
+            Gauge(
+                name,
+                "Messages received from the broker but not yet delivered to the application.",
+                receive_labels,
+                registry=registry,
+            )
             for name in ("rocketmq_consumer_cached_messages", "rocketmq_consumer_cached_bytes")
         ]
         self.send, self.delivery, self.waiting, self.process = histograms
@@ -68,7 +93,10 @@ _registering = threading.Lock()
 def open_metrics(
     metrics: Metrics, client_id: str, now_s: Callable[[], float]
 ) -> Iterator[ClientMetrics | None]:
-    """None if *metrics* is False. **Raises** TypeError."""
+    """Yield a client's metrics recorder, or None if *metrics* is False.
+
+    **Raises** TypeError if *metrics* is neither a bool nor a registry.
+    """
     if metrics is False:
         yield None
         return
@@ -76,7 +104,7 @@ def open_metrics(
 
     registry = REGISTRY if metrics is True else metrics
     if not isinstance(registry, CollectorRegistry):
-        raise TypeError(f"metrics {metrics!r}: True, False or a CollectorRegistry is expected")
+        raise TypeError(f"metrics must be True, False or a CollectorRegistry, not {metrics!r}")
     with _registering:
         if registry not in _instruments:
             _instruments[registry] = _Instruments(registry)
@@ -84,13 +112,13 @@ def open_metrics(
     try:
         yield ClientMetrics(instruments, client_id, now_s)
     finally:
-        for each in instruments.all:
-            each.remove_by_labels({"client_id": client_id})
+        for instrument in instruments.all:
+            instrument.remove_by_labels({"client_id": client_id})
 
 
 @define(eq=False)
-class _Timed:
-    """Messages, and since when they are here. One that its consumer drops leaves by itself."""
+class _MessageTimers:
+    """Tracks how long messages have been in a stage. Dropped messages are removed automatically."""
 
     _entries: dict[int, tuple[float, int, ref[Received]]] = field(factory=dict)
 
@@ -107,7 +135,7 @@ class _Timed:
         return len(self._entries)
 
     def size_bytes(self) -> int:
-        """Any thread."""
+        """Return the total size of the bodies. This method is thread-safe."""
         return sum(size for _, size, _ in self._entries.copy().values())
 
 
@@ -119,17 +147,17 @@ class ClientMetrics:
     _client_id: str
     _now_s: Callable[[], float]
     _topics: set[str] = field(factory=set)
-    _cached: dict[tuple[str, ...], _Timed] = field(factory=dict)
-    _handed: _Timed = field(factory=_Timed)
+    _cached: dict[tuple[str, ...], _MessageTimers] = field(factory=dict)
+    _handed: _MessageTimers = field(factory=_MessageTimers)
 
     @contextmanager
     def sending(self, topic: str) -> Iterator[None]:
-        began_s, status = time.monotonic(), "failure"
+        started_s, status = time.monotonic(), "failure"
         try:
             yield
             status = "success"
         finally:
-            took_ms = (time.monotonic() - began_s) * 1000
+            took_ms = (time.monotonic() - started_s) * 1000
             self._instruments.send.labels(*self._labels(topic, status)).observe(took_ms)
 
     def received(self, messages: Iterable[Received], group: str) -> None:
@@ -146,14 +174,14 @@ class ClientMetrics:
         self._handed.add(message)
 
     def completed(self, message: Received, group: str, *, success: bool) -> None:
-        """Only the first call for a message counts."""
+        """Record the outcome of a delivery. Later calls for the same message are ignored."""
         if (took_ms := self._handed.take_ms(message)) is not None:
             labels = self._labels(message.topic, group, "success" if success else "failure")
             self._instruments.process.labels(*labels).observe(took_ms)
 
-    def _cache(self, labels: tuple[str, ...]) -> _Timed:
+    def _cache(self, labels: tuple[str, ...]) -> _MessageTimers:
         if labels not in self._cached:
-            cache = self._cached[labels] = _Timed()
+            cache = self._cached[labels] = _MessageTimers()
             self._instruments.cached_messages.labels(*labels).set_function(cache.count)
             self._instruments.cached_bytes.labels(*labels).set_function(cache.size_bytes)
         return self._cached[labels]
@@ -166,7 +194,7 @@ class ClientMetrics:
 
 @frozen
 class MeasuredSender:
-    """Times the sends of a producer."""
+    """Wraps a producer to measure the duration of its sends."""
 
     producer: Sender
     metrics: ClientMetrics

@@ -1,7 +1,8 @@
-"""Shows an embedded cluster what its clients in the same process are doing, so that its clock does
-not move past a reaction that is on its way. Clients of other clusters are not watched.
+"""Exposes the state of in-process clients to an embedded cluster.
 
-The cluster reads from another thread, so it copies a collection before it iterates over it.
+The cluster uses it to avoid advancing its clock while a client is still reacting. Clients of other
+clusters are not watched. The cluster reads from another thread, so it copies each collection before
+iterating over it.
 
 See also: `dledger_py.embedded.reactions`.
 """
@@ -23,14 +24,14 @@ Caller = threading.Thread | anyio.TaskInfo
 
 @frozen(kw_only=True)
 class Activity:
-    """A consumer at one moment."""
+    """A snapshot of a consumer's state."""
 
     handling: bool
-    """The program has messages, or gets them again after a pause of the client's own."""
+    """Whether any messages are ready, being handled, or waiting for a local retry."""
     reporting: bool
-    """Outcomes are on their way to the broker."""
+    """Whether any outcomes are being sent to the broker."""
     positions: Mapping[Queue, int | None] = field(factory=dict)
-    """The offsets that it would commit."""
+    """The offsets that the consumer would commit."""
 
 
 class _Consumer(Protocol):
@@ -43,7 +44,7 @@ class _Sender(Protocol):
 
 @define(eq=False)
 class Probe:
-    """One consumer, and the tasks and threads that take its messages."""
+    """Observes one consumer, and the tasks and threads that receive from it."""
 
     watch: "Watch"
     consumer: _Consumer
@@ -54,7 +55,7 @@ class Probe:
 
     def activity(self) -> Activity:
         while True:
-            with suppress(IndexError):  # the consumer's thread has just emptied a queue
+            with suppress(IndexError):  # The consumer's thread has just emptied a queue.
                 return self.consumer._activity()
 
     def opened_by(self, caller: Caller) -> None:
@@ -63,37 +64,40 @@ class Probe:
     def asked_by(self, caller: Caller) -> None:
         if caller not in self._receivers:
             self._receivers.add(caller)
-            self._receivers -= {each for each in tuple(self._receivers) if not _is_alive(each)}
+            self._receivers -= {
+                receiver for receiver in tuple(self._receivers) if not _is_alive(receiver)
+            }
 
     def runs_beside(self, caller: Caller) -> bool:
-        """Whether its messages are taken while *caller* waits."""
+        """Check whether another task or thread receives the messages while *caller* waits."""
         known = tuple(self._receivers) or (self._opener or caller,)
-        return any(each != caller and _is_alive(each) for each in known)
+        return any(receiver != caller and _is_alive(receiver) for receiver in known)
 
 
 @define(eq=False)
 class Watch:
-    """The clients of one cluster."""
+    """The in-process clients of one embedded cluster."""
 
     senders: set[_Sender] = field(factory=set)
     probes: set[Probe] = field(factory=set)
     subscriptions: dict[str, Mapping[str, Subscription]] = field(factory=dict)
-    """By group; they stay when its consumers have left."""
+    """The subscriptions of each consumer group. They remain after its consumers have left."""
     checks: Counter[int] = field(factory=Counter)
-    """By log position of a half message: the number of the last check that was finished."""
+    """The number of the last finished transaction check, keyed by the half message's log position.
+    """
     advanced_to_ms: int = 0
-    """The cluster's time when its clock was last moved."""
+    """The cluster's time when its clock was last advanced."""
 
 
 WATCHES: Final[dict[str, Watch]] = {}
-"""By address of the name server, for as long as its cluster runs."""
+"""The watch of each running embedded cluster, keyed by name server address."""
 
 
 @contextmanager
 def watched(
     watch: Watch | None, consumer: _Consumer, group: str, subscriptions: Mapping[str, Subscription]
 ) -> Iterator[Probe | None]:
-    """The probe of a consumer, if its client is watched."""
+    """Yield a probe for the consumer, or None if its client is not watched."""
     if watch is None:
         yield None
         return

@@ -1,6 +1,6 @@
-"""Carries OpenTelemetry's context from a sender to its consumers, in message properties.
+"""Propagates the OpenTelemetry context from producers to consumers in message properties.
 
-Invariants: nothing here imports OpenTelemetry unless the application has done so.
+Invariants: this module imports OpenTelemetry only if the application has already done so.
 """
 
 import sys
@@ -12,7 +12,7 @@ _API: Final = "opentelemetry.trace"
 
 
 def with_context(properties: Mapping[str, str] | None) -> Mapping[str, str] | None:
-    """*properties* and the current context, unless they have a context of their own."""
+    """Return *properties* with the current trace context added, unless they already have one."""
     if _API not in sys.modules:
         return properties
     from opentelemetry import propagate
@@ -25,8 +25,10 @@ def with_context(properties: Mapping[str, str] | None) -> Mapping[str, str] | No
 
 
 class ProcessSpan:
-    """The span in which a consumer handles a message. It is linked to the sender's, and its child
-    unless another span is current."""
+    """The span in which a consumer handles a message.
+
+    It is linked to the producer's span, and is also its child unless another span is current.
+    """
 
     _open: ExitStack | None = None
 

@@ -1,25 +1,26 @@
-"""One connection to a name server or broker, shared by many calls; brokers and tools use it, too.
+"""A multiplexed connection to a name server or broker, used by clients, brokers and tools.
 
     async with open_connection("127.0.0.1", 10911) as connection:
         reply = await connection.call(GetMaxOffset(topic="t", queue_id=0))
 
 Invariants:
 
-* Any number of tasks may call at once. Answers come in any order and are matched by opaque.
-* Requests written in one event-loop iteration leave in one send. A send per request costs several
-  times as much as the rest of this module.
-* One task checks all deadlines, every `SWEEP_S`; a cancel scope per call would cost as much as the
-  call. So a call may end up to `SWEEP_S` after its deadline.
-* A cancelled call leaves the connection usable: its answer is dropped when it comes.
-* If a call times out after `SILENT_S` or more, and nothing has come from the server since it was
-  made or within `ALIVE_S`, the connection is aborted. So calls that may take longer (held pulls) do
-  not wait for a dead server, requests that have not arrived by then do not arrive later, and the
-  next attempt at a stable address can reach another member.
-* The end of the connection fails every pending call with `ConnectionLost`: indefinite.
+* Any number of tasks may make concurrent calls. Responses arrive in any order, and are matched by
+  the request id (the "opaque").
+* Requests written in one event loop iteration are sent together. A separate send per request would
+  cost several times as much as the rest of this module.
+* One task checks all deadlines every `SWEEP_S`, because a cancel scope per call would cost as much
+  as the call itself. A call may therefore time out up to `SWEEP_S` late.
+* A cancelled call leaves the connection usable, and its response is dropped on arrival.
+* The connection is aborted if a call times out after at least `SILENT_S`, and the server has sent
+  nothing either since the call was made or in the last `ALIVE_S`. This stops long polls from
+  waiting for a dead server and undelivered requests from arriving late. It also lets the next
+  attempt at a stable address reach another member.
+* When the connection breaks, every pending call fails with `ConnectionLost`, which is indefinite.
   `Unreachable` (never connected) and `ClientClosed` (nothing written) are definite.
-* Bytes that are not the protocol end the connection at once: `GarbageReceived`.
+* Data that is invalid in this protocol closes the connection immediately with `GarbageReceived`.
 
-See also: `pool` (opening connections again), `retry` (which requests to repeat).
+See also: `pool` reopens connections, and `retry` decides which requests to repeat.
 """
 
 import logging
@@ -80,53 +81,55 @@ from dledger_py.remoting.wire.frame import (
 logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 3.0
-"""Java's connect timeout."""
+"""The default connect timeout, as in Java."""
 
 CALL_TIMEOUT_S = 3.0
-"""Java's and Go's timeout of one request."""
+"""The default request timeout, as in Java and Go."""
 
 SILENT_S = 2.0
-"""How long a call must have waited before its timeout counts against the connection. Java closes
-the socket whenever a synchronous call times out; this is milder."""
+"""How long a call must have waited for its timeout to abort the connection. Java is stricter, and
+closes the socket whenever a synchronous call times out.
+"""
 
 ALIVE_S = 1.0
-"""How long a response to another call shows that the server is alive. A busy server that stops has
-usually sent a last response just after the call that then times out."""
+"""How long a response to another call counts as proof that the server is alive. A busy server that
+hangs has usually sent one last response just after the failing call was made.
+"""
 
 SWEEP_S = 0.05
-"""How often deadlines are checked: calls end late by at most this, at the cost of 20 wake-ups a
-second while calls are pending."""
+"""How often deadlines are checked. This costs 20 wake-ups per second while calls are pending."""
 
 READ_BYTES = 256 * 1024
-"""The most bytes of one receive: the size of a large answer to a pull."""
+"""The maximum size of one read, which matches a large pull response."""
 
 OUT_BYTES_MAX = 8 * 1024 * 1024
-"""Bytes that may wait to be sent before callers wait: two messages of the largest size."""
+"""The number of unsent bytes at which callers block. It equals two maximum-size messages."""
 
 PENDING_MAX = 65_535
-"""Calls that may wait for an answer before further callers wait; Java's number of permits."""
+"""The number of pending calls at which further callers block, as in Java."""
 
 FLUSH_S = 1.0
-"""How long a connection that is closed normally waits for its last bytes to be sent."""
+"""How long a normal close waits for the remaining bytes to be sent."""
 
 _OPAQUE_MAX = 2**31 - 1
 
-_AT_ONCE = struct.pack("ii", 1, 0)
-"""SO_LINGER: closing drops unsent and unacknowledged bytes, and resets the connection."""
+_LINGER_ABORT = struct.pack("ii", 1, 0)
+"""The SO_LINGER value that makes closing discard undelivered data and reset the connection."""
 
 _STREAM_ENDED = (anyio.EndOfStream, anyio.BrokenResourceError, anyio.ClosedResourceError)
 
 HeaderT = TypeVar("HeaderT", bound="schema.Header | None")
 
 OnRequest = Callable[["Connection", Frame], None]
-"""Called in the event loop for each request that the server sends. It must not block; an exception
-in it ends the block that the connection is used in. `Connection.answer_nowait` answers the request,
-at once or later."""
+"""A callback for requests from the server. It runs in the event loop and must not block. An
+exception propagates out of the connection's block. Use `Connection.answer_nowait` to respond,
+either immediately or later.
+"""
 
 
 @frozen
 class Reply(Generic[HeaderT]):
-    """The answer of a server to a call."""
+    """A server's response to a call."""
 
     header: HeaderT
     body: bytes
@@ -145,7 +148,7 @@ class ConnectionStatistics:
 
 
 class Connection:
-    """A connection that is open, or has ended: see `closed`. `open_connection` makes it."""
+    """A connection created by `open_connection`. `closed` says whether it is still usable."""
 
     def __init__(
         self,
@@ -157,7 +160,7 @@ class Connection:
         self.address = address
         self.local_host = str(stream.extra(SocketAttribute.local_address)[0])
         self.is_closing = False
-        """Whether the server has announced that it closes this connection soon."""
+        """Whether the server has announced that it will close this connection soon."""
         self._stream = stream
         self._on_request = on_request
         self._credentials = credentials
@@ -178,19 +181,19 @@ class Connection:
 
     @property
     def closed(self) -> bool:
-        """Whether the connection has ended; it is not reopened."""
+        """Whether the connection has closed. It is never reopened."""
         return self._reason is not None
 
     async def wait_closed(self) -> None:
-        """Wait until the connection has ended."""
+        """Wait until the connection has closed."""
         await self._ended.wait()
 
     def silent_s(self) -> float:
-        """The time since the last bytes arrived from the server."""
+        """Return the number of seconds since data last arrived from the server."""
         return self._now() - self._heard_at
 
     def statistics(self) -> ConnectionStatistics:
-        """The counters at this moment."""
+        """Return the current counters."""
         return ConnectionStatistics(
             pending=len(self._pending),
             out_bytes=self._out_bytes,
@@ -208,10 +211,11 @@ class Connection:
         timeout_s: float = CALL_TIMEOUT_S,
         accept: Collection[int] = (0,),
     ) -> Reply[HeaderT]:
-        """Send *request* and wait for its answer.
+        """Send *request* and return the response.
 
-        **Raises** ResponseError if the answer's code is not among *accept*, CallTimedOut and
-        ConnectionLost (indefinite), ClientClosed if the connection had ended before.
+        **Raises** ResponseError if the response code is not in *accept*, CallTimedOut or
+        ConnectionLost if the outcome is unknown, and ClientClosed if the connection was already
+        closed.
         """
         opaque = self.next_opaque()
         data = encode_request(request.code, opaque, self._fields(request, body), body)
@@ -224,30 +228,30 @@ class Connection:
             header = schema.decode(kind, frame.fields) if kind is not None else None
         except schema.MalformedHeader as error:
             raise MalformedAnswer(self.address, str(error)) from error
-        # The brackets of Request[...] say that this is the type; `schema` keeps them together.
+        # `schema` guarantees that this type matches the parameter of Request[...].
         return Reply(header, frame.body, frame.code, frame.remark)  # type: ignore[arg-type]
 
-    def refusal(self, answer: Frame) -> ClientError:
-        """The error that *answer* stands for."""
-        if not is_denial(answer.code, answer.remark):
-            return ResponseError(answer.code, answer.remark)
-        if (answer.remark or "").startswith(ONLY_TLS):
+    def refusal(self, response: Frame) -> ClientError:
+        """Return the exception for an error response."""
+        if not is_denial(response.code, response.remark):
+            return ResponseError(response.code, response.remark)
+        if (response.remark or "").startswith(ONLY_TLS):
             return TlsFailed(self.address, "it accepts only TLS", hint=CA_HINT, at_once=True)
         access_key = self._credentials.access_key if self._credentials else None
-        return AccessDenied(self.address, answer.remark, access_key)
+        return AccessDenied(self.address, response.remark, access_key)
 
     async def call_frame(self, frame: Frame, *, timeout_s: float = CALL_TIMEOUT_S) -> Frame:
-        """Relay *frame* under an opaque of this connection, and return the answer unchanged,
-        whatever its code. The frame keeps its signature, and gets none.
+        """Forward *frame* with a new opaque, and return the response unchanged, whatever its code.
 
-        The answer's opaque is that of this connection, not that of *frame*.
+        The frame keeps any signature it has, and is not signed again. The response carries the new
+        opaque, not that of *frame*.
         """
         opaque = self.next_opaque()
         data = encode_frame(msgspec.structs.replace(frame, opaque=opaque))
         return await self.exchange(opaque, data, timeout_s)
 
     async def exchange(self, opaque: int, data: bytes, timeout_s: float) -> Frame:
-        """Send *data*, one whole request with *opaque*, and wait for the frame that answers it."""
+        """Send the encoded request *data*, whose id is *opaque*, and return the response frame."""
         if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
             await self._wait_capacity(timeout_s)
         now = self._now()
@@ -258,30 +262,30 @@ class Connection:
         self._pending[opaque] = call
         try:
             return await call.wait()
-        except BaseException:  # an answer took it out already
+        except BaseException:  # On success, the response has already removed the entry.
             self._pending.pop(opaque, None)
             raise
 
     async def tell(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
-        """Send *request* one-way: there is no answer, and it may be lost.
+        """Send *request* one-way. There is no response, and the request may be lost.
 
-        **Blocks** only while too many bytes wait to be sent.
+        **Blocks** only while the send buffer is full.
         """
         if self._out_bytes > OUT_BYTES_MAX:
             await self._wait_capacity(CALL_TIMEOUT_S)
         self.tell_nowait(request, body)
 
     def tell_nowait(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
-        """Send *request* one-way, however many bytes wait to be sent.
+        """Send *request* one-way, even if the send buffer is full.
 
-        **Raises** ClientClosed or ConnectionLost if the connection has ended.
+        **Raises** ClientClosed or ConnectionLost if the connection has closed.
         """
         fields = self._fields(request, body)
         data = encode_request(request.code, self.next_opaque(), fields, body, one_way=True)
         self._write_nowait(data)
 
     async def tell_encoded(self, data: bytes) -> None:
-        """Send *data*, one whole one-way request."""
+        """Send the encoded one-way request *data*."""
         if self._out_bytes > OUT_BYTES_MAX:
             await self._wait_capacity(CALL_TIMEOUT_S)
         self._write_nowait(data)
@@ -294,24 +298,24 @@ class Connection:
         body: bytes = b"",
         remark: str | None = None,
     ) -> None:
-        """Answer the server's request *to*; nothing is sent if it was one-way."""
+        """Respond to the server's request *to*, unless it was one-way."""
         if not to.flag & ONE_WAY and not self.closed:
             self._write_nowait(encode_response(to, code, fields, body, remark))
 
     def has_unsent(self) -> bool:
-        """Whether `flush` would wait."""
+        """Check whether any data is waiting to be sent."""
         return not self.closed and (bool(self._out) or not self._idle.is_set())
 
     async def flush(self) -> None:
-        """Wait until all requests have been handed to the operating system."""
+        """Wait until all requests have been passed to the operating system."""
         while self.has_unsent():
-            if self._idle.is_set():  # the writer has not woken up yet
+            if self._idle.is_set():  # The writer task has not woken up yet.
                 await anyio.lowlevel.checkpoint()
             else:
                 await self._idle.wait()
 
     def next_opaque(self) -> int:
-        """A request id that no pending call has."""
+        """Return a request id that no pending call is using."""
         opaque = self._opaque
         while True:
             opaque = opaque + 1 if opaque < _OPAQUE_MAX else 1
@@ -337,16 +341,17 @@ class Connection:
             while self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
                 if self._reason is not None:
                     raise self._reason()
-                if self._capacity_freed.is_set():  # else other callers wait for it already
+                # Otherwise, other callers are already waiting on it.
+                if self._capacity_freed.is_set():
                     self._capacity_freed = anyio.Event()
                 await self._capacity_freed.wait()
             return
-        raise CallTimedOut(f"{self.address} took no more requests for {timeout_s:g} s")
+        raise CallTimedOut(f"{self.address} accepted no more requests for {timeout_s:g} s")
 
     # --- the tasks -------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Read, write and check deadlines until the connection ends, which is not an error here."""
+        """Read, write and check deadlines. Return normally when the connection closes."""
         try:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._write, tasks.cancel_scope)
@@ -354,11 +359,11 @@ class Connection:
                 await self._read()
                 tasks.cancel_scope.cancel()
         finally:
-            self.end(lambda: ConnectionLost(f"the connection to {self.address} was given up"))
+            self.end(lambda: ConnectionLost(f"the connection to {self.address} was abandoned"))
             await anyio.aclose_forcefully(self._stream)
 
     def end(self, reason: Callable[[], ClientError]) -> None:
-        """End the connection, and fail every pending call with a *reason* of its own."""
+        """Close the connection, and fail each pending call with a new exception from *reason*."""
         if self._reason is not None:
             return
         self._reason = reason
@@ -371,12 +376,14 @@ class Connection:
         self._ended.set()
 
     def abort(self, reason: Callable[[], ClientError]) -> None:
-        """End at once, and drop what was written and has not arrived. After a network partition it
-        would otherwise arrive when the network works again, long after the caller gave up."""
+        """Close the connection immediately, and discard data that has not been delivered.
+
+        After a network partition, that data would otherwise arrive long after the caller gave up.
+        """
         raw = self._stream.extra(SocketAttribute.raw_socket, None)
         if raw is not None and not self.closed:
-            with suppress(OSError):  # broken already, so nothing can arrive
-                raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _AT_ONCE)
+            with suppress(OSError):  # The socket is already broken, so nothing can arrive.
+                raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ABORT)
         self.end(reason)
 
     async def _read(self) -> None:
@@ -405,7 +412,7 @@ class Connection:
             self.end(partial(ConnectionLost, f"the connection to {self.address} broke: {error}"))
 
     def _end_by_garbage(self, why: str, protocol: str | None) -> None:
-        message = f"{self.address} sent bytes that are no frame: {why}"
+        message = f"{self.address} sent data that is not a valid frame: {why}"
         logger.warning("%s%s", message, f" (it speaks {protocol})" if protocol else "")
         self.end(lambda: GarbageReceived(message, protocol=protocol))
 
@@ -414,7 +421,7 @@ class Connection:
         for frame in frames:
             if frame.flag & 1:
                 call = waiting.pop(frame.opaque, None)
-                if call is not None:  # None: cancelled, timed out, or never made
+                if call is not None:  # The call may have been cancelled or timed out.
                     call.answer(frame)
             else:
                 self._serve(frame)
@@ -428,7 +435,7 @@ class Connection:
             return
         self._on_request(self, frame)
 
-    async def _write(self, everything: anyio.CancelScope) -> None:
+    async def _write(self, tasks_scope: anyio.CancelScope) -> None:
         while True:
             if not self._out:
                 self._idle.set()
@@ -446,10 +453,10 @@ class Connection:
             except (*_STREAM_ENDED, ssl.SSLError) as error:
                 why = f"the connection to {self.address} broke: {error.__cause__ or error}"
                 self.end(lambda: ConnectionLost(why))  # noqa: B023 - left at once
-                everything.cancel()
+                tasks_scope.cancel()
                 return
 
-    async def _sweep(self, everything: anyio.CancelScope) -> None:
+    async def _sweep(self, tasks_scope: anyio.CancelScope) -> None:
         while True:
             if not self._pending:
                 self._to_sweep = anyio.Event()
@@ -460,14 +467,14 @@ class Connection:
             silent = False
             for opaque in late:
                 call = self._pending.pop(opaque)
-                call.fail(CallTimedOut(f"{self.address} did not answer in time"))
+                call.fail(CallTimedOut(f"{self.address} did not respond in time"))
                 is_quiet = self._heard_at < max(call.asked_at, now - ALIVE_S)
                 silent |= is_quiet and call.asked_at <= now - SILENT_S
             if silent:
                 silent_s = now - self._heard_at
                 why = f"{self.address} has been silent for {silent_s:.1f} s"
                 self.abort(lambda: ConnectionLost(why))  # noqa: B023 - left at once
-                everything.cancel()
+                tasks_scope.cancel()
                 return
 
 
@@ -482,11 +489,12 @@ async def open_connection(
     credentials: Credentials | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Connection]:
-    """A connection for as long as the block lasts. It is not reopened when it breaks.
+    """Open a connection for the duration of the block. It is not reopened if it breaks.
 
-    With *credentials*, `call` and `tell` sign their requests. The environment is not read.
+    With *credentials*, `call` and `tell` sign their requests. Environment variables are ignored.
 
-    **Raises** Unreachable if it cannot be opened within *connect_timeout_s*; TlsFailed.
+    **Raises** Unreachable if the connection cannot be opened within *connect_timeout_s*, and
+    TlsFailed if the TLS handshake fails.
     """
     address = f"{host}:{port}"
     stream = await _open_stream(dial, host, port, address, connect_timeout_s, tls)
@@ -523,15 +531,15 @@ async def _open_stream(
         if isinstance(reasons, ConnectionRefusedError):
             hint = "is it running?"
         elif isinstance(reasons, socket.gaierror):
-            hint = "is the host's name right?"
+            hint = "is the host name correct?"
         raise Unreachable(address, _reason(reasons), hint=hint, at_once=bool(hint)) from error
 
 
 def _reason(error: BaseException) -> str:
-    """The reason in the system's words, without the address, which the error around it names."""
+    """Return the operating system's description of *error*, without the address."""
     if not isinstance(error, OSError) or error.errno is None:
         return str(error)
-    looked_up = isinstance(error, socket.gaierror)  # these have numbers of their own
+    looked_up = isinstance(error, socket.gaierror)  # Resolver errors have their own numbers.
     return (error.strerror if looked_up else os.strerror(error.errno)) or str(error)
 
 
@@ -539,26 +547,30 @@ _HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")
 
 
 def parse_address(address: str) -> tuple[str, int]:
-    """Host and port of "host:port"; an IPv6 host may stand in brackets. The host "name/ip" is one
-    address of a name, whose certificate must be for that name.
+    """Split "host:port" into the host and the port. An IPv6 host may be in brackets.
 
-    **Raises** InvalidAddress.
+    A host of the form "name/ip" connects to the IP address, and checks the certificate against the
+    name.
+
+    **Raises** InvalidAddress if *address* is malformed.
     """
     text = address.strip()
     host, colon, port = text.rpartition(":")
     is_port = port.isascii() and port.isdecimal() and 0 < int(port) < 65536
     if not colon or not is_port or not _HOST.fullmatch(host):
-        raise InvalidAddress(f"address {address!r}: host:port is expected", hint=_advice(text))
+        raise InvalidAddress(
+            f"address {address!r} is not in the form host:port", hint=_advice(text)
+        )
     return host.strip("[]"), int(port)
 
 
 def _advice(text: str) -> str:
-    """What to write in place of *text*, which is not an address."""
+    """Return a hint on how to correct the invalid address *text*."""
     scheme, separator, rest = text.partition("://")
     if separator:
-        return f"without {scheme + separator!r}, as in {rest.partition('/')[0]!r}"
+        return f"remove {scheme + separator!r}, as in {rest.partition('/')[0]!r}"
     if len(text.split()) > 1:
-        return "several addresses are separated by ;"
+        return "separate several addresses with ';'"
     if text and ":" not in text:
         return f"the port is missing, as in '{text}:9876'"
-    return "as in 'localhost:9876'"
+    return "for example, 'localhost:9876'"

@@ -1,17 +1,17 @@
-"""Heartbeats: they tell brokers that this client runs, and which groups it is a member of.
+"""Sends heartbeats, which register this client and its groups with the brokers.
 
 Invariants:
 
-* Every member of every broker group in this client's routes gets a heartbeat each `HEARTBEAT_S`,
-  and at once when a group is joined or a connection is new. Brokers forget a client with its
-  connection, and the next leader must know the consumers already; so followers get heartbeats as
-  well, as from Java's consumers.
-* A broker that sees the client's id in use by another client reports it in its answer. Both clients
-  then get every message. The error is logged, and a member that joined in the last `NEWCOMER_S`
-  fails, so that the older one continues.
-* A producer with transactions sends heartbeats to every broker of the cluster: the next leader asks
-  the producers that it knows, and a process that returns after a crash is asked before it has sent
-  anything.
+* Every broker in this client's routes receives a heartbeat every `HEARTBEAT_S`, and immediately
+  when the client joins a group or opens a connection. As in Java, this includes followers, because
+  the next leader must already know the consumers. Brokers forget a client when its connection
+  closes.
+* If another client uses the same id, both receive every message, and the broker reports the
+  conflict in its response. The error is logged, and a consumer that joined within the last
+  `NEWCOMER_S` fails, so that the older one continues.
+* A transactional producer sends heartbeats to every broker in the cluster. A new leader can check
+  transactions only with producers that it knows, and a process that restarts after a crash must be
+  reachable before it has sent anything.
 """
 
 import logging
@@ -43,44 +43,45 @@ from dledger_py.remoting.commands.heartbeats import (
 logger = logging.getLogger(__name__)
 
 HEARTBEAT_S = 30.0
-"""Brokers forget a client that is silent for 120 s."""
+"""The heartbeat interval. Brokers forget a client after 120 s of silence."""
 
 NEWCOMER_S = 3 * HEARTBEAT_S
-"""How long a member counts as new. Brokers notice a second client with the same id after a
-heartbeat of both."""
+"""How long a consumer counts as new. Brokers detect a duplicate client id only after both clients
+have sent a heartbeat.
+"""
 
 HEARTBEAT_TIMEOUT_S = 3.0
 
 
 @frozen
-class _Joined:
+class _Membership:
     data: ConsumerData
     on_change: Callable[[], None]
     on_taken: Callable[[ClientIdTaken], None] | None
     at: float
     denials: dict[str, AccessDenied] = Factory(dict)
-    """By the address of the broker."""
+    """The access errors of the last heartbeat, keyed by broker address."""
 
 
 class Heartbeats:
-    """The groups of one client, as its brokers know them."""
+    """Keeps one client and its groups registered with the brokers."""
 
     def __init__(self, pool: Pool, routes: RouteCache, client_id: str, producer_group: str) -> None:
         self.client_id = client_id
         self._pool = pool
         self._routes = routes
         self._producers = (ProducerData(group_name=producer_group),)
-        self._joined: dict[str, _Joined] = {}
+        self._joined: dict[str, _Membership] = {}
         self._new: set[str] = set()
         self._dialling: Counter[str] = Counter()
-        """By address, the heartbeats that wait for a connection, and will be the first on it."""
+        """The number of heartbeats waiting for a connection to each address."""
         self._on_heartbeat: list[Callable[[str], None]] = []
         self._wake = anyio.Event()
         self._everywhere = False
         self._others: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
         self._refusals: dict[str, str] = {}
-        """By address, why a broker refused the last heartbeat."""
+        """Why each broker rejected the last heartbeat, keyed by address."""
         pool.on_opened(self._connection_opened)
 
     def on_heartbeat(self, callback: Callable[[str], None]) -> None:
@@ -88,18 +89,20 @@ class Heartbeats:
         self._on_heartbeat.append(callback)
 
     def expects_requests_from(self, address: str) -> bool:
-        """Whether this broker may send the client notifications, replies or transaction checks."""
+        """Check whether this broker may send notifications, replies or transaction checks."""
         return (self._everywhere or bool(self._joined)) and address in self._brokers()
 
     def heartbeat_everywhere(self) -> None:
-        """Send heartbeats to every broker of the cluster from now on, beginning at once."""
+        """Start sending heartbeats to every broker in the cluster immediately."""
         if not self._everywhere:
             self._everywhere = True
             self._wake.set()
 
     async def register_with(self, addresses: Iterable[str]) -> None:
-        """Send a heartbeat to those of *addresses* that got none on their current connection.
-        Failures are logged."""
+        """Send a heartbeat to each address whose current connection has not had one.
+
+        Failures are only logged.
+        """
         unknown = [
             address
             for address in addresses
@@ -115,22 +118,25 @@ class Heartbeats:
         on_change: Callable[[], None],
         on_taken: Callable[[ClientIdTaken], None] | None = None,
     ) -> None:
-        """Join a consumer group. *on_change* is called when its members change, *on_taken* when
-        another client uses the same client id."""
+        """Join a consumer group.
+
+        *on_change* is called when the group's consumers change, and *on_taken* when another client
+        uses the same client id.
+        """
         if data.group_name in self._joined:
             raise ValueError(
-                f"group {data.group_name!r} is being consumed by this client already; "
-                "a second member of a group needs a client of its own"
+                f"this client already has a consumer in group {data.group_name!r}; share that "
+                "consumer between tasks, or call connect() again for a second one"
             )
-        self._joined[data.group_name] = _Joined(data, on_change, on_taken, anyio.current_time())
+        self._joined[data.group_name] = _Membership(data, on_change, on_taken, anyio.current_time())
 
     def changed(self, group: str) -> None:
-        """A broker reports that the members of *group* changed."""
+        """Handle a broker's notification that the consumers of *group* have changed."""
         if (joined := self._joined.get(group)) is not None:
             joined.on_change()
 
     async def leave(self, group: str) -> None:
-        """Leave *group*, and tell every broker once."""
+        """Leave *group*, and notify each broker without retrying."""
         del self._joined[group]
         async with anyio.create_task_group() as tasks:
             for address in self._brokers():
@@ -139,19 +145,24 @@ class Heartbeats:
     async def _unregister(self, address: str, group: str) -> None:
         connection = self._pool.opened(address)
         if connection is None:
-            return  # the broker forgot this client with the connection
+            return  # The broker forgot this client when the connection closed.
         try:
             request = UnregisterClient(client_id=self.client_id, consumer_group=group)
             await connection.call(request, timeout_s=HEARTBEAT_TIMEOUT_S)
         except ClientError as error:
-            logger.debug("%s was not told that %r was left: %s", address, group, error)
+            logger.debug(
+                "could not notify %s of leaving consumer group %r: %s", address, group, error
+            )
 
     async def heartbeat(
         self, addresses: Iterable[str] | None = None, *, group: str | None = None
     ) -> None:
-        """Send one heartbeat to each of *addresses*, by default to all brokers; failures are
-        logged. A broker that already knows the other groups gets only *group*, if it is given."""
-        # In the order of the routes, so that a run can be repeated exactly.
+        """Send one heartbeat to each of *addresses*, or by default to all brokers.
+
+        If *group* is given, a broker that already knows the other groups receives only that group.
+        Failures are only logged.
+        """
+        # Keep the order of the routes, so that simulations are reproducible.
         targets = tuple(dict.fromkeys(self._brokers() if addresses is None else addresses))
         with anyio.move_on_after(HEARTBEAT_TIMEOUT_S):
             async with anyio.create_task_group() as tasks:
@@ -159,13 +170,13 @@ class Heartbeats:
                     tasks.start_soon(self._heartbeat, address, group)
 
     def check_admitted(self, group: str, addresses: Iterable[str]) -> None:
-        """**Raises** AccessDenied if one of these brokers denied the last heartbeat for *group*."""
+        """Raise AccessDenied if one of these brokers denied the last heartbeat for *group*."""
         joined = self._joined.get(group)
         for address in addresses:
             if joined is not None and address in joined.denials:
                 raise joined.denials[address]
 
-    def _body(self, groups: Iterable[_Joined]) -> bytes:
+    def _body(self, groups: Iterable[_Membership]) -> bytes:
         data = HeartbeatData(
             client_id=self.client_id,
             producer_data_set=self._producers,
@@ -174,7 +185,7 @@ class Heartbeats:
         return encode_heartbeat(data)
 
     async def _heartbeat_each_group(self, connection: Connection) -> None:
-        """A broker denies a whole heartbeat for one group in it: keep the others registered."""
+        """Register each group separately, because one denied group fails a whole heartbeat."""
         for joined in list(self._joined.values()):
             try:
                 body = self._body([joined])
@@ -183,7 +194,7 @@ class Heartbeats:
             except AccessDenied as error:
                 joined.denials[connection.address] = error
             except ClientError as error:
-                logger.debug("%s took no heartbeat: %s", connection.address, error)
+                logger.debug("the heartbeat to %s failed: %s", connection.address, error)
 
     async def _connection(self, address: str) -> Connection:
         self._dialling[address] += 1
@@ -213,30 +224,32 @@ class Heartbeats:
             else:
                 self._refused(address, error)
         except (ClientError, ValueError) as error:
-            logger.debug("%s took no heartbeat: %s", address, error)
+            logger.debug("the heartbeat to %s failed: %s", address, error)
 
     def _refused(self, address: str, error: ResponseError) -> None:
-        """A broker refused a heartbeat: log the reason, and fail the consumer if its client id is
-        taken."""
+        """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
         remark = worded(error.code, error.remark)
-        is_news = self._refusals.get(address) != remark
+        is_new_error = self._refusals.get(address) != remark
         self._refusals[address] = remark
         if isinstance(error, AccessDenied) or repr(self.client_id) not in remark:
-            level = logging.WARNING if is_news else logging.DEBUG
-            logger.log(level, "%s refuses the heartbeat of this client: %s", address, remark)
+            level = logging.WARNING if is_new_error else logging.DEBUG
+            logger.log(level, "%s rejected this client's heartbeat: %s", address, remark)
             return
         taken = ClientIdTaken(self.client_id, (error.remark or "").strip())
-        if is_news:
+        if is_new_error:
             logger.error("%s", taken)
         now = anyio.current_time()
         for group, joined in self._joined.items():
-            is_meant = f"group {group!r}" in remark
-            if is_meant and joined.on_taken is not None and now - joined.at <= NEWCOMER_S:
+            is_affected = f"group {group!r}" in remark
+            if is_affected and joined.on_taken is not None and now - joined.at <= NEWCOMER_S:
                 joined.on_taken(taken)
 
     def _brokers(self) -> tuple[str, ...]:
-        """The brokers that need a heartbeat: for a consumer all in its routes, for a producer those
-        it has a connection to."""
+        """Return the brokers that need a heartbeat.
+
+        For a consumer, these are all brokers in its routes. For a producer, they are the connected
+        ones.
+        """
         routed = dict.fromkeys(self._routes.addresses())
         if self._everywhere:
             return tuple(routed | dict.fromkeys(self._others))
@@ -250,7 +263,7 @@ class Heartbeats:
         except ClientClosed:
             raise
         except ClientError as error:
-            logger.debug("no name server listed the brokers: %s", error)
+            logger.debug("could not get the list of brokers from a name server: %s", error)
             return self._others
 
     def _connection_opened(self, address: str) -> None:
@@ -259,17 +272,17 @@ class Heartbeats:
             self._wake.set()
 
     async def run(self) -> None:
-        """Send heartbeats periodically. Ends with the client."""
+        """Send heartbeats periodically until the client closes."""
         next_round = anyio.current_time() + HEARTBEAT_S
-        met = False
+        sent_everywhere = False
         while True:
             with anyio.move_on_after(max(0.0, next_round - anyio.current_time())):
                 await self._wake.wait()
             self._wake = anyio.Event()
             new, self._new = self._new, set()
             try:
-                if anyio.current_time() >= next_round or met != self._everywhere:
-                    met = self._everywhere
+                if anyio.current_time() >= next_round or sent_everywhere != self._everywhere:
+                    sent_everywhere = self._everywhere
                     next_round = anyio.current_time() + HEARTBEAT_S
                     if self._everywhere:
                         self._others = await self._all_brokers()

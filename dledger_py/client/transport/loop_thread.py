@@ -1,13 +1,10 @@
-"""An event loop in a thread of its own, for programs that have none.
+"""Runs an event loop in a background thread for the synchronous client.
 
 Invariants:
 
-* A call blocks the thread that makes it; if that thread is interrupted (Ctrl-C), the call is
-  cancelled.
-* When the loop ends, everything that runs there is cancelled, and threads that wait for it get
-  ClientClosed.
-* The thread belongs to its process: in a forked child every call raises ClientForked, and leaving a
-  block does nothing.
+* A call blocks the calling thread. If that thread is interrupted (Ctrl-C), the call is cancelled.
+* When the loop stops, all its tasks are cancelled, and waiting threads receive ClientClosed.
+* In a forked child, every call raises ClientForked, and leaving a block does nothing.
 """
 
 from collections.abc import Callable
@@ -28,10 +25,10 @@ T = TypeVar("T")
 
 
 class LoopThread:
-    """The thread with the event loop, as other threads use it.
+    """A handle through which other threads use the event loop thread.
 
-    AnyIO has a context manager for this. In a forked child, that generator would end the parent's
-    loop, or wait for it, when it is garbage-collected.
+    AnyIO's context manager for this is unsuitable. When garbage-collected in a forked child, its
+    generator would stop or wait for the parent's loop.
     """
 
     def __init__(self, backend: str) -> None:
@@ -58,47 +55,45 @@ class LoopThread:
 
     @property
     def forked(self) -> bool:
-        """Whether this process is not the one in which the thread runs."""
+        """Whether this process is a fork of the one that started the thread."""
         return forks() != self._forks
 
     def check(self) -> None:
-        """**Raises** ClientForked or ClientClosed if calls are not possible."""
+        """Raise ClientForked or ClientClosed if the loop cannot be used."""
         if self.forked:
             raise ClientForked
         if self.ended:
             raise ClientClosed
 
     def end(self) -> None:
-        """Cancel everything that still runs there; waiting threads get ClientClosed."""
+        """Stop the loop and cancel its tasks. Waiting threads receive ClientClosed."""
         self._portal.call(self._portal.stop, True)
         self._thread.join()
 
     def call(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
-        """Run *function*, async or not, in the event loop, and wait for the result. Ctrl-C cancels
-        it."""
+        """Run a sync or async *function* in the loop and return its result. Ctrl-C cancels it."""
         self.check()
         future = self._portal.start_task_soon(partial(function, *arguments, **keywords))
         try:
             return future.result()
-        except CancelledError as error:  # the block ended meanwhile, in another thread
+        except CancelledError as error:  # Another thread has closed the client.
             raise ClientClosed from error
         except BaseException:
             future.cancel()
             raise
 
     def tell(self, function: Callable[[], None]) -> None:
-        """Run *function* in the event loop soon, without waiting for it. Signal handlers may call
-        this."""
+        """Schedule *function* in the loop without waiting. This is safe in a signal handler."""
         if not self.forked and not self.ended:
             self._portal.start_task_soon(function)
 
     def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
-        """*manager*, entered and left in the event loop, in one task."""
-        return _There(self, self._portal, manager)
+        """Wrap *manager* so that one task in the event loop enters and exits it."""
+        return _BlockingContext(self, self._portal, manager)
 
 
-class _There(Generic[T]):
-    """An async context manager, entered and left in the thread with the event loop."""
+class _BlockingContext(Generic[T]):
+    """A synchronous wrapper for an async context manager that runs in the event loop thread."""
 
     def __init__(
         self, thread: LoopThread, portal: BlockingPortal, manager: AbstractAsyncContextManager[T]
@@ -119,10 +114,10 @@ class _There(Generic[T]):
         trace: TracebackType | None,
     ) -> bool | None:
         if self._thread.forked:
-            return None  # it belongs to the parent process
+            return None  # The context belongs to the parent process.
         try:
             return self._wrapped.__exit__(kind, error, trace)
         except (RuntimeError, CancelledError):
-            if self._thread.ended:  # the manager has ended with the loop
+            if self._thread.ended:  # The manager exited when the loop stopped.
                 return None
             raise

@@ -1,13 +1,13 @@
-"""Finding a name server when a client connects, and explaining in a sentence why there is none.
+"""Finds a name server when a client connects, or explains why none was found.
 
 Invariants:
 
-* The first address that answers as a name server is used. An open port is not enough: a broker, a
-  web server and a port that expects TLS accept connections, too.
-* If every address fails at once (nothing listens, no such host, connection closed), the name server
-  may still be starting: it is tried for `STARTUP_WAIT_S`, and the log says so. An address that is
-  silent may be busy: it is tried until the deadline.
-* A server that speaks another protocol, denies access or fails TLS is not tried again.
+* The client uses the first address that responds as a name server. An open port is not enough,
+  because brokers, web servers and TLS ports also accept connections.
+* If every address fails immediately (closed port, unknown host, closed connection), the name server
+  may still be starting, so the client logs a warning and retries for `STARTUP_WAIT_S`. A silent
+  address may be busy, and is retried until the deadline.
+* A server that speaks another protocol, denies access or fails the TLS handshake is not retried.
 """
 
 import logging
@@ -37,27 +37,34 @@ from dledger_py.remoting.wire.codes import ResponseCode
 logger = logging.getLogger(__name__)
 
 STARTUP_WAIT_S = 3.0
-"""How long a client waits for a name server that does not listen yet. Scripts and container files
-often start programs and servers together."""
+"""How long a client waits for a name server to start listening. Scripts and container setups often
+start applications and servers together.
+"""
 
 ANSWER_S = 1.0
-"""How long one address may take to answer: a name server answers from memory."""
+"""The response timeout for one address. It is short, because name servers respond from memory."""
 
-HINT = f"is it running, and is that its address? Name servers usually listen on port {DEFAULT_PORT}"
+HINT = (
+    "check the address, and that the name server is running; name servers usually listen on "
+    f"port {DEFAULT_PORT}"
+)
 
 
 LINE_END = b"\r\n\r\n"
-"""The body of the request. Name servers ignore it. Servers of line-based protocols then answer at
-once that they do not understand, and do not wait for the end of the first line."""
+"""The request body, which name servers ignore. It makes servers of line-based protocols respond
+with an error immediately, instead of waiting for the end of the line.
+"""
 
 
-PLAIN_HINT = "this client speaks plain TCP without tls= or DLEDGER_TLS_CA"
-CLOSED_HINT = f"a port that expects TLS does that, and {PLAIN_HINT}; {HINT}"
-TLS_CLOSED_HINT = "is TLS switched on there, and does it want a client certificate?"
+PLAIN_HINT = "this client uses plain TCP unless tls= or DLEDGER_TLS_CA is set"
+CLOSED_HINT = f"the port may require TLS, and {PLAIN_HINT}. Otherwise, {HINT}"
+TLS_CLOSED_HINT = (
+    "check that the server has TLS enabled, and whether it requires a client certificate"
+)
 
 
 class _NotANameServer(ClientError):
-    """The address answers, but not as a name server."""
+    """The server at the address responded, but is not a name server."""
 
 
 _FINAL = (_NotANameServer, *NOT_ADMITTED)
@@ -66,15 +73,16 @@ _FINAL = (_NotANameServer, *NOT_ADMITTED)
 async def find_name_server(
     pool: Pool, addresses: Sequence[str], timeout_s: float, startup_wait_s: float | None = None
 ) -> Connection:
-    """A connection to the first of *addresses* that answers as a name server.
+    """Return a connection to the first of *addresses* that responds as a name server.
 
-    **Raises** NoNameServer: at once if all of them are other servers, after *startup_wait_s* if all
-    refuse, else after *timeout_s*. AccessDenied or TlsFailed in its place, if one of them was why.
+    **Raises** NoNameServer immediately if all addresses belong to other kinds of server, after
+    *startup_wait_s* if all refuse connections, and otherwise after *timeout_s*. Raises AccessDenied
+    or TlsFailed instead if an address failed for that reason.
     """
     wait_s = min(timeout_s, STARTUP_WAIT_S) if startup_wait_s is None else startup_wait_s
     started = anyio.current_time()
     failures: dict[str, ClientError] = {}
-    told = False
+    warned = False
     with anyio.move_on_after(max(timeout_s, wait_s)):
         while True:
             for address in addresses:
@@ -87,13 +95,13 @@ async def find_name_server(
             if all(isinstance(error, _FINAL) for error in failures.values()):
                 break
             left_s = started + wait_s - anyio.current_time()
-            if left_s <= 0 and all(_is_clear(error) for error in failures.values()):
+            if left_s <= 0 and all(_is_immediate_failure(error) for error in failures.values()):
                 break
-            if not told:
-                told = True
+            if not warned:
+                warned = True
                 logger.warning(
-                    "waiting for a name server, up to %g s: %s",
-                    wait_s if all(map(_is_clear, failures.values())) else timeout_s,
+                    "waiting up to %g s for a name server: %s",
+                    wait_s if all(map(_is_immediate_failure, failures.values())) else timeout_s,
                     _listed(addresses, failures),
                 )
             await anyio.sleep(retry.LONGEST_PAUSE_S)
@@ -103,14 +111,17 @@ async def find_name_server(
     raise _failure(addresses, failures, timeout_s, TLS_CLOSED_HINT if pool.tls else CLOSED_HINT)
 
 
-def _is_clear(error: ClientError) -> bool:
+def _is_immediate_failure(error: ClientError) -> bool:
     if isinstance(error, Unreachable):
         return error.at_once
     return isinstance(error, _NotANameServer | ConnectionLost | AccessDenied)
 
 
 async def _reach(pool: Pool, address: str) -> Connection:
-    """**Raises** Unreachable, _NotANameServer, CallTimedOut, ConnectionLost, AccessDenied."""
+    """Connect to *address*, and verify that it is a name server.
+
+    **Raises** _NotANameServer if it is another kind of server, or the error of the failed request.
+    """
     connection = await pool.get(address)
     request = GetRoute(topic=DEFAULT_TOPIC, accept_standard_json_only=True)
     try:
@@ -121,7 +132,7 @@ async def _reach(pool: Pool, address: str) -> Connection:
         if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise _NotANameServer(
                 "it is a broker, not a name server",
-                hint="give the name server's address: clients learn those of the brokers from it",
+                hint="use the name server's address; the client gets the broker addresses from it",
             ) from error
     except GarbageReceived as error:
         what = f"it speaks {error.protocol}" if error.protocol else "it speaks another protocol"
@@ -144,9 +155,9 @@ def _reason(error: ClientError) -> str:
         case Unreachable():
             return error.reason
         case CallTimedOut():
-            return "it accepts connections and does not answer"
+            return "it accepts connections but does not respond"
         case ConnectionLost():
-            return "it closed the connection without an answer"
+            return "it closed the connection without responding"
     return str(error.args[0])
 
 
@@ -157,7 +168,7 @@ def _failure(
     closed_hint: str,
 ) -> NoNameServer:
     if not failures:
-        where = f"{', '.join(addresses)} (no answer within {timeout_s:g} s)"
+        where = f"{', '.join(addresses)} (no response within {timeout_s:g} s)"
         return NoNameServer(addresses, where, hint=HINT)
     others = [error for error in failures.values() if isinstance(error, _NotANameServer)]
     closed = any(isinstance(error, ConnectionLost) for error in failures.values())

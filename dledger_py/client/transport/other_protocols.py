@@ -1,23 +1,23 @@
-"""Recognises the protocol of a server that does not speak RocketMQ's. Pure.
+"""Recognises other protocols from a server's first bytes. This module does no I/O.
 
-A person who typed the wrong port then reads "it speaks HTTP", not the length of a frame.
+A user who gives the wrong port then sees "it speaks HTTP" instead of an invalid frame length.
 """
 
-_BEGINNINGS = (
+_PREFIXES = (
     (b"HTTP/", "HTTP"),
     (b"<!DOCTYPE", "HTTP"),
     (b"<html", "HTTP"),
-    (b"\x15\x03", "TLS"),  # an alert: this client sent no handshake
+    (b"\x15\x03", "TLS"),  # A TLS alert, because this client sent no handshake.
     (b"\x16\x03", "TLS"),
     (b"SSH-", "SSH"),
-    (b"-ERR", "Redis' protocol"),
+    (b"-ERR", "the Redis protocol"),
     (b"220 ", "SMTP or FTP"),
 )
 
 
 def spoken(first_bytes: bytes) -> str | None:
-    """The protocol whose answers begin with *first_bytes*, if it is a common one."""
-    for beginning, name in _BEGINNINGS:
-        if first_bytes.startswith(beginning):
+    """Return the name of the protocol that starts with *first_bytes*, or None if it is unknown."""
+    for prefix, name in _PREFIXES:
+        if first_bytes.startswith(prefix):
             return name
     return None

@@ -1,8 +1,7 @@
-"""One request that waits for its answer, by the means of the event loop itself; and the loop's
-clock.
+"""Pending requests and a clock, implemented directly on the running event loop.
 
-AnyIO's events and clock look up the running loop each time. For every message that costs a third of
-a send, so a connection looks it up once, here.
+AnyIO's events and clock look up the running loop on every use, which would cost a third of each
+send. A connection uses this module to look it up only once.
 """
 
 import sys
@@ -13,7 +12,7 @@ from dledger_py.remoting.wire.frame import Frame
 
 
 class PendingCall(Protocol):
-    """Made and awaited by one task; answered or failed later by another."""
+    """A request that one task waits for, and that another task later completes or fails."""
 
     asked_at: float
     due: float
@@ -21,18 +20,17 @@ class PendingCall(Protocol):
     def __init__(self, asked_at: float, due: float) -> None: ...
 
     def wait(self) -> Awaitable[Frame]:
-        """Await this at once for the answer; it **raises** what the call failed with."""
+        """Return an awaitable for the response or error. It must be awaited immediately."""
 
     def answer(self, frame: Frame) -> None:
-        """Wake the waiting task; does nothing if it was cancelled or is awake already."""
+        """Wake the waiting task with the response, unless it was cancelled or already woken."""
 
     def fail(self, error: Exception) -> None:
-        """As `answer`, with an exception."""
+        """Wake the waiting task with an exception, unless it was cancelled or already woken."""
 
 
 def of_this_loop() -> tuple[type[PendingCall], Callable[[], float]]:
-    """The `PendingCall` class for the running event loop, and its clock, which is that of
-    `anyio.current_time`."""
+    """Return the running loop's `PendingCall` class, and a faster `anyio.current_time`."""
     trio = sys.modules.get("trio")
     if trio is not None and trio.lowlevel.in_trio_run():
         from dledger_py.client.transport import pending_call_trio

@@ -1,4 +1,4 @@
-"""Calls under asyncio: see `calls`."""
+"""The asyncio implementation of `pending_call`."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -7,12 +7,12 @@ from dledger_py.remoting.wire.frame import Frame
 
 
 def clock() -> Callable[[], float]:
-    """The clock of the running loop."""
+    """Return the running loop's clock function."""
     return asyncio.get_running_loop().time
 
 
 class AsyncioCall:
-    """See `calls.AsyncioCall`."""
+    """A `PendingCall` that is based on an asyncio future."""
 
     __slots__ = ("_future", "asked_at", "due")
 
@@ -25,7 +25,7 @@ class AsyncioCall:
         return self._future
 
     def answer(self, frame: Frame) -> None:
-        if not self._future.done():  # else the task was cancelled, and has not run since
+        if not self._future.done():  # The task may have been cancelled and not yet resumed.
             self._future.set_result(frame)
 
     def fail(self, error: Exception) -> None:

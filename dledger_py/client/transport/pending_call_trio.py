@@ -1,4 +1,4 @@
-"""Calls under Trio: see `calls`. The only module of the client that imports Trio."""
+"""The Trio implementation of `pending_call`. No other client module imports Trio."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -11,12 +11,12 @@ from dledger_py.remoting.wire.frame import Frame
 
 
 def clock() -> Callable[[], float]:
-    """The clock of this run: the real one, or a test's."""
+    """Return the current run's clock function, which may belong to a mock clock."""
     return trio.lowlevel.current_clock().current_time
 
 
 class TrioCall:
-    """See `calls.TrioCall`."""
+    """A `PendingCall` that is based on Trio's low-level task scheduling."""
 
     __slots__ = ("_task", "asked_at", "due")
 

@@ -1,9 +1,9 @@
-"""Open connections, one per address, shared by all parts of a client.
+"""A pool with one connection per address, shared by all parts of a client.
 
-The first caller that needs a connection opens it, and others that need it meanwhile wait for the
-same attempt. A connection that ended is dropped at once, so the next call opens a new one. One that
-the server is about to close gets no new calls, and stays open for its pending ones. The pool does
-not pause between attempts; callers decide when to try again (`retry`).
+The first caller that needs a connection opens it, and concurrent callers wait for the same attempt.
+A closed connection is dropped immediately, so the next call opens a new one. A connection that the
+server is about to close gets no new calls, but stays open for pending ones. The pool does not back
+off, because callers decide when to retry (see `retry`).
 """
 
 import ssl
@@ -24,11 +24,11 @@ from dledger_py.client.transport.connection import (
 from dledger_py.client.transport.tasks import Starter
 
 FLUSH_S = 1.0
-"""How long a client that closes waits until its last bytes are sent."""
+"""How long a closing client waits for its remaining bytes to be sent."""
 
 
 class _Dial:
-    """One attempt to open a connection, and the callers that wait for it."""
+    """A connection attempt that several callers may wait for."""
 
     def __init__(self) -> None:
         self.done = anyio.Event()
@@ -37,7 +37,7 @@ class _Dial:
 
 
 class Pool:
-    """The connections of one client.  Their tasks live in the client's task group."""
+    """One client's connections. Their tasks run in the client's task group."""
 
     def __init__(
         self,
@@ -60,29 +60,31 @@ class Pool:
         self._on_opened: list[Callable[[str], None]] = []
 
     def opened(self, address: str) -> Connection | None:
-        """The connection to *address*, if it is open and the server is not about to close it."""
+        """Return the connection to *address* if it is open and not about to close, or None."""
         connection = self._open.get(address)
         if connection is None or connection.closed or connection.is_closing:
             return None
         return connection
 
     def addresses(self) -> tuple[str, ...]:
-        """Every address with an open connection."""
+        """Return all addresses that have an open connection."""
         return tuple(address for address in self._open if self.opened(address))
 
     def has_unsent(self) -> bool:
-        """Whether requests wait to be handed to the operating system. Any thread."""
-        return any(each.has_unsent() for each in tuple(self._open.values()))
+        """Check whether any connection has unsent data. This method is thread-safe."""
+        return any(connection.has_unsent() for connection in tuple(self._open.values()))
 
     def on_opened(self, callback: Callable[[str], None]) -> None:
-        """Call *callback* with the address of each connection that is opened from now on."""
+        """Register *callback* to be called with the address of each new connection."""
         self._on_opened.append(callback)
 
     async def get(self, address: str) -> Connection:
-        """The connection to *address*, opened if there is none.
+        """Return the connection to *address*, opening it if necessary.
 
-        A caller that is cancelled does not end the attempt for the others. **Raises** Unreachable,
-        ClientClosed, InvalidAddress.
+        Cancelling one caller does not cancel the attempt for the others.
+
+        **Raises** Unreachable if connecting fails, ClientClosed if the pool is closed, and
+        InvalidAddress if *address* is malformed.
         """
         connection = self.opened(address)
         if connection is not None:
@@ -105,7 +107,7 @@ class Pool:
     def _failure(self, address: str, dial: _Dial) -> ClientError:
         if dial.failure is None:
             return ClientClosed()
-        failure = dial.failure  # each caller gets an exception of its own
+        failure = dial.failure  # Each caller gets a separate exception object.
         return type(failure)(address, failure.reason, hint=failure.hint, at_once=failure.at_once)
 
     async def _keep(self, host: str, port: int, address: str, dial: _Dial) -> None:
@@ -135,7 +137,7 @@ class Pool:
             dial.done.set()
 
     async def close(self) -> None:
-        """Send what is waiting, and end every connection; calls under way raise ClientClosed."""
+        """Flush and close all connections. Calls in progress raise ClientClosed."""
         self._closing = True
         with anyio.move_on_after(FLUSH_S, shield=True):
             for connection in list(self._open.values()):

@@ -1,7 +1,7 @@
-"""Requests about one queue, to the member of its broker group that serves it.
+"""Sends requests about a queue to a member of the queue's broker group.
 
-They are reads, offsets and commits: everything but sends, which `producer` makes. All of them may
-be repeated safely, so an attempt that was not answered is made again.
+This covers reads, offset queries and commits; `producer` handles sends. All these requests are safe
+to repeat, so an attempt without a response is retried.
 """
 
 import random
@@ -29,7 +29,7 @@ from dledger_py.remoting.wire.schema import Request
 
 
 class QueueRequester:
-    """Makes requests about queues; it follows routes and avoids members that failed."""
+    """Sends requests about queues, following the routes and avoiding failed members."""
 
     def __init__(self, pool: Pool, routes: RouteCache, members: MemberChooser) -> None:
         self.watch = pool.watch
@@ -45,13 +45,18 @@ class QueueRequester:
         accept: tuple[int, ...] = (0,),
         body: bytes = b"",
     ) -> Reply[HeaderT]:
-        """Make one attempt. After a failure that another member may cure, the next request goes to
-        that member and the route is asked for again; then the error is raised."""
+        """Send the request once, and return the response.
+
+        If it fails and another member might succeed, switch to that member and refresh the route
+        before raising the error.
+        """
         route = await self._routes.get(queue.topic)
         group = route.groups.get(queue.broker)
         if group is None:
             route = await self._routes.refresh(queue.topic, route)
-            raise NoRoute(queue.topic, f"it has no broker group {queue.broker!r} now")
+            raise NoRoute(
+                queue.topic, f"its route does not currently include broker group {queue.broker!r}"
+            )
         address = self._members.address(group)
         try:
             connection = self._pool.opened(address) or await self._pool.get(address)
@@ -73,7 +78,7 @@ class QueueRequester:
         except ClientClosed:
             raise
         except ClientError:
-            pass  # the caller raises the first failure, which says more
+            pass  # The caller raises the original error, which is more informative.
 
     async def ask(
         self,
@@ -84,10 +89,11 @@ class QueueRequester:
         judge: Callable[[int], RetryDecision] = retry.judge_read,
         body: bytes = b"",
     ) -> Reply[HeaderT]:
-        """Attempt until there is an answer or *timeout_s* has passed; *judge* says what a result
-        code means.
+        """Retry the request until it succeeds or *timeout_s* expires.
 
-        **Raises** the last failure; CallTimedOut if there was none.
+        *judge* decides which response codes are retried.
+
+        **Raises** the last error, or CallTimedOut if there was none.
         """
         due = anyio.current_time() + timeout_s
         failures = 0
@@ -108,5 +114,5 @@ class QueueRequester:
                 failures += 1
                 await anyio.sleep(retry.SEND_BACK_OFF.pause_s(failures, random.random()))
         if failure is None:
-            failure = CallTimedOut(f"no answer about {queue} within {timeout_s:g} s")
+            failure = CallTimedOut(f"no response to a request for {queue} within {timeout_s:g} s")
         raise failure

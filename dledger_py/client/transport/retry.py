@@ -1,18 +1,18 @@
-"""When to try again, and how long to wait first. Pure: the caller supplies randomness and time.
+"""The retry policy and backoff delays. Callers supply the time and the random numbers.
 
 Invariants:
 
-* A result code says whether the request was carried out. `GIVE_UP` and `TRY_AGAIN` mean that it was
-  not, `DONE` that it was. `UNCERTAIN` means that it may have been; another attempt is safe only
+* A response code says whether the request was executed. `GIVE_UP` and `TRY_AGAIN` mean that it was
+  not, and `DONE` that it was. `UNCERTAIN` means that it may have been; retrying is safe only
   because every attempt of a send carries the same unique id.
-* One deadline covers all attempts of a call; their number has no limit. So a call outlasts an
-  election if its deadline does.
-* Pauses start at 20 ms and double up to 200 ms: an election takes a few hundred milliseconds, and
-  longer pauses would prolong the outage. Each pause is random within its upper half, so that a
-  thousand waiting senders do not return at the same moment.
+* One deadline covers all attempts of a call, and the number of attempts is unlimited. A call
+  therefore survives an election if its timeout is long enough.
+* Delays start at 20 ms and double up to 200 ms. An election takes a few hundred milliseconds, so
+  longer delays would prolong the outage. Each delay is randomised between 50% and 100%, so that
+  waiting producers do not all retry at the same moment.
 
-The codes are RocketMQ's. Java 5 tries again after 1, 2, 14, 16, 17, 204, 205 and 1500, and so does
-this table, except that after 16 (no permission) only another *broker group* is tried.
+The codes are RocketMQ's. Like the Java 5 client, this module retries after 1, 2, 14, 16, 17, 204,
+205 and 1500. However, it retries 16 (NO_PERMISSION) only on another *broker group*.
 """
 
 from bisect import bisect_left
@@ -26,19 +26,21 @@ FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 0.2
 
 ATTEMPT_TIMEOUT_S = 2.0
-"""The longest time of one attempt. If a leader hangs, the others have elected another one by then.
-Java and Go give an attempt 3 s, which is the whole time of their calls."""
+"""The timeout for one attempt. If a leader hangs, another has been elected by then. Java and Go
+allow 3 s, which is also their timeout for the whole call.
+"""
 
 CALL_TIMEOUT_S = 10.0
-"""The default deadline of a call: as long as several elections."""
+"""The default timeout for a call, which is long enough for several elections."""
 
 UNKNOWN_TOPIC_PATIENCE_S = 3.0
-"""How long an unknown topic is asked for again. A name server that has just started knows no topic
-until the brokers register; a misspelt topic should not take the whole deadline."""
+"""How long to retry an unknown topic. A newly started name server knows no topics until the brokers
+register, but a misspelt topic should not use up the whole timeout.
+"""
 
 
 class RetryDecision(Enum):
-    """What an answer means for its call."""
+    """What a response code means for retrying a call."""
 
     DONE = "it happened"
     TRY_AGAIN = "it did not happen; another attempt may succeed"
@@ -49,23 +51,23 @@ class RetryDecision(Enum):
 
 _SEND_VERDICTS = {
     0: RetryDecision.DONE,
-    10: RetryDecision.DONE,  # stored, but the disk did not confirm in time
-    11: RetryDecision.DONE,  # stored, but no replica was there
-    12: RetryDecision.DONE,  # stored, but the replicas did not confirm in time
-    1: RetryDecision.UNCERTAIN,  # a handler failed, possibly after storing the message
-    2: RetryDecision.TRY_AGAIN,  # busy
-    14: RetryDecision.TRY_AGAIN,  # no leader now
+    10: RetryDecision.DONE,  # Stored, but the disk flush timed out.
+    11: RetryDecision.DONE,  # Stored, but no replica was available.
+    12: RetryDecision.DONE,  # Stored, but the replicas did not confirm in time.
+    1: RetryDecision.UNCERTAIN,  # A handler failed, possibly after storing the message.
+    2: RetryDecision.TRY_AGAIN,  # The broker is busy.
+    14: RetryDecision.TRY_AGAIN,  # The broker group has no leader.
     16: RetryDecision.TRY_ELSEWHERE,
-    17: RetryDecision.TRY_AGAIN,  # the route was stale, or the topic is just being created
+    17: RetryDecision.TRY_AGAIN,  # The route is stale, or the topic is being created.
     204: RetryDecision.TRY_AGAIN,
     205: RetryDecision.TRY_AGAIN,
-    215: RetryDecision.TRY_AGAIN,  # flow control
-    1500: RetryDecision.TRY_AGAIN,  # the server is shutting down
+    215: RetryDecision.TRY_AGAIN,  # Flow control rejected the request.
+    1500: RetryDecision.TRY_AGAIN,  # The server is shutting down.
 }
 
 
 def judge_send(code: int) -> RetryDecision:
-    """What result *code* means for a send."""
+    """Classify the response *code* of a send."""
     return _SEND_VERDICTS.get(code, RetryDecision.GIVE_UP)
 
 
@@ -73,8 +75,7 @@ _MEMBER_FAILED = frozenset({1, 14})
 
 
 def member_failed(code: int) -> bool:
-    """Whether *code* means that another member of the group may succeed: this one has just lost its
-    leadership, or knows no leader."""
+    """Check whether another member may succeed, as this one lost or does not know the leader."""
     return code in _MEMBER_FAILED
 
 
@@ -82,7 +83,7 @@ _READ_TRY_AGAIN = frozenset({1, 2, 14, 17, 24, 25, 215, 1500})
 
 
 def judge_read(code: int) -> RetryDecision:
-    """What result *code* means for a request that may be repeated safely."""
+    """Classify the response *code* of a request that is safe to repeat."""
     if code == 0:
         return RetryDecision.DONE
     return RetryDecision.TRY_AGAIN if code in _READ_TRY_AGAIN else RetryDecision.GIVE_UP
@@ -90,51 +91,51 @@ def judge_read(code: int) -> RetryDecision:
 
 @frozen
 class BackOff:
-    """Pauses that double from `first_s` to `longest_s`, each random within its upper half."""
+    """Exponential backoff from `first_s` to `longest_s`, randomised between 50% and 100%."""
 
     first_s: float = FIRST_PAUSE_S
     longest_s: float = LONGEST_PAUSE_S
 
     def pause_s(self, failures: int, roll: float) -> float:
-        """The pause after so many *failures* (from 1); *roll* is random in [0, 1)."""
+        """Return the delay after *failures* (at least 1) failures. *roll* is random in [0, 1)."""
         assert failures >= 1, failures
         assert 0 <= roll < 1, roll
         doublings = min(failures - 1, 30)
-        whole: float = min(self.longest_s, self.first_s * 2**doublings)
-        return whole * (0.5 + roll / 2)
+        ceiling_s: float = min(self.longest_s, self.first_s * 2**doublings)
+        return ceiling_s * (0.5 + roll / 2)
 
 
 SEND_BACK_OFF = BackOff()
 
 REDELIVERY_BACK_OFF = BackOff(first_s=1.0, longest_s=60.0)
-"""Pauses before a message whose handler failed is delivered again."""
+"""The backoff before redelivering a message whose handler failed."""
 
 CONSUME_BACK_OFF = BackOff(first_s=0.1, longest_s=3.0)
-"""Pauses of a consumer's own loops after a failure; Java and Go always wait 3 s."""
+"""The backoff for a consumer's background loops. Java and Go always wait 3 s."""
 
 QUICK_RECONNECTS = 50
-"""After a connection has failed, a consumer's pauses do not grow for this many attempts, which take
-about four seconds. A load balancer needs a few health checks to find the next leader, and pauses
-that doubled meanwhile could make the outage twice as long."""
+"""The number of reconnection attempts, lasting about four seconds, before a consumer's delay starts
+to grow. A load balancer needs a few health checks to find the next leader, and growing delays could
+double the outage.
+"""
 
 
 def consumer_pause_s(error: ClientError, failures: int, roll: float) -> float:
-    """The pause of a consumer's loop after *error*, the last of so many *failures* in a row."""
+    """Return a consumer's delay after *failures* consecutive failures, ending with *error*."""
     if isinstance(error, Unreachable | ConnectionLost):
         failures = max(1, failures - QUICK_RECONNECTS)
     return CONSUME_BACK_OFF.pause_s(failures, roll)
 
 
 DELAY_LEVELS_S = (1, 5, 10, 30, *(60 * n for n in range(1, 11)), 1200, 1800, 3600, 7200)
-"""The delays of brokers' levels 1 to 18, unless their settings change them."""
+"""The default delays of the broker's delay levels 1 to 18."""
 
 
 def delay_level(after_s: float) -> int:
-    """The shortest level that is not below *after_s*; 18 (2 h) for longer spans."""
+    """Return the lowest level whose delay is at least *after_s*, or 18 (2 h) if there is none."""
     return min(1 + bisect_left(DELAY_LEVELS_S, after_s), len(DELAY_LEVELS_S))
 
 
 def attempt_timeout_s(left_s: float, attempt_max_s: float = ATTEMPT_TIMEOUT_S) -> float | None:
-    """The longest time of the next attempt, with *left_s* until the deadline; None when it has
-    passed."""
+    """Return the next attempt's timeout given the time left, or None if no time is left."""
     return min(left_s, attempt_max_s) if left_s > 0 else None

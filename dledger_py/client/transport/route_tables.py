@@ -1,7 +1,8 @@
-"""The answer of a name server about one topic, as values. Pure; `routes` does the asking.
+"""Parses the topic routes that `routes` fetches from name servers. This module does no I/O.
 
 A route lists broker *groups*. Unlike Java's producers, this client also writes to a group without a
-leader (id 0): members forward writes, and an election is over before a name server is asked again.
+leader (broker id 0), because members forward writes and elections finish before the next route
+refresh.
 """
 
 from collections.abc import Mapping
@@ -18,15 +19,15 @@ WRITABLE = 2
 LEADER_ID = 0
 
 DEFAULT_TOPIC = "TBW102"
-"""The template topic: its route is where a topic may be created on first use."""
+"""The template topic. Its route lists the brokers that create topics on first use."""
 
 DEFAULT_TOPIC_QUEUES = 4
-"""How many queues a topic created on use gets at most; Java's, Go's and Node's clients say 4."""
+"""The maximum queue count of an automatically created topic, as in Java, Go and Node."""
 
 
 @frozen
 class BrokerGroup:
-    """One replicated broker: its members' addresses by broker id, the leader's being 0."""
+    """A broker group, with member addresses keyed by broker id. The leader has id 0."""
 
     name: str
     members: Mapping[int, str]
@@ -38,38 +39,39 @@ class BrokerGroup:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All members, the leader first, then by broker id, none twice."""
+        """The distinct member addresses in order of broker id, so the leader comes first."""
         return tuple(dict.fromkeys(address for _, address in sorted(self.members.items())))
 
 
 @frozen
 class TopicRoute:
-    """The brokers and queues of one topic at one moment."""
+    """A snapshot of a topic's brokers and queues."""
 
     topic: str
     groups: Mapping[str, BrokerGroup]
     write_queues: tuple[Queue, ...]
     read_queues: tuple[Queue, ...]
     inherited: bool = False
-    """Whether this is the route of the template topic, for a topic that does not exist yet."""
+    """Whether the route was derived from the template topic because the topic does not exist yet.
+    """
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Every member of every group."""
+        """The addresses of all members of all broker groups."""
         return tuple(
             dict.fromkeys(address for group in self.groups.values() for address in group.addresses)
         )
 
 
 def parse_route(topic: str, body: bytes) -> TopicRoute:
-    """The route in a name server's answer.
+    """Parse the route in a name server's response.
 
-    **Raises** ValueError if the body is not the JSON of a route.
+    **Raises** ValueError if the body is not a valid JSON route.
     """
     try:
         found = decode_body(RouteBody, body)
     except MalformedBody as error:
-        raise ValueError(f"the route of {topic!r} cannot be read: {error}") from error
+        raise ValueError(f"the route for topic {topic!r} is malformed: {error}") from error
     groups = {
         broker.broker_name: BrokerGroup(broker.broker_name, broker.broker_addrs)
         for broker in found.broker_datas
@@ -89,7 +91,7 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
 
 
 def inherit(topic: str, template: TopicRoute) -> TopicRoute:
-    """The route that *topic* will have once a broker of the *template*'s route has created it."""
+    """Return the route that *topic* will have once the *template*'s brokers have created it."""
     counts = {
         name: min(DEFAULT_TOPIC_QUEUES, sum(queue.broker == name for queue in template.read_queues))
         for name in template.groups

@@ -1,13 +1,13 @@
-"""Routes of topics: asking name servers, remembering the answers, and asking again.
+"""Fetches, caches and refreshes topic routes.
 
 Invariants:
 
-* A route stays in use until a newer one is found: a name server that is down, or has just started,
-  takes nothing away (Java and Go do the same).
-* Every route in use is asked for each `REFRESH_S`, and *at once* after a request failed with it.
-  Callers that fail together share one question.
-* One name server is asked as long as it answers; then the next one.
-* Only producers may use the route of the template topic for a topic that does not exist yet.
+* A route stays in use until a newer one is found, as in Java and Go. A name server that is down or
+  has just started does not invalidate it.
+* Every cached route is refreshed every `REFRESH_S`, and immediately after a request that used it
+  has failed. Concurrent callers share one lookup.
+* The client uses one name server until it stops responding, and then moves to the next.
+* Only producers may use the template topic's route for a topic that does not exist yet.
 """
 
 import logging
@@ -36,46 +36,46 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)
 
-AnswerT = TypeVar("AnswerT")
+ResponseT = TypeVar("ResponseT")
 
 REFRESH_S = 30.0
-"""How often routes in use are asked for: the period of every RocketMQ client."""
+"""How often cached routes are refreshed. All RocketMQ clients use this period."""
 
 DEFAULT_PORT = 9876
-"""The port of name servers, unless their settings change it."""
+"""The default port of name servers."""
 
 ASK_TIMEOUT_S = 1.0
-"""How long one name server may take to answer: it answers from memory, and there may be another
-one."""
+"""The timeout for one name server. It responds from memory, and another one may be available."""
 
 
 def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
-    """The addresses in "host:port;host:port" (or a sequence of addresses).
+    """Return the distinct addresses in "host:port;host:port" or in a sequence of addresses.
 
-    **Raises** InvalidAddress.
+    **Raises** InvalidAddress if there is no address, or one is malformed.
     """
     pieces = text.replace(",", ";").split(";") if isinstance(text, str) else list(text)
     found = tuple(dict.fromkeys(piece.strip() for piece in pieces if piece.strip()))
     if not found:
         raise InvalidAddress(
-            f"name servers {text!r}: at least one host:port is expected",
-            hint=f"as in 'localhost:{DEFAULT_PORT}' or 'mq1:{DEFAULT_PORT};mq2:{DEFAULT_PORT}'",
+            f"name_servers must contain at least one host:port, but is {text!r}",
+            hint=f"for example, 'localhost:{DEFAULT_PORT}' or "
+            f"'mq1:{DEFAULT_PORT};mq2:{DEFAULT_PORT}'",
         )
     for address in found:
         parse_address(address)
     return found
 
 
-class _Question:
-    """A question under way, shared by all callers that have it."""
+class _Lookup:
+    """A route lookup in progress, which concurrent callers share."""
 
     def __init__(self) -> None:
-        self.answered = anyio.Event()
+        self.done = anyio.Event()
         self.failure: ClientError | None = None
 
 
 class RouteCache:
-    """The routes of the topics a client uses."""
+    """Caches the routes of the topics that a client uses."""
 
     def __init__(self, pool: Pool, name_servers: Sequence[str]) -> None:
         self._pool = pool
@@ -83,23 +83,24 @@ class RouteCache:
         self._name_server_number = 0
         self._known: dict[str, TopicRoute] = {}
         self._route_counts: Counter[str] = Counter()
-        """For the address of each broker, the number of known routes that have it."""
-        self._asking: dict[str, _Question] = {}
+        """The number of cached routes that contain each broker address."""
+        self._lookups: dict[str, _Lookup] = {}
 
     def known(self, topic: str) -> TopicRoute | None:
-        """The route found last, without asking."""
+        """Return the cached route of *topic*, or None."""
         return self._known.get(topic)
 
     def addresses(self) -> tuple[str, ...]:
-        """The brokers of all routes in use."""
+        """Return the broker addresses in all cached routes."""
         return tuple(self._route_counts)
 
     async def get(self, topic: str, *, publish: bool = False) -> TopicRoute:
-        """The route of *topic*; with *publish*, also one for a topic that the first message will
-        create.
+        """Return the route of *topic*, fetching it if necessary.
 
-        **Raises** NoRoute if the name servers know none; Unreachable, CallTimedOut or
-        ConnectionLost if none of them answered.
+        With *publish*, return a provisional route if the first message will create the topic.
+
+        **Raises** NoRoute if the name servers have no route, and Unreachable, CallTimedOut or
+        ConnectionLost if none of them responded.
         """
         known = self._known.get(topic)
         if known is not None and (publish or not known.inherited):
@@ -109,23 +110,22 @@ class RouteCache:
     async def refresh(
         self, topic: str, stale: TopicRoute | None, *, publish: bool = False
     ) -> TopicRoute:
-        """A route that is newer than *stale*: the answer to this call, or to another since *stale*
-        was found."""
+        """Return a route that is newer than *stale*, fetching it unless another caller has."""
         while True:
             known = self._known.get(topic)
             if known is not None and known is not stale and (publish or not known.inherited):
                 return known
-            asking = self._asking.get(topic)
-            if asking is None:
-                return await self._ask_alone(topic, publish)
-            await asking.answered.wait()
-            if isinstance(asking.failure, NOT_ADMITTED):
-                raise asking.failure
-            if asking.failure is not None:
-                raise NoRoute(topic, str(asking.failure))
+            lookup = self._lookups.get(topic)
+            if lookup is None:
+                return await self._look_up(topic, publish)
+            await lookup.done.wait()
+            if isinstance(lookup.failure, NOT_ADMITTED):
+                raise lookup.failure
+            if lookup.failure is not None:
+                raise NoRoute(topic, str(lookup.failure))
 
-    async def _ask_alone(self, topic: str, publish: bool) -> TopicRoute:
-        question = self._asking[topic] = _Question()
+    async def _look_up(self, topic: str, publish: bool) -> TopicRoute:
+        lookup = self._lookups[topic] = _Lookup()
         try:
             route = await self._find(topic, publish)
             if (before := self._known.get(topic)) is not None:
@@ -135,51 +135,55 @@ class RouteCache:
             self._known[topic] = route
             return route
         except ClientError as error:
-            question.failure = error
+            lookup.failure = error
             raise
         finally:
-            del self._asking[topic]
-            question.answered.set()
+            del self._lookups[topic]
+            lookup.done.set()
 
     async def _find(self, topic: str, publish: bool) -> TopicRoute:
-        route = await self._ask(topic)
+        route = await self._query(topic)
         if route is not None:
             return route
         kept = self._known.get(topic)
         if kept is not None and not kept.inherited:
             return kept
         if publish:
-            template = await self._ask(DEFAULT_TOPIC)
+            template = await self._query(DEFAULT_TOPIC)
             if template is not None:
                 return inherit(topic, template)
-            raise NoRoute(topic, f"it does not exist, and {DEFAULT_TOPIC} has no route either")
+            raise NoRoute(
+                topic,
+                f"it does not exist, and no broker creates topics automatically ({DEFAULT_TOPIC} "
+                "has no route)",
+            )
         raise NoRoute(topic, "it does not exist")
 
     async def all_brokers(self) -> tuple[str, ...]:
-        """The addresses that routes have for all broker groups.  **Raises** as `get`."""
+        """Return the routable addresses of all broker groups. **Raises** the errors of `get`."""
         return tuple(
             address
-            for group in await self._first_answer(self._ask_groups, "")
+            for group in await self._first_response(self._query_groups, "")
             for _, address in sorted(group.broker_addrs.items())
         )
 
     async def is_stable(self, address: str) -> bool:
-        """Whether *address* is the stable address of a broker group.  **Raises** as `get`."""
+        """Check whether *address* is a broker group's stable address. **Raises** like `get`."""
         routed = (group for route in self._known.values() for group in route.groups.values())
         if any(address in group.addresses and len(group.addresses) > 1 for group in routed):
             return False
         return any(
             group.member_addrs is not None and address in group.broker_addrs.values()
-            for group in await self._first_answer(self._ask_groups, "")
+            for group in await self._first_response(self._query_groups, "")
         )
 
-    async def _ask(self, topic: str) -> TopicRoute | None:
-        """The answer of the first name server that gives one; None if it knows no route."""
-        return await self._first_answer(self._ask_one, topic)
+    async def _query(self, topic: str) -> TopicRoute | None:
+        """Return the route from the first name server that responds, or None if it has none."""
+        return await self._first_response(self._query_route, topic)
 
-    async def _first_answer(
-        self, ask: Callable[[str, str], Awaitable[AnswerT]], topic: str
-    ) -> AnswerT:
+    async def _first_response(
+        self, ask: Callable[[str, str], Awaitable[ResponseT]], topic: str
+    ) -> ResponseT:
         failure: ClientError | None = None
         for _ in self._name_servers:
             address = self._name_servers[self._name_server_number % len(self._name_servers)]
@@ -188,7 +192,7 @@ class RouteCache:
             except ClientClosed:
                 raise
             except (ClientError, ValueError) as error:
-                if not isinstance(failure, AccessDenied):  # it says more than one that is down
+                if not isinstance(failure, AccessDenied):  # Keep the more informative error.
                     failure = (
                         error if isinstance(error, ClientError) else NoRoute(topic, str(error))
                     )
@@ -196,12 +200,12 @@ class RouteCache:
         assert failure is not None
         raise failure
 
-    async def _ask_groups(self, address: str, _topic: str) -> tuple[BrokerData, ...]:
+    async def _query_groups(self, address: str, _topic: str) -> tuple[BrokerData, ...]:
         connection = await self._pool.get(address)
         reply = await connection.call(GetClusterInfo(), timeout_s=ASK_TIMEOUT_S)
         return tuple(decode_body(ClusterInfo, reply.body).broker_addr_table.values())
 
-    async def _ask_one(self, address: str, topic: str) -> TopicRoute | None:
+    async def _query_route(self, address: str, topic: str) -> TopicRoute | None:
         connection = await self._pool.get(address)
         request = GetRoute(topic=topic, accept_standard_json_only=True)
         try:
@@ -213,7 +217,7 @@ class RouteCache:
         return parse_route(topic, reply.body)
 
     async def run(self) -> None:
-        """Refresh every route in use periodically. Ends with the client."""
+        """Refresh all cached routes periodically until the client closes."""
         while True:
             await anyio.sleep(REFRESH_S)
             for topic, route in list(self._known.items()):
@@ -222,4 +226,4 @@ class RouteCache:
                 except ClientClosed:
                     return
                 except ClientError as error:
-                    logger.warning("route of %r could not be refreshed: %s", topic, error)
+                    logger.warning("could not refresh the route for topic %r: %s", topic, error)

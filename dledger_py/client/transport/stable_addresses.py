@@ -1,13 +1,13 @@
-"""Keeps a working connection to each stable address, for clients that brokers send requests to.
+"""Keeps connections to stable addresses alive, for clients that receive requests from brokers.
 
-Without a stable address, a client is connected to every member, so the next leader can reach it for
-a reply or a transaction check. With one, it has a single connection. This module reopens that
-connection when it ends, and gives it up when the member behind it is silent.
+Without a stable address, a client is connected to every member, so the next leader can reach it
+with a reply or a transaction check. With a stable address, it has only one connection. This module
+reopens that connection when it closes, and aborts it when the member behind it goes silent.
 
-A route does not say whether its only address is a stable one, so a name server is asked once for
-each such address. Other addresses get no additional requests.
+A route does not say whether its only address is a stable one, so the client queries a name server
+once for each such address. Other addresses cause no additional requests.
 
-See also: `membership`, which sends a heartbeat on each new connection.
+See also: `heartbeats`, which sends a heartbeat on each new connection.
 """
 
 import logging
@@ -29,12 +29,13 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 logger = logging.getLogger(__name__)
 
 PROBE_S: Final = 2.0
-"""A connection on which nothing has arrived for this long gets a small request. A silent member is
-then noticed within `PROBE_S + SILENT_S`, and an idle client costs one request in this time."""
+"""The idle time after which a connection is probed with a small request. A silent member is
+detected within `PROBE_S + SILENT_S`, at the cost of one request per interval from an idle client.
+"""
 
 
 class StableConnections:
-    """The connections of one client to stable addresses."""
+    """Maintains one client's connections to stable addresses."""
 
     def __init__(
         self, tasks: Starter, pool: Pool, routes: RouteCache, membership: Heartbeats
@@ -64,7 +65,7 @@ class StableConnections:
             except ClientClosed:
                 raise
             except ClientError as error:
-                logger.debug("no name server listed the brokers: %s", error)
+                logger.debug("could not get the list of brokers from a name server: %s", error)
                 await anyio.sleep(REFRESH_S)
 
     async def _reconnect_while_needed(self, address: str) -> None:
@@ -78,13 +79,13 @@ class StableConnections:
             except ClientError as error:
                 failures += 1
                 logger.debug("reconnecting to %s: %s", address, error)
-                if failures > 1:  # a reply may be waiting for this client
+                if failures > 1:  # The first retry is immediate, as a reply may be waiting.
                     await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
 
 async def _probe_when_idle(connection: Connection) -> None:
-    """Wait for up to `PROBE_S`, and check the connection. **Raises** ClientError if it failed."""
+    """Wait up to `PROBE_S`, and probe an idle connection. **Raises** ClientError if it failed."""
     with anyio.move_on_after(max(0.0, PROBE_S - connection.silent_s())):
         await connection.wait_closed()
     if connection.closed or connection.silent_s() >= PROBE_S:
-        await connection.call(GetFeatureLevel(), timeout_s=SILENT_S)  # a timeout aborts it
+        await connection.call(GetFeatureLevel(), timeout_s=SILENT_S)  # A timeout aborts it.

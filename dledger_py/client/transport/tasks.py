@@ -1,10 +1,10 @@
-"""Background tasks that live exactly as long as a block of the user's code.
+"""Background tasks that run for the duration of a block of application code.
 
-They differ from a plain task group in two ways. A task group wraps what its body raises in an
-ExceptionGroup; here tasks run beside the *user's* code, and a user's ValueError stays a ValueError.
-And a cancellation from outside reaches the body only: its clean-up (committing offsets, leaving a
-group) still needs the connections, so the tasks end after the block, not before. An unexpected
-error in one of the tasks is still raised, as a group.
+They differ from a plain task group in two ways. First, an exception from the block is not wrapped
+in an ExceptionGroup, so the application's ValueError stays a ValueError. Second, an outer
+cancellation reaches only the block. The tasks are cancelled after it, because its cleanup
+(committing offsets, leaving a group) still needs the connections. An unexpected error in a task is
+still raised in an ExceptionGroup.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,16 +16,16 @@ from anyio.abc import TaskGroup
 
 
 class Starter(Protocol):
-    """Starts tasks: the part of a task group that the client uses."""
+    """The part of the task group interface that the client uses."""
 
     def start_soon(
         self, function: Callable[..., Awaitable[Any]], *arguments: Any, name: object = None
     ) -> Any:
-        """Start *function* in a task of its own."""
+        """Run *function* in a new task."""
 
 
 class _Tasks:
-    """Runs each task in a shield of its own."""
+    """Runs each task in a separate shielded cancel scope."""
 
     def __init__(self, group: TaskGroup) -> None:
         self._group = group
@@ -58,7 +58,7 @@ class _Tasks:
 
 @asynccontextmanager
 async def open_tasks() -> AsyncIterator[Starter]:
-    """Tasks that are cancelled when the block ends."""
+    """Yield a starter for tasks that are cancelled when the block exits."""
     group = anyio.create_task_group()
     await group.__aenter__()
     tasks = _Tasks(group)

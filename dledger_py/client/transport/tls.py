@@ -1,7 +1,7 @@
-"""TLS of a client: its context, the handshake, and what a failure means for the user.
+"""Client-side TLS: creating the context, performing the handshake, and explaining failures.
 
-A context that is made here verifies the server's certificate and host name. A client that is set to
-use TLS never falls back to plain text.
+Contexts created here verify the server's certificate and host name. A client that is configured for
+TLS never falls back to plain text.
 """
 
 import os
@@ -20,26 +20,28 @@ CERTIFICATE_VARIABLE: Final = "DLEDGER_TLS_CERTIFICATE"
 KEY_VARIABLE: Final = "DLEDGER_TLS_KEY"
 
 SYSTEM: Final = "system"
-"""In place of a file: the certificate authorities of the operating system."""
+"""The CA file name that selects the operating system's certificate authorities."""
 
 Tls = bool | FilePath | ssl.SSLContext | None
-"""On or off, the file of the certificate authority, a whole context; None: as the environment
-says."""
+"""A TLS setting: a bool, the path of a CA file, a context, or None to use environment variables."""
 
-CA_HINT: Final = f"name its certificate authority in {CA_VARIABLE}, --tls-ca or tls="
-_NO_TLS_HINT: Final = "is TLS switched on there?"
+CA_HINT: Final = f"specify the server's CA certificate with {CA_VARIABLE}, --tls-ca or tls="
+_NO_TLS_HINT: Final = "check that the server has TLS enabled"
 
 _CLOSED: Final = (anyio.EndOfStream, anyio.BrokenResourceError, ssl.SSLZeroReturnError)
 
-_OTHER_HOST: Final = (62, 64)
+_HOST_MISMATCH: Final = (62, 64)
 """OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH."""
 
-_OTHER_TIME: Final = (9, 10)
+_OUTSIDE_VALIDITY: Final = (9, 10)
 """X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
 
 
 def find_context(tls: Tls) -> ssl.SSLContext | None:
-    """The context that *tls* and the environment ask for. **Raises** InvalidSetting."""
+    """Return the context that *tls* and the environment specify, or None for plain TCP.
+
+    **Raises** InvalidSetting if the settings are incomplete or a file is unusable.
+    """
     if isinstance(tls, ssl.SSLContext):
         return tls
     ca, certificate, key = (
@@ -53,35 +55,43 @@ def find_context(tls: Tls) -> ssl.SSLContext | None:
 
 
 def make_context(ca: str | None, certificate: str | None, key: str | None) -> ssl.SSLContext:
-    """A context from PEM files; *certificate* is the client's. **Raises** InvalidSetting."""
+    """Create a context from PEM files. *certificate* and *key* identify the client.
+
+    **Raises** InvalidSetting if a file cannot be loaded.
+    """
     try:
         context = ssl.create_default_context(cafile=None if ca == SYSTEM else ca)
     except OSError as error:
-        why = "it holds no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
-        raise InvalidSetting(f"certificate authority {ca}: {why}") from error
+        why = (
+            "it contains no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        )
+        raise InvalidSetting(f"cannot load the CA file {ca}: {why}") from error
     if certificate is not None:
         try:
-            context.load_cert_chain(certificate, key, password="")  # else OpenSSL would prompt
+            context.load_cert_chain(certificate, key, password="")  # Prevents a passphrase prompt.
         except OSError as error:
-            expected = "a PEM certificate and its own key, without a passphrase, are expected"
+            expected = "expected a PEM certificate and its matching key, without a passphrase"
             why = expected if isinstance(error, ssl.SSLError) else error.strerror
             files = f"client certificate {certificate} with key {key or certificate}"
-            raise InvalidSetting(f"{files}: {why}") from error
+            raise InvalidSetting(f"cannot load {files}: {why}") from error
     return context
 
 
 async def start_tls(
     stream: ByteStream, context: ssl.SSLContext, host: str, address: str
 ) -> ByteStream:
-    """Make the handshake; *stream* is closed if it fails. **Raises** TlsFailed, Unreachable."""
+    """Perform the TLS handshake, and close *stream* if it fails.
+
+    **Raises** Unreachable if the server closes the connection, and TlsFailed for a TLS error.
+    """
     try:
-        # Frames have lengths, so a truncation is noticed without TLS's closing handshake.
+        # Frames are length-prefixed, so truncation is detected without TLS's closing handshake.
         return await TLSStream.wrap(
             stream, hostname=host, ssl_context=context, standard_compatible=False
         )
     except BaseException as error:
         await anyio.aclose_forcefully(stream)
-        if isinstance(error, _CLOSED):  # may be a restart
+        if isinstance(error, _CLOSED):  # The server may be restarting.
             reason = "it closed the connection during the TLS handshake"
             raise Unreachable(address, reason, hint=_NO_TLS_HINT, at_once=True) from error
         if isinstance(error, ssl.SSLError):
@@ -90,24 +100,26 @@ async def start_tls(
 
 
 def refuses_certificate(error: ssl.SSLError) -> bool:
-    """Whether *error* is a server's alert about the client's certificate. In TLS 1.3 it comes in
-    place of the first answer."""
+    """Check whether *error* is the server's alert about the client certificate.
+
+    In TLS 1.3, this alert arrives instead of the first response.
+    """
     _, _, alert = _reason(error).partition("alert ")
     return "certificate" in alert or alert in ("unknown ca", "decrypt error")
 
 
 def handshake_failure(address: str, error: ssl.SSLError) -> TlsFailed:
-    """*error* in words that name the remedy."""
+    """Convert *error* to a `TlsFailed` that suggests a remedy."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        reason = f"its certificate is not accepted: {error.verify_message.rstrip('.')}"
+        reason = f"its certificate was rejected: {error.verify_message.rstrip('.')}"
         hint = CA_HINT
-        if error.verify_code in _OTHER_HOST:
-            hint = "the certificate has to name the host that clients connect to"
-        elif error.verify_code in _OTHER_TIME:
-            hint = "renew it, or check this machine's clock"
+        if error.verify_code in _HOST_MISMATCH:
+            hint = "the certificate must name the host that clients connect to"
+        elif error.verify_code in _OUTSIDE_VALIDITY:
+            hint = "renew the certificate, or check this machine's clock"
     elif refuses_certificate(error):
-        reason = f"it wants a client certificate that it trusts: {_reason(error)}"
-        hint = f"name one in {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}"
+        reason = f"it requires a trusted client certificate: {_reason(error)}"
+        hint = f"set {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}"
     else:
         reason, hint = f"the TLS handshake failed: {_reason(error)}", _NO_TLS_HINT
     return TlsFailed(address, reason, hint=hint, at_once=True)
