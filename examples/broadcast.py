@@ -1,8 +1,8 @@
-"""Broadcasting: every instance of a service gets each message, here to empty its cache.
+"""Broadcasting: every instance of a service receives each message, here to invalidate a cache.
 
     python examples/broadcast.py [host:port]
 
-The address is that of a name server, by default 127.0.0.1:9876.
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import os
@@ -34,7 +34,7 @@ async def instance(
         async for change in changes:
             async with change.ack_on_success():
                 emptied[name].append(change.body.decode())
-                print(f"{name} empties {change.body.decode()}")
+                print(f"{name} clears its cache of {change.body.decode()}")
             if len(emptied[name]) == 2:
                 return
 
@@ -47,12 +47,12 @@ async def main(address: str) -> None:
             async with anyio.create_task_group() as instances:
                 for name in INSTANCES:
                     await instances.start(instance, address, name, run, emptied)
-                for what in ("prices", "users"):
-                    await mq.send(TOPIC, what.encode(), tag=run)
+                for cache in ("prices", "users"):
+                    await mq.send(TOPIC, cache.encode(), tag=run)
     assert all(sorted(found) == ["prices", "users"] for found in emptied.values()), emptied
-    print("done: every instance heard of both")
+    print("done: every instance received both messages")
 
 
 if __name__ == "__main__":
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

@@ -1,9 +1,9 @@
-"""Delayed messages: orders that are cancelled unless they are paid in time.
+"""Delayed messages: orders are cancelled unless they are paid in time.
 
     python examples/delayed.py [host:port]
 
-One of three orders is paid, and its reminder is recalled. The reminders of the other two come after
-five seconds. The address is that of a name server, by default 127.0.0.1:9876.
+One of three orders is paid, and its reminder is recalled. The other two reminders arrive after five
+seconds. The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import sys
@@ -23,9 +23,9 @@ async def main(name_servers: str = "127.0.0.1:9876") -> None:
             order: await mq.send(TOPIC, order.encode(), keys=[order], delay=TIME_TO_PAY)
             for order in ("o-1", "o-2", "o-3")
         }
-        print("three orders, five seconds to pay")
+        print("placed three orders, each with five seconds to pay")
         await mq.recall(reminders.pop("o-2"))
-        print("o-2 is paid: its reminder is taken back")
+        print("o-2 was paid, so its reminder was recalled")
         async with mq.consumer("cancellations", TOPIC, from_="first") as messages:
             async for message in messages:
                 async with message.ack_on_success():
@@ -34,7 +34,7 @@ async def main(name_servers: str = "127.0.0.1:9876") -> None:
                     reminders.pop(order, None)
                 if not reminders:
                     break
-    print("done: o-2 is paid, the others are cancelled")
+    print("done: o-2 was paid, and the other orders were cancelled")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
-"""Order, payment, stock: three services that only talk by messages.
+"""An order flow with three services that communicate only through messages.
 
     python examples/order_flow.py [host:port]
 
-* The order service stores an order and announces it in one transaction, and sends itself a delayed
-  reminder.
-* The payment service charges the customer, and sends a message if the customer pays.
-* The stock service takes goods from the shelf. It fails once after this work and before its
-  acknowledgement, gets the same message again, and does not take the goods twice.
-* When the reminder comes, an order that is not paid is cancelled.
+* The order service stores an order and announces it in one transaction. It also sends itself a
+  delayed reminder.
+* The payment service charges the customer, and sends a message if the payment succeeds.
+* The stock service takes the goods out of stock. It fails once between doing that and acknowledging
+  the message, receives the message again, and recognises the duplicate.
+* When the reminder arrives, the order is cancelled if it is still unpaid.
 
-The address is that of a name server, by default 127.0.0.1:9876.
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import logging
@@ -24,12 +24,12 @@ import anyio
 from dledger_py.client import Client, Message, TransactionState, connect
 
 ORDERS, PAYMENTS, REMINDERS = "FlowOrders", "FlowPayments", "FlowReminders"
-CUSTOMERS = {"ada": True, "bob": False, "cyd": True, "dan": True, "eve": False}  # who pays
+CUSTOMERS = {"ada": True, "bob": False, "cyd": True, "dan": True, "eve": False}  # Who pays.
 TIME_TO_PAY = timedelta(seconds=3)
 
 
 class Shop:
-    """The services' tables; in life each has a database of its own."""
+    """The tables of all services. In production, each service would have its own database."""
 
     def __init__(self) -> None:
         self.db = sqlite3.connect(":memory:", isolation_level=None)
@@ -40,12 +40,12 @@ class Shop:
         )
         self.repeats = 0
         self.failed = False
-        self.quiet = anyio.Event()
-        """Every order has come to its end, and the message that came twice has come twice."""
+        self.finished = anyio.Event()
+        """Set when all orders are delivered or cancelled, and the duplicate has arrived."""
 
-    def look(self) -> None:
+    def check_finished(self) -> None:
         if self.repeats and len(self.states()) == len(CUSTOMERS) and "placed" not in self.states():
-            self.quiet.set()
+            self.finished.set()
 
     def state(self, order: str) -> str | None:
         row = self.db.execute("SELECT state FROM orders WHERE id = ?", (order,)).fetchone()
@@ -64,7 +64,7 @@ async def place_orders(mq: Client, shop: Shop, run: str) -> None:
         async with mq.transaction(ORDERS, order.encode(), tag=run, keys=[order]):
             shop.db.execute("INSERT INTO orders VALUES (?, 'placed')", (order,))
         await mq.send(REMINDERS, order.encode(), tag=run, delay=TIME_TO_PAY)
-    print(f"{len(CUSTOMERS)} orders are placed")
+    print(f"placed {len(CUSTOMERS)} orders")
 
 
 async def take_payments(mq: Client, run: str) -> None:
@@ -73,7 +73,7 @@ async def take_payments(mq: Client, run: str) -> None:
             async with message.ack_on_success():
                 order = message.body.decode()
                 if CUSTOMERS[order.split("-")[0]]:
-                    # The group keeps what happens to one order in order.
+                    # The message group keeps the events of one order in sequence.
                     await mq.send(PAYMENTS, message.body, tag=run, keys=[order], group=order)
 
 
@@ -85,7 +85,7 @@ async def take_from_the_shelf(mq: Client, shop: Shop, run: str) -> None:
 
 
 def deliver_once(shop: Shop, message: Message) -> None:
-    """The unique id goes into the same database transaction as the work."""
+    """Deliver an order once, by recording the message id in the same database transaction."""
     order = message.body.decode()
     shop.db.execute("BEGIN")
     new = shop.db.execute("INSERT OR IGNORE INTO seen VALUES (?)", (message.message_id,)).rowcount
@@ -93,12 +93,12 @@ def deliver_once(shop: Shop, message: Message) -> None:
         shop.db.execute("UPDATE shelf SET left_over = left_over - 1")
         shop.db.execute("UPDATE orders SET state = 'delivered' WHERE id = ?", (order,))
     shop.db.execute("COMMIT")
-    print(f"{order}: " + ("paid and delivered" if new else "was delivered before; nothing is done"))
+    print(f"{order}: " + ("paid and delivered" if new else "duplicate, already delivered"))
     shop.repeats += not new
-    shop.look()
+    shop.check_finished()
     if not shop.failed:
         shop.failed = True
-        raise RuntimeError("the stock service stumbles after its work")
+        raise RuntimeError("the stock service failed after doing its work")
 
 
 async def cancel_unpaid(mq: Client, shop: Shop, run: str) -> None:
@@ -109,7 +109,7 @@ async def cancel_unpaid(mq: Client, shop: Shop, run: str) -> None:
                 if shop.state(order) == "placed":
                     shop.db.execute("UPDATE orders SET state = 'cancelled' WHERE id = ?", (order,))
                     print(f"{order}: not paid in time, cancelled")
-                    shop.look()
+                    shop.check_finished()
 
 
 async def main(address: str) -> None:
@@ -130,7 +130,7 @@ async def main(address: str) -> None:
         services.start_soon(cancel_unpaid, mq, shop, run)
         await place_orders(mq, shop, run)
         with anyio.fail_after(60):
-            await shop.quiet.wait()
+            await shop.finished.wait()
         services.cancel_scope.cancel()
 
     paid = sum(CUSTOMERS.values())
@@ -140,6 +140,6 @@ async def main(address: str) -> None:
 
 
 if __name__ == "__main__":
-    logging.getLogger("dledger_py.client").setLevel(logging.ERROR)  # a failure is meant here
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    logging.getLogger("dledger_py.client").setLevel(logging.ERROR)  # The failure is intentional.
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

@@ -1,10 +1,11 @@
-"""Ordered consumption: the events of each order, one after the other, in a group of two members.
+"""Ordered consumption: two consumers process each order's events in sequence.
 
     python examples/ordered.py [host:port]
 
-The events of an order have its number as FIFO key, so they go to one queue. A consumer in order
-gets them one by one, and no other member reads the queue meanwhile. Some events fail and are tried
-again in their place. The address is that of a name server, by default 127.0.0.1:9876.
+The order number is the message group, so all events of an order go to the same queue. An ordered
+consumer receives them one at a time, and no other consumer reads that queue meanwhile. Some events
+fail, and are retried before the next one. The argument is the name server's address. The default is
+127.0.0.1:9876.
 """
 
 import logging
@@ -25,7 +26,7 @@ ORDERS = 20
 
 
 class Ledger:
-    """What has happened to each order, as all members see it."""
+    """The events of each order, shared by both consumers."""
 
     def __init__(self) -> None:
         self.events: defaultdict[str, list[str]] = defaultdict(list)
@@ -35,15 +36,15 @@ class Ledger:
     def add(self, order: str, event: str) -> None:
         if random.random() < 0.1:
             self.failures += 1
-            raise RuntimeError("a hiccup: this event has to come again before the next one")
-        if event not in self.events[order]:  # a message may come twice
+            raise RuntimeError("simulated failure; this event is retried before the next one")
+        if event not in self.events[order]:  # A message may be delivered twice.
             self.events[order].append(event)
         if sum(map(len, self.events.values())) == ORDERS * len(EVENTS):
             self.complete.set()
 
 
-async def member(address: str, group: str, ledger: Ledger, handled: dict[str, int]) -> None:
-    name = f"member {len(handled) + 1}"
+async def consume(address: str, group: str, ledger: Ledger, handled: dict[str, int]) -> None:
+    name = f"consumer {len(handled) + 1}"
     handled[name] = 0
     async with (
         connect(address) as mq,
@@ -71,18 +72,18 @@ async def main(address: str) -> None:
     group = f"ordered-{uuid.uuid4().hex[:6]}"
     ledger, handled = Ledger(), dict[str, int]()
     async with connect(address) as mq, anyio.create_task_group() as tasks:
-        tasks.start_soon(member, address, group, ledger, handled)
-        tasks.start_soon(member, address, group, ledger, handled)
+        tasks.start_soon(consume, address, group, ledger, handled)
+        tasks.start_soon(consume, address, group, ledger, handled)
         await send_all(mq, group)
         with anyio.fail_after(60):
             await ledger.complete.wait()
         tasks.cancel_scope.cancel()
     assert all(tuple(events) == EVENTS for events in ledger.events.values()), ledger.events
     print(f"{ORDERS} orders of {len(EVENTS)} events; handled: {handled}")
-    print(f"done: every order in order, with {ledger.failures} failures in between")
+    print(f"done: all events were handled in order, despite {ledger.failures} failures")
 
 
 if __name__ == "__main__":
-    logging.getLogger("dledger_py.client").setLevel(logging.ERROR)  # failures are meant here
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    logging.getLogger("dledger_py.client").setLevel(logging.ERROR)  # The failures are intentional.
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

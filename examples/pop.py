@@ -1,9 +1,10 @@
-"""Popping: more workers than queues, and a slow worker that does not delay the others.
+"""Pop consumers: there are more workers than queues, and a slow worker does not delay the others.
 
     python examples/pop.py [host:port]
 
-Six workers pop jobs from a topic with four queues. One of them hangs, and another worker gets its
-job after the invisible time. The address is that of a name server, by default 127.0.0.1:9876.
+Six workers pop jobs from a topic with four queues. One of them hangs, and another worker receives
+its job after the invisible time. The argument is the name server's address. The default is
+127.0.0.1:9876.
 """
 
 import os
@@ -32,7 +33,7 @@ async def main(address: str) -> None:
         ):
             async for job in jobs:
                 if name == "sleeper":
-                    print(f"{name} takes {job.keys[0]} and falls asleep")
+                    print(f"{name} receives {job.keys[0]} and hangs")
                     await anyio.sleep_forever()
                 async with job.ack_on_success():
                     done[job.keys[0]] = name
@@ -50,9 +51,9 @@ async def main(address: str) -> None:
         workers.cancel_scope.cancel()
     assert len(done) == JOBS, len(done)
     print(dict(sorted(Counter(done.values()).items())))
-    print("done: every job, that of the sleeper too")
+    print("done: all jobs were completed, including the sleeper's")
 
 
 if __name__ == "__main__":
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

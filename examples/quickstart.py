@@ -2,7 +2,7 @@
 
     python examples/quickstart.py [host:port]
 
-The address is that of a name server, by default NAMESRV_ADDR or 127.0.0.1:9876.
+The argument is the name server's address. The default is NAMESRV_ADDR, or else 127.0.0.1:9876.
 """
 
 import os
@@ -21,8 +21,7 @@ SENDERS = 32
 
 
 async def send_all(mq: Client, run: str) -> None:
-    """Send from several tasks over one connection. What they send at the same moment leaves in one
-    batch."""
+    """Send from several tasks over one connection, which combines concurrent sends."""
 
     async def send(first: int) -> None:
         for number in range(first, MESSAGES, SENDERS):
@@ -53,19 +52,19 @@ async def consume_all(messages: Consumer) -> None:
 
 
 async def main(address: str) -> None:
-    run = uuid.uuid4().hex[:8]  # a tag of our own, so that earlier runs do not mix in
+    run = uuid.uuid4().hex[:8]  # A unique tag filters out the messages of earlier runs.
     async with connect(address) as mq:
         print(f"connected to the name server at {address}")
         await send_all(mq, run)
         async with mq.consumer(f"quickstart-{run}", {TOPIC: run}, from_="first") as messages:
             with anyio.fail_after(60):
                 await consume_all(messages)
-    print("done: offsets are committed, the group was left")
+    print("done: committed the offsets and left the consumer group")
 
 
 if __name__ == "__main__":
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
     try:
-        anyio.run(main, where, backend="trio")
+        anyio.run(main, namesrv, backend="trio")
     except NoNameServer as error:
-        sys.exit(f"{error}\n`make cluster` starts a cluster on this machine")
+        sys.exit(f"{error}\nrun `make cluster` to start a cluster on this machine")

@@ -1,9 +1,9 @@
-"""Request and reply: asking a service over a topic, and waiting for its reply.
+"""Request-reply: send a request to a service through a topic, and wait for its reply.
 
     python examples/request_reply.py [host:port]
 
-Two members of a group reply to the requests of a client; one request gets no reply. The address is
-that of a name server, by default 127.0.0.1:9876.
+Two consumers reply to a client's requests, and one request receives no reply. The argument is the
+name server's address. The default is 127.0.0.1:9876.
 """
 
 import os
@@ -22,19 +22,19 @@ PRICES = {"apple": "0.40", "pear": "0.55"}
 async def serve(
     address: str, group: str, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED
 ) -> None:
-    async with connect(address) as mq, mq.consumer(group, {TOPIC: group}, from_="first") as asked:
+    async with connect(address) as mq, mq.consumer(group, {TOPIC: group}, from_="first") as inbox:
         task_status.started()
-        async for question in asked:
-            async with question.ack_on_success():
-                price = PRICES.get(question.body.decode())
+        async for request in inbox:
+            async with request.ack_on_success():
+                price = PRICES.get(request.body.decode())
                 if price is not None:
-                    await question.reply(price.encode())
+                    await request.reply(price.encode())
 
 
-async def ask(mq: Client, group: str, what: str, answers: dict[str, str]) -> None:
-    reply = await mq.request(TOPIC, what.encode(), tag=group, timeout_s=30)
-    answers[what] = reply.body.decode()
-    print(f"{what}: {answers[what]}")
+async def ask(mq: Client, group: str, product: str, answers: dict[str, str]) -> None:
+    reply = await mq.request(TOPIC, product.encode(), tag=group, timeout_s=30)
+    answers[product] = reply.body.decode()
+    print(f"{product}: {answers[product]}")
 
 
 async def main(address: str) -> None:
@@ -43,18 +43,18 @@ async def main(address: str) -> None:
     async with connect(address) as mq, anyio.create_task_group() as services:
         await services.start(serve, address, group)
         await services.start(serve, address, group)
-        async with anyio.create_task_group() as questions:
-            for what in PRICES:
-                questions.start_soon(ask, mq, group, what, answers)
+        async with anyio.create_task_group() as requests:
+            for product in PRICES:
+                requests.start_soon(ask, mq, group, product, answers)
         try:
             await mq.request(TOPIC, b"moon", tag=group, timeout_s=1)
         except NoReply as error:
             print(f"moon: {error}")
         services.cancel_scope.cancel()
     assert answers == PRICES, answers
-    print("done: each question got its own answer")
+    print("done: each request received the matching reply")
 
 
 if __name__ == "__main__":
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

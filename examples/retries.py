@@ -1,10 +1,10 @@
-"""Retries: a message that fails, is delivered again, and ends in the dead letters.
+"""Retries: a failing message is redelivered, and finally becomes a dead letter.
 
     python examples/retries.py [host:port]
 
-Of three payments one succeeds at once, one at the second attempt, and one never. After two retries
-the broker moves it to the dead letters of the group, where an operator finds it. The address is
-that of a name server, by default 127.0.0.1:9876.
+Of three payments, one succeeds immediately, one succeeds on the second attempt, and one always
+fails. After two retries, the broker moves that one to the consumer group's dead-letter queue, where
+an operator can find it. The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import logging
@@ -20,10 +20,10 @@ TOPIC = "Payments"
 
 
 def pay(message: Message) -> None:
-    """The work of the consumer; "bank" fails once, "broken" always."""
-    what = message.body.decode()
-    if what == "broken" or (what == "bank" and message.reconsume_times == 0):
-        raise RuntimeError(f"{what} does not answer")
+    """Process a payment. "bank" fails once, and "broken" always fails."""
+    provider = message.body.decode()
+    if provider == "broken" or (provider == "bank" and message.reconsume_times == 0):
+        raise RuntimeError(f"{provider} is not responding")
 
 
 async def main(address: str) -> None:
@@ -31,8 +31,8 @@ async def main(address: str) -> None:
     paid: list[str] = []
     tries = 0
     async with connect(address) as mq:
-        for what in ("card", "bank", "broken"):
-            await mq.send(TOPIC, what.encode(), tag=group)
+        for provider in ("card", "bank", "broken"):
+            await mq.send(TOPIC, provider.encode(), tag=group)
 
         with anyio.fail_after(60):
             subscription = {TOPIC: group}
@@ -40,23 +40,25 @@ async def main(address: str) -> None:
             async with consumer as messages:
                 async for message in messages:
                     tries += 1
-                    what, nth = message.body.decode(), message.delivery_attempt
-                    print(f"{what}: attempt {nth}")
+                    provider, attempt = message.body.decode(), message.delivery_attempt
+                    print(f"{provider}: attempt {attempt}")
                     async with message.ack_on_success(retry_after=1):
                         pay(message)
-                        paid.append(what)
-                    if tries == 6:  # once, twice, three times
+                        paid.append(provider)
+                    if tries == 6:  # The payments take one, two and three attempts.
                         break
 
-            async with mq.consumer(f"audit-{group}", f"%DLQ%{group}", from_="first") as letters:
-                letter = await anext(letters)
+            async with mq.consumer(
+                f"audit-{group}", f"%DLQ%{group}", from_="first"
+            ) as dead_letters:
+                letter = await anext(dead_letters)
                 letter.ack()
     print(f"dead letter: {letter.body.decode()} of {letter.topic}, id {letter.message_id}")
     assert (sorted(paid), letter.body) == (["bank", "card"], b"broken"), (paid, letter)
-    print("done: two were paid, and the third is in the dead letters")
+    print("done: two payments succeeded, and the third became a dead letter")
 
 
 if __name__ == "__main__":
-    logging.getLogger("dledger_py.client").setLevel(logging.ERROR)  # failures are meant here
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    logging.getLogger("dledger_py.client").setLevel(logging.ERROR)  # The failures are intentional.
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

@@ -1,9 +1,9 @@
-"""Filters: only large orders from Europe, selected by the broker.
+"""SQL filters: the broker selects only the large orders from Europe.
 
     python examples/sql_filter.py [host:port]
 
-Expressions use the properties of a message. The address is that of a name server, by default
-127.0.0.1:9876.
+Filter expressions refer to message properties. The argument is the name server's address. The
+default is 127.0.0.1:9876.
 """
 
 import os
@@ -40,11 +40,11 @@ async def main(address: str) -> None:
                 async with mq.consumer(f"typo-{run}", {TOPIC: Sql("amount >> 5")}) as messages:
                     await anext(messages)
             except ConsumerFailed as error:
-                print(f"a broken one is refused: {error}")
+                print(f"an invalid filter is rejected: {error}")
     assert sorted(found) == ["101 from uk", "250 from eu"], found
-    print("done: of five sales, the two large ones crossed the wire")
+    print("done: the broker delivered only the two matching sales out of five")
 
 
 if __name__ == "__main__":
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
-    anyio.run(main, where, backend="trio")
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    anyio.run(main, namesrv, backend="trio")

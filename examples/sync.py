@@ -1,8 +1,8 @@
-"""Without async: a script that sends, and four threads that consume.
+"""The synchronous client: a script sends messages, and four threads consume them.
 
     python examples/sync.py [host:port]
 
-The address is that of a name server, by default 127.0.0.1:9876.
+The argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import os

@@ -1,11 +1,11 @@
-"""Transactions: a message is sent if the row is in the database, and only then.
+"""Transactions: a message is sent if and only if its row is in the database.
 
     python examples/transaction.py [host:port]
 
-Three orders are placed. One succeeds, one fails half-way, and the process of the third dies after
-its database commit and before it commits the message. The broker then asks the producer group for
-the outcome, and `check` looks into the database. The address is that of a name server, by default
-127.0.0.1:9876.
+Three orders are placed. The first succeeds, and the second fails halfway. The third order's process
+dies after committing to the database but before committing the message. The broker then checks the
+outcome with the producer group, and `check` looks it up in the database. The argument is the name
+server's address. The default is 127.0.0.1:9876.
 """
 
 import os
@@ -44,7 +44,7 @@ async def place(mq: Client, orders: Orders, order: str) -> None:
         if order.startswith("broken"):
             raise ValueError("no stock")
         if order.startswith("crash"):
-            os._exit(0)  # the row is there, and the broker has heard nothing
+            os._exit(0)  # The row is committed, but the broker does not know the outcome.
 
 
 async def main(address: str, path: str, run: str) -> None:
@@ -53,7 +53,7 @@ async def main(address: str, path: str, run: str) -> None:
     async def check(message: Message) -> TransactionState:
         order = message.keys[0]
         state = TransactionState.COMMIT if orders.has(order) else TransactionState.ROLLBACK
-        print(f"the broker asks about {order}: {state.name}")
+        print(f"the broker checks {order}: {state.name}")
         return state
 
     async with connect(address, producer_group=GROUP, check=check) as mq:
@@ -63,7 +63,7 @@ async def main(address: str, path: str, run: str) -> None:
         except ValueError as error:
             print(f"broken-{run}: {error}, rolled back")
         await anyio.run_process([sys.executable, __file__, address, path, run], check=True)
-        print(f"crash-{run}: the process is dead; the broker will ask in some seconds")
+        print(f"crash-{run}: the process died; the broker will check in a few seconds")
 
         seen: list[str] = []
         async with mq.consumer(f"stock-{run}", TOPIC, from_="first") as messages:
@@ -76,7 +76,7 @@ async def main(address: str, path: str, run: str) -> None:
                     if len(seen) == 2:
                         break
     assert sorted(seen) == [f"crash-{run}", f"good-{run}"], seen
-    print("done: what was committed came once, what was rolled back did not")
+    print("done: the committed messages arrived once, and the rolled-back message did not")
 
 
 async def crash(address: str, path: str, run: str) -> None:
@@ -85,8 +85,8 @@ async def crash(address: str, path: str, run: str) -> None:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) == 4:  # the process that dies
+    if len(sys.argv) == 4:  # This is the child process that crashes.
         anyio.run(crash, *sys.argv[1:])
-    where = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
+    namesrv = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")
     with tempfile.TemporaryDirectory() as scratch:
-        anyio.run(main, where, str(Path(scratch) / "orders.db"), uuid.uuid4().hex[:6])
+        anyio.run(main, namesrv, str(Path(scratch) / "orders.db"), uuid.uuid4().hex[:6])

@@ -1,10 +1,10 @@
-"""A web application and a worker without async, as for Flask, Django, gunicorn and Celery.
+"""A synchronous web application and worker, as used with Flask, Django, gunicorn and Celery.
 
-    python examples/worker.py [host:port]            # all of it, as a demonstration
-    python examples/worker.py host:port work         # a worker; SIGTERM ends it after its message
+    python examples/worker.py [host:port]       # Run the whole demonstration.
+    python examples/worker.py host:port work    # Run a worker until SIGTERM.
 
-`mq` is a variable of the module. It connects at its first use, in each process, and is closed when
-the process exits. The address is that of a name server, by default 127.0.0.1:9876.
+`mq` is a module-level variable. It connects on first use in each process, and is closed when the
+process exits. The first argument is the name server's address. The default is 127.0.0.1:9876.
 """
 
 import os
@@ -23,20 +23,20 @@ mq = SharedClient(ADDRESS)
 
 
 def view(user: str) -> str:
-    """The work of a web request; all threads share `mq`."""
+    """Handle a web request. All threads share `mq`."""
     receipt = mq.send(TOPIC, b"welcome", keys=[user])
     return receipt.message_id
 
 
 def work() -> None:
-    """Handle messages until SIGTERM or Ctrl-C; the current message is finished first."""
+    """Handle messages until SIGTERM or Ctrl-C, and then finish the current message."""
     with mq.consumer("mailer", TOPIC, from_="first") as messages:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: messages.stop())
         print("ready", flush=True)
         for message in messages:
             with message.ack_on_success():
-                time.sleep(0.1)  # the mail is on its way
+                time.sleep(0.1)  # Simulate sending the mail.
                 print(f"sent a mail to {message.keys[0]}", flush=True)
     print("stopped", flush=True)
 
@@ -54,11 +54,11 @@ def demonstrate() -> None:
     for line in worker.stdout:
         if line.startswith("sent"):
             break
-    worker.send_signal(signal.SIGTERM)  # as systemd, Docker and Kubernetes do
+    worker.send_signal(signal.SIGTERM)  # systemd, Docker and Kubernetes send this signal.
     rest = worker.stdout.read().splitlines()
     assert worker.wait() == 0
     assert rest[-1] == "stopped", rest
-    print(f"done: the worker ended in good order, after {len(rest)} mails")
+    print(f"done: the worker shut down cleanly after {len(rest)} mails")
 
 
 if __name__ == "__main__":

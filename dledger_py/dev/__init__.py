@@ -1,4 +1,4 @@
-"""`dledger dev`: an embedded cluster, its metrics and its console in one process (docs/dev.md)."""
+"""`dledger dev`: an embedded cluster with metrics and a console in one process (docs/dev.md)."""
 
 import gc
 import sys
@@ -9,8 +9,8 @@ from typing import Any
 
 
 def main(**arguments: Any) -> int:
-    """Run until a stop signal, with the fields of `Arguments`; returns the exit code."""
-    gc.disable()  # the start frees next to nothing; it is enabled again when all is ready
+    """Run until a stop signal, and return the exit code. *arguments* are the `Arguments` fields."""
+    gc.disable()  # Startup creates almost no garbage. Collection is enabled again afterwards.
     _import_crc32c()
     import_module("dledger_py.runtime.import_tuning")
     from dledger_py.dev.app import run
@@ -20,13 +20,14 @@ def main(**arguments: Any) -> int:
 
 
 def _import_crc32c() -> None:
-    """Without the look-up of its own version, which loads `email` and `zipfile`: some 25 ms."""
+    """Import crc32c without its version lookup, which loads `email` and `zipfile` (about 25 ms)."""
     if "importlib.metadata" in sys.modules:
         return
     stand_in: Any = SimpleNamespace(version=lambda _name: "unknown")
     sys.modules["importlib.metadata"] = stand_in
     try:
-        with suppress(ImportError, AttributeError):  # a release that needs more is imported later
+        # If the stub is not enough, it is imported later.
+        with suppress(ImportError, AttributeError):
             import_module("crc32c")
     finally:
         del sys.modules["importlib.metadata"]

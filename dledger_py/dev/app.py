@@ -26,13 +26,13 @@ from dledger_py.runtime.settings import SettingsError
 METRICS_PORT: Final = 5557
 SOURCES_S: Final = 1.0
 EXPECTED_WARNINGS: Final = (
-    "leader.lost",  # at every Ctrl-C
-    "members.all_moved",  # at every restart: the ports between members are free ones
+    "leader.lost",  # Logged on every Ctrl-C.
+    "members.all_moved",  # Logged on every restart, because the members get new peer ports.
 )
 
 
 def run(arguments: Arguments) -> int:
-    """Serve until a stop signal; returns the exit code, which is that of a server."""
+    """Serve until a stop signal, and return the same exit code as a server would."""
     logs.configure(level=arguments.log_level, json=arguments.as_json, stream=sys.stderr)
     if arguments.log_level == "warning":
         structlog.get_config()["processors"].insert(0, _drop_expected)
@@ -47,7 +47,11 @@ def _drop_expected(_logger: object, _method: str, event: EventDict) -> EventDict
 
 
 async def serve(arguments: Arguments) -> None:
-    """**Raises** SettingsError; FailStop for a port, the data folder, or a member that failed."""
+    """Run the cluster, the console and the metrics endpoint until cancelled.
+
+    **Raises** SettingsError if a setting is invalid, and FailStop if a port or the data directory
+    is unusable or a member fails.
+    """
     try:
         async with AsyncExitStack() as stack:
             try:
@@ -56,14 +60,17 @@ async def serve(arguments: Arguments) -> None:
                 cluster = await stack.enter_async_context(open_cluster(options))
             except ValueError as error:
                 raise SettingsError(str(error)) from error
-            await _serve_beside(cluster, options, arguments)
+            await _serve_console_and_metrics(cluster, options, arguments)
     except (ClusterError, CannotListen) as error:
         raise FailStop(str(error)) from error
 
 
-async def _serve_beside(cluster: Cluster, options: Options, arguments: Arguments) -> None:
+async def _serve_console_and_metrics(
+    cluster: Cluster, options: Options, arguments: Arguments
+) -> None:
     config = cluster.name_server.config
-    # Metrics name topics and groups, and users sign in to the console over plain HTTP.
+    # A protected cluster serves these on loopback only, because the metrics reveal topic and group
+    # names, and users sign in to the console over plain HTTP.
     protected = config.access.enforces or config.tls.mode == "enforcing"
     tls = config.tls.mode == "enforcing" and (config.tls.ca or True)
     host, local = (LOOPBACK,) * 2 if protected else (options.host, options.local_host)
@@ -80,11 +87,11 @@ async def _serve_beside(cluster: Cluster, options: Options, arguments: Arguments
         report = Report(
             arguments=arguments,
             namesrv=cluster.address,
-            brokers=tuple(each.config.members[each.name] for each in members),
+            brokers=tuple(member.config.members[member.name] for member in members),
             grpc=cluster.grpc_address,
             console=f"http://{address(local, pages.getsockname()[1])}/",
             metrics=f"http://{address(local, metrics.getsockname()[1])}/metrics",
-            from_outside=_from_outside(options, arguments.advertise, config.listen_address[1]),
+            from_outside=_external_address(options, arguments.advertise, config.listen_address[1]),
             open_to_all=not config.access.enforces,
         )
         process.freeze_heap()
@@ -100,13 +107,13 @@ async def _serve_metrics(cluster: Cluster, listener: socket.socket) -> None:
     endpoint = Endpoint([])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(endpoint.serve, listener)
-        while True:  # a member that repairs or replaces its log gets a new broker
-            brokers = [each.broker.monitor for each in cluster.group.members.values()]
+        while True:  # A member gets a new broker object when it repairs or replaces its log.
+            brokers = [member.broker.monitor for member in cluster.group.members.values()]
             endpoint.sources = [cluster.name_server.monitor, *brokers]
             await trio.sleep(SOURCES_S)
 
 
-def _from_outside(options: Options, advertise: str | None, port: int) -> str | None:
+def _external_address(options: Options, advertise: str | None, port: int) -> str | None:
     if options.host != options.local_host:
         return address(advertise or own_address(), port)
     return None if is_loopback(options.host) else address(options.host, port)

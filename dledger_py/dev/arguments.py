@@ -1,4 +1,4 @@
-"""What the user asked of `dledger dev`, and the ports and the cluster that follow from it."""
+"""The arguments of `dledger dev`, and the ports and cluster options derived from them."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,16 +14,16 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_a
 log = structlog.get_logger()
 
 BROKER_PORT: Final = 10911
-BROKER_PORT_STEP: Final = 10  # as in `dledger cluster up`
+BROKER_PORT_STEP: Final = 10  # The same as in `dledger cluster up`.
 GRPC_PORT: Final = 8081
 
 
 @frozen(kw_only=True)
 class Arguments:
-    """The options of the command. A port that is None was not given."""
+    """The command's options. A port is None if the user did not specify it."""
 
     program: str
-    """How the user calls `dledger`."""
+    """The command with which the user invoked `dledger`."""
     nodes: int
     data: Path | None
     host: str
@@ -38,14 +38,23 @@ class Arguments:
     as_json: bool
 
     def cluster_options(self) -> Options:
-        """**Raises** ValueError; CannotListen for the name server's address."""
+        """Return the options for the embedded cluster.
+
+        **Raises** ValueError if the arguments are invalid, and CannotListen if the name server's
+        address is unavailable.
+        """
         for name in self.settings:
             if name.startswith("metrics."):
-                raise ValueError(f"setting {name}: use --metrics-port")
+                raise ValueError(
+                    f"setting {name} is not supported by `dledger dev`; use --metrics-port"
+                )
         members = len(list(self.data.glob("n[0-9]/hard-state"))) if self.data else 0
         if members in NODE_COUNTS and members != self.nodes:
-            raise ValueError(f"{self.data} was made with --nodes {members}, not {self.nodes}")
-        # Never another port: programs would talk to the server that has this one.
+            raise ValueError(
+                f"{self.data} was created with --nodes {members}, not {self.nodes}; pass --nodes "
+                f"{members} or use another data directory"
+            )
+        # Do not fall back to another port, as clients would reach the server that has this one.
         listen_at(ListenAddress(setting="--host, --port", host=self.host, port=self.port)).close()
         first = self.broker_port
         return Options(
@@ -63,7 +72,10 @@ class Arguments:
         )
 
     def choose_port(self, option: str, given: int | None, default: int) -> int:
-        """The given port; else the default one if it is free and `--port` is not 0; else 0."""
+        """Return the given port, or else the default port, or else 0 for any free port.
+
+        The default port is used only if it is free and `--port` is not 0.
+        """
         if given is not None or not self.port:
             return given or 0
         try:

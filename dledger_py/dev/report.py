@@ -1,4 +1,4 @@
-"""What `dledger dev` prints when it is ready."""
+"""The summary that `dledger dev` prints when it is ready."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from attrs import frozen
 from dledger_py.dev.arguments import Arguments
 
 _CONNECT: Final = """\
-Connect; a topic is created by its first message:
+Connect with any client. Topics are created on first use:
 
   shell         {program} send Orders hello -n {namesrv}
   Python        dledger_py.client.connect("{namesrv}")
@@ -24,7 +24,7 @@ Connect; a topic is created by its first message:
 
 @frozen(kw_only=True)
 class Report:
-    """The addresses, as this machine reaches them."""
+    """The cluster's addresses, as seen from this machine."""
 
     arguments: Arguments
     namesrv: str
@@ -33,7 +33,7 @@ class Report:
     console: str
     metrics: str
     from_outside: str | None
-    """The name server's address for other machines, if they reach it."""
+    """The name server's address for other machines, or None if they cannot reach it."""
     open_to_all: bool
 
     def as_json(self) -> str:
@@ -49,7 +49,7 @@ class Report:
             "gRPC": self.grpc,
             "console": self.console,
             "metrics": self.metrics,
-            "data": data or "in memory; --data DIR keeps it",
+            "data": data or "in memory (use --data DIR to keep it)",
         }
         lines = [
             "Ready.\n",
@@ -58,5 +58,7 @@ class Report:
             _CONNECT.format(program=self.arguments.program, namesrv=self.namesrv, grpc=self.grpc),
         ]
         if self.from_outside and self.open_to_all:
-            lines.append("Every machine that reaches these ports can read and change everything.")
-        return "\n".join([*lines, "Ctrl-C stops it."])
+            lines.append(
+                "Warning: any machine that can reach these ports can read and change all data."
+            )
+        return "\n".join([*lines, "Press Ctrl-C to stop."])

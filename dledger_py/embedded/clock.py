@@ -1,9 +1,11 @@
-"""Virtual time: moves the members' wall clock from one due time to the next.
+"""Virtual time: advances the members' wall clock from one due time to the next.
 
 Invariants:
-- The clock is the machine's plus an offset that only grows. The monotonic clock, which Raft and
-  connections use, is not moved.
-- Before each step, what was due is applied, and clients have had time to react (`reactions`).
+
+- The clock is the machine's clock plus an offset that only grows. The monotonic clock, which Raft
+  and connections use, is not affected.
+- Before each step, all due work has been applied, and clients have had time to react (see
+  `reactions`).
 
 See also: docs/decisions/virtual-time-moves-the-wall-clock.md.
 """
@@ -29,34 +31,34 @@ from dledger_py.embedded.virtual_time import ClockOffset, controls_of
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
-"""The task or thread of another event loop for which the current task acts."""
+"""The task or thread outside this event loop on whose behalf the current task runs."""
 
 PATIENCE_S: Final = 2.0
-CERTAIN_S: Final = 10.0  # covers a client's search for a new topic or leader
-ROUND_MAX_S: Final = 0.05  # a longer round of waiting was a stall, which clients had too
-SHORTEST_PAUSE_MS: Final = 1_000  # delay level 1
-EXTRA_WAITS_MAX: Final = 3  # before a step; a stream of delayed messages must not stop the clock
-SPAN_MAX: Final = timedelta(days=3660)  # a waiting message takes two steps a day
+CERTAIN_S: Final = 10.0  # Long enough for a client to find a new topic or leader.
+ROUND_MAX_S: Final = 0.05  # A longer round means that the whole process stalled.
+SHORTEST_PAUSE_MS: Final = 1_000  # The delay of level 1.
+EXTRA_WAITS_MAX: Final = 3  # Per step, so that a stream of delayed messages cannot stop the clock.
+SPAN_MAX: Final = timedelta(days=3660)  # A waiting message costs two steps per day.
 MILLISECOND: Final = timedelta(milliseconds=1)
 
 
 class Clock:
-    """The wall clock of all members. Between calls it runs as the machine's does."""
+    """The wall clock of all members. It runs at normal speed unless it is advanced."""
 
     def __init__(self, group: Group, offset: ClockOffset) -> None:
         self.watch = Watch()
         self.journal = Journal()
         self.missed: set[Reaction] = set()
-        """Reactions that did not come in time; they are not waited for again."""
+        """The client reactions that timed out. The clock does not wait for them again."""
         self._group = group
         self._offset = offset
         self._marks: dict[End, int] = {}
-        """Ends of the log, with their times: retention need not wait for a file to fill."""
-        self._awaited_work = 0  # `_finished_work` at the last look for reactions
+        """Earlier ends of the log and their times, so that retention can trim partial segments."""
+        self._awaited_work = 0  # The value of `_finished_work` at the last wait for reactions.
         self._lock = trio.Lock()
 
     def now(self) -> datetime:
-        """The members' time, in UTC. Any thread."""
+        """Return the members' current time in UTC. This method is thread-safe."""
         return datetime.fromtimestamp(time.time(), UTC) + self._offset.ms * MILLISECOND
 
     async def advance(
@@ -69,20 +71,24 @@ class Clock:
         seconds: float = 0,
         patience_s: float = PATIENCE_S,
     ) -> None:
-        """Move the clock ahead, and return when all that became due is applied.
+        """Advance the clock, and wait until all work that became due has been applied.
 
-        On the way, a handler or a client in another process gets `patience_s` of real time for each
-        reaction. **Raises** TypeError, ValueError; ClusterError without a majority.
+        The clock advances by *span* plus *days*, *hours*, *minutes* and *seconds*, and stops at
+        each due time on the way. *patience_s* is how long it waits, in real time, for each reaction
+        from a handler or from a client in another process.
+
+        **Raises** TypeError if *span* is not a `timedelta`, ValueError if the total is negative or
+        exceeds 10 years, and ClusterError if no majority of members is available.
         """
         more = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         left_ms = span_ms(span + more if isinstance(span, timedelta) else span)
         if not patience_s >= 0:
-            raise ValueError(f"patience_s = {patience_s}: 0 or more seconds are expected")
+            raise ValueError(f"patience_s must be 0 or greater, not {patience_s}")
         async with self._moving():
             await self._wait_reactions(patience_s)
             while left_ms:
                 broker = await self._run_due()
-                # Real time passes too, so work also becomes due between two steps.
+                # Real time also passes, so more work can become due between two steps.
                 for _ in range(EXTRA_WAITS_MAX):
                     if (
                         _finished_work(broker) != self._awaited_work
@@ -96,7 +102,7 @@ class Clock:
                     await self._wait_reactions(patience_s)
 
     async def wait_for_step(self, limit_ms: int) -> bool:
-        """Whether anything is due within the limit; if so, clients have reacted on return."""
+        """Check whether any work is due within *limit_ms*. If so, wait for clients to react."""
         with logged_as(LogSource("clock")):
             if _next_due_in_ms(await self._run_due(), limit_ms + 1) > limit_ms:
                 return False
@@ -104,7 +110,7 @@ class Clock:
             return True
 
     async def advance_to_next(self, limit_ms: int) -> int:
-        """Move to the next due time, if there is one within the limit; returns how far, in ms."""
+        """Advance to the next due time within *limit_ms*, and return the step in ms, or 0."""
         async with self._moving():
             broker = await self._run_due()
             if (step_ms := _next_due_in_ms(broker, limit_ms + 1)) > limit_ms:
@@ -113,11 +119,11 @@ class Clock:
             return step_ms
 
     async def wait_arrived(self) -> Broker:
-        """The leader, once it has applied what clients in this process had on its way."""
+        """Wait until requests from in-process clients are applied, and return the leader."""
         with trio.move_on_after(CERTAIN_S):
             while any(self._reactions(await self._leader()).on_the_way()):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
-        await trio.sleep(POLL_S)  # the servers read their sockets
+        await trio.sleep(POLL_S)  # Let the servers read their sockets.
         broker = await self._group.wait_applied()
         self.journal.catch_up(broker.context)
         return broker
@@ -134,11 +140,11 @@ class Clock:
                 await self._trim()
 
     async def _step(self, broker: Broker, step_ms: int) -> bool:
-        """Returns whether anything happened."""
+        """Advance by *step_ms*, run the due work, and return whether anything happened."""
         context = broker.context
         end = End(context.ledger.applied_index, 0, context.ledger.committed_position, 0)
         self._marks.setdefault(end, context.now_ms())
-        # What an idle consumer prefetched on the way would expire unseen, again and again.
+        # Pause idle consumers, whose prefetched messages would otherwise expire repeatedly.
         controls_of(broker).selection.pause(self._reactions(broker).idle_groups())
         self._offset.ms += step_ms
         self.watch.advanced_to_ms = context.now_ms()
@@ -148,37 +154,37 @@ class Clock:
         return (await self._run_due()).context.ledger.applied_index > end.index or bool(ordered)
 
     async def _run_due(self) -> Broker:
-        """Have the leader do what is due, instead of at its next look."""
+        """Make the leader run all due work immediately, and return the leader."""
         with trio.move_on_after(TIMEOUT_S):
             while True:
                 broker = await self._leader()
                 now_ms = broker.context.now_ms()
                 await broker.check_back.look_if_leading()
                 schedulers = controls_of(broker).schedulers
-                for each in schedulers:
-                    each.clock_moved()
+                for scheduler in schedulers:
+                    scheduler.clock_moved()
                 if await self._group.wait_applied() is broker and not any(
-                    each.has_work(now_ms) for each in schedulers
+                    scheduler.has_work(now_ms) for scheduler in schedulers
                 ):
                     return broker
-        raise ClusterError(f"what is due was not applied within {TIMEOUT_S:g} s")
+        raise ClusterError(f"the work that became due was not applied within {TIMEOUT_S:g} s")
 
     async def _wait_reactions(self, patience_s: float) -> None:
         certain_s = uncertain_s = 0.0
         while True:
             began_s = trio.current_time()
-            await trio.sleep(min((certain_s + uncertain_s) / 10, ROUND_MAX_S / 2))  # backs off
+            await trio.sleep(min((certain_s + uncertain_s) / 10, ROUND_MAX_S / 2))  # Back off.
             broker = await self.wait_arrived()
             self._awaited_work = _finished_work(broker)
             if not (expected := set(self._reactions(broker).expected()) - self.missed):
                 return
-            if any(each.certain for each in expected) and certain_s < CERTAIN_S:
+            if any(reaction.certain for reaction in expected) and certain_s < CERTAIN_S:
                 certain_s += trio.current_time() - began_s
             elif uncertain_s < patience_s:
                 uncertain_s += min(trio.current_time() - began_s, ROUND_MAX_S)
             else:
                 self.missed |= expected
-                logger.info("the clock did not wait any longer for %s", expected.pop().text)
+                logger.info("the clock stopped waiting for %s", expected.pop().text)
                 return
 
     async def _trim(self) -> None:
@@ -199,11 +205,20 @@ class Clock:
 
 
 def span_ms(span: object) -> int:
-    """A span by which the clock can move. **Raises** TypeError, ValueError."""
+    """Convert *span* to milliseconds.
+
+    **Raises** TypeError if it is not a `timedelta`, and ValueError if it is negative or too long.
+    """
     if not isinstance(span, timedelta):
-        raise TypeError(f"{span!r} has no unit: a timedelta is expected")
+        raise TypeError(
+            f"the duration must be a timedelta, not {span!r}; for example, use "
+            "timedelta(seconds=30)"
+        )
     if not timedelta(0) <= span <= SPAN_MAX:
-        raise ValueError(f"{span.total_seconds():g} s: the clock moves ahead, by 10 years at most")
+        raise ValueError(
+            f"cannot advance the clock by {span.total_seconds():g} s; it moves only forwards, by "
+            "at most 10 years"
+        )
     return -(-span // MILLISECOND)
 
 
@@ -212,11 +227,15 @@ def _finished_work(broker: Broker) -> int:
 
 
 def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
-    """From 1 to the limit."""
+    """Return the milliseconds until the next due time, between 1 and *limit_ms*."""
     now_ms = broker.context.now_ms()
-    times_ms = [each.due.first()[0] for each in (broker.deliveries, broker.redelivery) if each.due]
-    if (look_ms := controls_of(broker).check_back.next_check_ms()) is not None:
-        times_ms.append(look_ms)
+    times_ms = [
+        scheduler.due.first()[0]
+        for scheduler in (broker.deliveries, broker.redelivery)
+        if scheduler.due
+    ]
+    if (check_ms := controls_of(broker).check_back.next_check_ms()) is not None:
+        times_ms.append(check_ms)
     blocked = (queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues())
-    times_ms += [each for each in blocked if each > now_ms]
-    return max(1, min([limit_ms, *(each - now_ms for each in times_ms)]))
+    times_ms += [until_ms for until_ms in blocked if until_ms > now_ms]
+    return max(1, min([limit_ms, *(due_ms - now_ms for due_ms in times_ms)]))

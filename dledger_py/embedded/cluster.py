@@ -1,4 +1,4 @@
-"""An embedded cluster under Trio: its start, its end, and the faults in between."""
+"""Starts and stops an embedded cluster on a Trio loop, and injects faults into it."""
 
 import os
 from collections.abc import AsyncIterator
@@ -30,7 +30,15 @@ MEMORY_FOLDER: Final = "/dev/shm"
 
 
 class Cluster:
-    """A running cluster; `open_cluster` makes it. Its members are called n0, n1, ..."""
+    """A running embedded cluster, created by `open_cluster`.
+
+    - `address`: the name server's host:port, to pass to clients.
+    - `grpc_address`: the host:port for gRPC clients.
+    - `nodes`: the member names, which are n0, n1 and so on.
+    - `clock`: the members' wall clock, which tests can advance.
+
+    Methods that accept a member name raise ValueError if there is no such member.
+    """
 
     def __init__(
         self, options: Options, folder: Path, network: Network, nursery: trio.Nursery
@@ -63,40 +71,43 @@ class Cluster:
         self._nursery = nursery
 
     async def wait_leader(self) -> str:
-        """The leader, once a majority follows it and routes name it. **Raises** ClusterError."""
+        """Wait until a majority follows a leader and the routes name it, and return its name.
+
+        **Raises** ClusterError if no majority is available, or no leader is elected within 30 s.
+        """
         return (await self.group.wait_leader()).name
 
     async def kill_leader(self) -> str:
-        """Kill the leader, and return its name. Does not wait for the next one."""
+        """Kill the leader and return its name, without waiting for a new leader."""
         leader = await self.wait_leader()
         await self.kill(leader)
         return leader
 
     async def kill(self, node: str) -> None:
-        """End a member without a handover: its connections break, and its ports refuse."""
+        """Stop a member abruptly. Its connections break, and its ports refuse new ones."""
         member = self.group.member(node)
         member.kill()
         await member.wait_ended()
 
     async def restart(self, node: str) -> None:
-        """Start a member again with its data and ports; kill it first if it runs."""
+        """Restart a member with the same data and ports. A running member is killed first."""
         await self.kill(node)
         await self._nursery.start(self.group.member(node).run)
 
     async def pause(self, node: str) -> None:
-        """Until `heal`, a member reads and sends nothing; its connections stay open."""
+        """Stop a member from reading and sending until `heal`. Its connections stay open."""
         self._network.pause(self.group.member(node).name)
         await trio.lowlevel.checkpoint()
 
     async def partition(self, a: str, b: str) -> None:
-        """Until `heal`, two members do not hear each other; clients reach both."""
+        """Block traffic between members *a* and *b* until `heal`. Clients can still reach both."""
         if self.group.member(a) is self.group.member(b):
-            raise ValueError(f"partition({a!r}, {b!r}): two different nodes are expected")
+            raise ValueError(f"partition({a!r}, {b!r}) needs two different nodes")
         self._network.partition(a, b)
         await trio.lowlevel.checkpoint()
 
     async def heal(self) -> None:
-        """End pauses and partitions, restart killed members, and wait until all follow a leader."""
+        """Undo all pauses and partitions, restart killed members, and wait for a leader."""
         self._network.heal()
         for member in self.group.members.values():
             if not member.alive:
@@ -121,32 +132,34 @@ class Cluster:
         assert config is not None
         assert listener is not None
         with listener:
-            await trio.lowlevel.wait_readable(listener)  # until then it needs no thread
+            await trio.lowlevel.wait_readable(listener)  # Start the proxy thread on first use.
             await app.serve_in_broker(config, listener)
 
 
 @asynccontextmanager
 async def open_cluster(options: Options | None = None) -> AsyncIterator[Cluster]:
-    """A cluster on the running Trio loop, ready for clients, for as long as the block lasts.
+    """Run a cluster on the current Trio loop for the duration of the block.
 
-    **Raises** ValueError for wrong settings. ClusterError if a port or the data folder cannot be
-    used, or if a member fails, which cancels the block.
+    The block receives a `Cluster` that is ready for clients. *options* defaults to `Options()`.
+
+    **Raises** ValueError if a setting is invalid, and ClusterError if a port or the data directory
+    is unusable. If a member fails, the block is cancelled and ClusterError is raised.
     """
     options = options or Options()
     with ExitStack() as stack:
         if not structlog.is_configured():
             stack.enter_context(diverted_logs())
         network = stack.enter_context(closing(Network(options.local_host)))
-        folder = Path(options.data_dir or stack.enter_context(_folder_for_indexes()))
+        directory = Path(options.data_dir or stack.enter_context(_index_directory()))
         try:
             async with trio.open_nursery() as nursery:
                 try:
-                    cluster = Cluster(options, folder, network, nursery)
+                    cluster = Cluster(options, directory, network, nursery)
                 except CannotListen as error:
                     raise ClusterError(str(error)) from error
-                for each in {cluster.address, cluster.address.replace(LOOPBACK, "localhost")}:
-                    WATCHES[each] = cluster.clock.watch
-                    stack.callback(WATCHES.pop, each)
+                for alias in {cluster.address, cluster.address.replace(LOOPBACK, "localhost")}:
+                    WATCHES[alias] = cluster.clock.watch
+                    stack.callback(WATCHES.pop, alias)
                 try:
                     await cluster._start()
                     yield cluster
@@ -157,12 +170,12 @@ async def open_cluster(options: Options | None = None) -> AsyncIterator[Cluster]
             return
         except BaseExceptionGroup as group:
             failure, *others = group.exceptions
-            if not all(isinstance(each, ClusterError) for each in others):
+            if not all(isinstance(other, ClusterError) for other in others):
                 raise
-        raise failure  # as it was raised: the nursery is not the caller's business
+        raise failure  # Unwrapped, because the nursery is an implementation detail.
 
 
-def _folder_for_indexes() -> TemporaryDirectory[str]:
-    """Consume queues and the key index use the operating system's files directly."""
+def _index_directory() -> TemporaryDirectory[str]:
+    """Create a directory for the consume queues and the key index, which need real files."""
     parent = MEMORY_FOLDER if os.access(MEMORY_FOLDER, os.W_OK) else None
     return TemporaryDirectory(prefix="dledger-", dir=parent)

@@ -1,7 +1,7 @@
-"""A thread with a Trio loop that holds a context manager open, and calls into it from outside.
+"""A Trio thread that keeps a context manager open and accepts calls from other threads.
 
-`client.transport.loop_thread` does not serve here: its callers always block, and a failure inside
-the manager reaches them only at the end.
+`client.transport.loop_thread` is not suitable here. Its callers always block, and they see a
+failure inside the context manager only on exit.
 """
 
 import asyncio
@@ -27,13 +27,15 @@ R = TypeVar("R")
 
 
 class ClusterThread(Generic[T]):
-    """Starts at once. A call that is cancelled or interrupted is cancelled in the thread, too."""
+    """A thread that starts on construction. Cancelling or interrupting a call also cancels it
+    there.
+    """
 
     def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
         self.opened: Future[T] = Future()
         self.ended: Future[None] = Future()
         self.unawaited: list[str] = []
-        """The names of async methods that were called and not awaited."""
+        """The names of async methods that were called but not awaited."""
         self._pid = os.getpid()
         self._token: Future[trio.lowlevel.TrioToken] = Future()
         self._scope = trio.CancelScope()
@@ -44,7 +46,7 @@ class ClusterThread(Generic[T]):
         self._thread.start()
 
     def wait_opened(self) -> T:
-        """**Blocks** until the manager is entered. If that fails, the thread has ended."""
+        """Block until the context manager is entered. If that fails, stop the thread and raise."""
         try:
             return self.opened.result()
         except BaseException:
@@ -55,14 +57,14 @@ class ClusterThread(Generic[T]):
         self._cancel(self._scope)
 
     def stop(self) -> None:
-        """**Blocks** until the thread has ended. **Raises** what the manager raised."""
+        """Block until the thread has exited, and re-raise any error from the context manager."""
         if os.getpid() == self._pid:
             self.stop_soon()
             self._thread.join()
             self.ended.result()
 
     def call(self, function: Callable[[], Awaitable[R]]) -> R:
-        """**Blocks** this thread."""
+        """Run *function* in the cluster thread, and block until it returns."""
         __tracebackhide__ = True
         scope = trio.CancelScope()
         result = self._submit(function, threading.current_thread(), scope)
@@ -73,10 +75,10 @@ class ClusterThread(Generic[T]):
         return self._outcome(result)
 
     async def call_async(self, name: str, function: Callable[[], Awaitable[R]]) -> R:
-        """Under Trio or asyncio."""
+        """Run *function* in the cluster thread, and await its result on Trio or asyncio."""
         __tracebackhide__ = True
         self.unawaited.remove(name)
-        await anyio.lowlevel.checkpoint()  # a worker that was just started takes its first step
+        await anyio.lowlevel.checkpoint()  # Let a newly started worker task take its first step.
         scope = trio.CancelScope()
         result = self._submit(function, anyio.get_current_task(), scope)
         try:
@@ -89,16 +91,19 @@ class ClusterThread(Generic[T]):
         __tracebackhide__ = True
         error = result.exception()
         if isinstance(error, trio.RunFinishedError):
-            raise ClusterError(str(self.ended.exception() or "the cluster has ended"))
+            raise ClusterError(str(self.ended.exception() or "the cluster has stopped"))
         if isinstance(error, AssertionError):
-            raise error.with_traceback(None)  # the test's own line is the one to show
+            raise error.with_traceback(None)  # Show only the test's own line.
         return result.result()
 
     def _submit(
         self, function: Callable[[], Awaitable[R]], caller: Caller, scope: trio.CancelScope
     ) -> Future[R]:
         if os.getpid() != self._pid:
-            raise ClusterError("the cluster runs in the parent process: only its addresses work")
+            raise ClusterError(
+                "the cluster runs in the parent process; a forked child can only connect to its "
+                "addresses"
+            )
         result: Future[R] = Future()
 
         async def run() -> None:
@@ -106,7 +111,7 @@ class ClusterThread(Generic[T]):
             try:
                 with scope:
                     result.set_result(await function())
-            except Exception as error:  # raised in the caller
+            except Exception as error:  # The caller re-raises it.
                 result.set_exception(error)
             finally:
                 if not result.done():
@@ -131,10 +136,10 @@ class ClusterThread(Generic[T]):
     def _run(self, manager: AbstractAsyncContextManager[T]) -> None:
         try:
             trio.run(self._hold, manager)
-        except BaseException as error:  # raised in the thread that waits
-            for each in (self._token, self.opened, self.ended):
-                if not each.done():
-                    each.set_exception(error)
+        except BaseException as error:  # The waiting thread re-raises it.
+            for future in (self._token, self.opened, self.ended):
+                if not future.done():
+                    future.set_exception(error)
         else:
             self.ended.set_result(None)
 
@@ -150,7 +155,7 @@ class ClusterThread(Generic[T]):
 
 
 async def wait_done(future: Future[Any]) -> None:
-    """Under Trio or asyncio, without a worker thread."""
+    """Wait for *future* on Trio or asyncio, without using a worker thread."""
     done = anyio.Event()
     call_soon: Callable[[Callable[[], None]], object]
     if trio.lowlevel.in_trio_task():
@@ -159,7 +164,7 @@ async def wait_done(future: Future[Any]) -> None:
         call_soon = asyncio.get_running_loop().call_soon_threadsafe
 
     def wake(_future: object) -> None:
-        with suppress(RuntimeError):  # the wait was cancelled, and its loop has ended
+        with suppress(RuntimeError):  # The wait was cancelled, and its loop has closed.
             call_soon(done.set)
 
     future.add_done_callback(wake)
@@ -167,8 +172,10 @@ async def wait_done(future: Future[Any]) -> None:
 
 
 class Handle:
-    """Stands for an object in the thread; subclasses offer its methods by `blocking` or
-    `awaitable`."""
+    """A proxy for an object in the cluster thread.
+
+    Subclasses expose the object's methods with `blocking` or `awaitable`.
+    """
 
     def __init__(self, thread: ClusterThread[Any], target: Any) -> None:
         self._thread = thread
@@ -181,7 +188,7 @@ class Handle:
 def blocking(
     method: Callable[Concatenate[Any, P], Awaitable[R]],
 ) -> Callable[Concatenate[Handle, P], R]:
-    """A method of a `Handle` that waits for `method` of its target."""
+    """Create a `Handle` method that calls *method* on the target and blocks for the result."""
 
     @wraps(method)
     def call(self: Handle, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -195,7 +202,7 @@ def blocking(
 def awaitable(
     method: Callable[Concatenate[Any, P], Awaitable[R]],
 ) -> Callable[Concatenate[Handle, P], Coroutine[Any, Any, R]]:
-    """The same as an async method."""
+    """Create an async `Handle` method that calls *method* on the target."""
 
     @wraps(method)
     def call(self: Handle, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:

@@ -1,6 +1,9 @@
-"""The error of an embedded cluster."""
+"""The exception that an embedded cluster raises."""
 
 
 class ClusterError(Exception):
-    """The cluster cannot start, a member has failed (both fatal), or the cluster cannot do what was
-    asked in its present state (refused)."""
+    """An embedded cluster failed or rejected an operation.
+
+    The error is fatal if the cluster could not start or a member failed. Otherwise, the operation
+    is not possible in the cluster's current state, and was refused.
+    """

@@ -1,8 +1,7 @@
-"""This machine as one run of an embedded server sees it: a wall clock that may be ahead, and real
-sockets whose traffic can be held up or ended.
+"""The `Host` of an embedded server, with an adjustable clock and sockets that can be blocked.
 
-Held-up bytes are not lost: as with TCP, they arrive when the fault ends. A partition is enforced by
-the side that dialled, since only it knows both names.
+The sockets are real. As with TCP, blocked bytes are not lost, and arrive when the fault ends. The
+connecting side enforces a partition, because only that side knows both server names.
 """
 
 import contextvars
@@ -30,11 +29,11 @@ from dledger_py.runtime.pollers import Poller
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-JOIN_S: Final = 1.0  # a worker has ended its work by then, unless the disk hangs
+JOIN_S: Final = 1.0  # Enough for a worker to finish, unless the disk hangs.
 
 
 class EmbeddedHost(RealHost):
-    """A `Host` from the start of a server to its end."""
+    """The `Host` for one run of a server."""
 
     def __init__(
         self, name: str, network: Network, offset: ClockOffset, *, in_memory: bool
@@ -50,17 +49,17 @@ class EmbeddedHost(RealHost):
         self._workers: list[_Worker] = []
 
     def kill(self) -> None:
-        """Break all connections, and allow no new ones."""
+        """Break all connections and refuse new ones."""
         self.killed = True
-        for each in (*self.sockets, *(stream.socket for stream in self.streams)):
+        for sock in (*self.sockets, *(stream.socket for stream in self.streams)):
             with suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
         self.network.resume(self.name)
 
     def close(self) -> None:
-        """Release what the server has left, as the end of a process does."""
-        for each in tuple(self.sockets):
-            each.close()
+        """Release the server's remaining resources, as a process exit would."""
+        for sock in tuple(self.sockets):
+            sock.close()
         for worker in self._workers:
             worker.join()
 
@@ -80,7 +79,7 @@ class EmbeddedHost(RealHost):
     async def run_in_thread(  # type: ignore[override]
         self, fn: Callable[[Unpack[Ts]], T], *args: *Ts, abandon_on_cancel: bool = False
     ) -> T:
-        """Memory does not block, and Trio's threads would outlast the cluster."""
+        """Run *fn*, inline if the data is in memory, as Trio's threads outlive the cluster."""
         if not self._in_memory:
             return await trio.to_thread.run_sync(fn, *args, abandon_on_cancel=abandon_on_cancel)
         await trio.lowlevel.checkpoint()
@@ -102,7 +101,7 @@ class EmbeddedHost(RealHost):
         return _Connection(self, stream.socket.detach(), peer)
 
     async def dial_as_client(self, host: str, port: int) -> ByteStream:
-        """The `dial` of a `ClientEnvironment`."""
+        """Open a client connection. This is the `dial` function for a `ClientEnvironment`."""
         peer = await self._wait_reachable(port)
         return _Stream(self, await dial(self.network.local_host if peer else host, port), peer)
 
@@ -123,7 +122,7 @@ class EmbeddedHost(RealHost):
 
 
 class _Worker(RealWorker[Any]):
-    """Logs in the context of its cluster, and can be waited for."""
+    """A worker that logs in its cluster's context and can be joined."""
 
     _thread: threading.Thread | None = None
 
@@ -144,7 +143,7 @@ class _Worker(RealWorker[Any]):
 
 
 class _Listener(socket.socket):
-    """Takes its port from the network, and gives it back."""
+    """A listening socket that borrows its reserved port from the `Network`."""
 
     def __init__(self, host: EmbeddedHost, family: int) -> None:
         super().__init__(family)

@@ -1,4 +1,4 @@
-"""Every copy of a message that a group has stored: a delay, a retry and a commit each make one."""
+"""Records every stored copy of a message. Delays, retries and commits each create a copy."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -16,20 +16,23 @@ from dledger_py.remoting.wire.message import decode_records
 
 READ_MESSAGES: Final = 512
 HIDDEN_TOPICS: Final = WAITING_TOPICS | {names.HALF_TOPIC, names.CHECKS_EXHAUSTED_TOPIC}
-"""Their messages are meant for another topic."""
+"""The internal topics whose messages are destined for another topic."""
 
 
 @define(eq=False)
 class Journal:
-    """Filled only when the clock or an assertion asks; it keeps what retention deletes."""
+    """The stored copies, including any that retention has since deleted.
+
+    It is updated only when the clock or an assertion needs it.
+    """
 
     copies: list[Message] = field(factory=list, init=False)
-    """In the order of the log. `queue.topic` is where each is stored."""
+    """The copies in log order. Each copy's `queue.topic` is the topic that stores it."""
     _read_to: dict[tuple[str, int], int] = field(factory=dict, init=False)
     _index: int = field(default=0, init=False)
 
     def catch_up(self, broker: BrokerContext) -> None:
-        """Add what this member has applied since the last call."""
+        """Add the messages that *broker* has applied since the last call."""
         if broker.ledger.applied_index <= self._index:
             return
         self._index = broker.ledger.applied_index
@@ -44,24 +47,24 @@ class Journal:
                 records += decode_records(fetched.body)
                 offset = self._read_to[key] = offset + count
         name = broker.config.broker_name
-        for record in sorted(records, key=lambda each: each.physical_offset):
+        for record in sorted(records, key=lambda record: record.physical_offset):
             self.copies.append(as_message(record, Queue(record.topic, name, record.queue_id)))
 
 
 def is_kept(broker: BrokerContext, copy: Message) -> bool:
-    """Whether neither retention nor an operator has deleted it."""
+    """Check whether *copy* is still stored, and not deleted by retention or an operator."""
     key = copy.queue.topic, copy.queue.queue_id
     return broker.queues.min_offset(*key) <= copy.queue_offset < broker.queues.next_offset(*key)
 
 
 def destination(copy: Message) -> str:
-    """The topic from which consumers get this copy, now or later."""
+    """Return the topic from which consumers receive, or will receive, this copy."""
     stored_in = copy.queue.topic
     return copy.properties.get(props.REAL_TOPIC, "") if stored_in in HIDDEN_TOPICS else stored_in
 
 
 def retry_topics(group: str, topic: str) -> tuple[str, ...]:
-    """Those of pulls and of pops. The last one may also hold the retries of other groups."""
+    """Return the group's pull and pop retry topics. The last may be shared with other groups."""
     return names.retry_topic_name(group), *names.pop_retry_topic_names(group, topic)
 
 
@@ -71,12 +74,12 @@ def _is_retry_of(group: str, copy: Message, stored_in: str) -> bool:
 
 
 def is_for(group: str, copy: Message) -> bool:
-    """Whether the group reads this copy if it subscribes to `copy.topic`."""
+    """Check whether *group* would read this copy, given a subscription to `copy.topic`."""
     return copy.queue.topic == copy.topic or _is_retry_of(group, copy, copy.queue.topic)
 
 
 def failures(group: str, copies: Iterable[Message]) -> set[tuple[str, int]]:
-    """`message_id` and `reconsume_times` of the deliveries that have failed in a group."""
+    """Return `(message_id, reconsume_times)` for each delivery that failed in *group*."""
     dead_letters = names.dead_letter_topic_name(group)
     return {
         (copy.message_id, copy.reconsume_times - 1)

@@ -1,7 +1,7 @@
-"""Sends the servers' log lines to the standard logger `dledger_py.embedded`.
+"""Redirects the servers' logs to the standard library logger `dledger_py.embedded`.
 
-Unconfigured, structlog prints every line to standard output. So while a cluster runs, a processor
-in front takes the lines of the cluster's own tasks, and passes all others on.
+Unless it is configured, structlog prints every line to standard output. While a cluster runs, an
+extra processor therefore intercepts the events from the cluster's tasks, and passes on all others.
 """
 
 import logging
@@ -17,7 +17,7 @@ from structlog.typing import EventDict
 
 @define(eq=False)
 class LogSource:
-    """A server as its log lines name it. A killed one is silent while its tasks end."""
+    """Names a server in log lines. A killed server is silenced while its tasks exit."""
 
     name: str
     silent: bool = False
@@ -33,9 +33,9 @@ _LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": loggi
 
 @contextmanager
 def diverted_logs() -> Iterator[None]:
-    """For as long as one cluster runs."""
+    """Redirect the servers' logs for the duration of the block."""
     processors = structlog.get_config()["processors"]
-    if not isinstance(processors, list):  # the program's own, which cannot be changed
+    if not isinstance(processors, list):  # The application's processors are immutable.
         processors = []
     processors.insert(0, _divert)
     try:
@@ -47,7 +47,7 @@ def diverted_logs() -> Iterator[None]:
 
 @contextmanager
 def logged_as(source: LogSource) -> Iterator[None]:
-    """For a call into the servers from one of the program's own tasks."""
+    """Attribute the logs in this block to *source*, when an application task calls a server."""
     token = SOURCE.set(source)
     try:
         yield

@@ -1,4 +1,4 @@
-"""One member of an embedded group, through all its kills and restarts."""
+"""One member of an embedded broker group, across kills and restarts."""
 
 import trio
 
@@ -20,10 +20,13 @@ from dledger_py.storage import FileSystem, RealFiles
 
 
 class Member:
-    """Runs the same `Node` as `dledger broker`. **Raises** ClusterError."""
+    """Runs the same `Node` as `dledger broker`.
+
+    **Raises** ClusterError if the data directory is unusable.
+    """
 
     node: Node
-    """Of the present run, or the last one."""
+    """The node of the current or most recent run."""
 
     def __init__(
         self, config: BrokerConfig, network: Network, offset: ClockOffset, *, in_memory: bool
@@ -44,7 +47,7 @@ class Member:
                 check_founders(config)
                 note_founders(config)
         except (OSError, FailStop) as error:
-            raise ClusterError(f"the data folder cannot be used: {error}") from error
+            raise ClusterError(f"cannot use the data directory: {error}") from error
 
     @property
     def broker(self) -> Broker:
@@ -55,14 +58,14 @@ class Member:
         return self._host is not None and not self._host.killed
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until killed. **Raises** ClusterError where a process would have ended itself."""
+        """Run until killed. **Raises** ClusterError on a failure that would stop a process."""
         async with self._running:
             self._source = LogSource(self.name)
             SOURCE.set(self._source)
             host = EmbeddedHost(self.name, self._network, self._offset, in_memory=self._in_memory)
             self._host = host
             try:
-                # Shielded, so that the cluster decides how its members end: see `kill`.
+                # The scope is shielded so that members stop only through `kill`.
                 with trio.CancelScope(shield=True) as self._scope:
                     task_status.started()
                     await live(self._make_node)
@@ -74,7 +77,7 @@ class Member:
                 host.close()
 
     def kill(self) -> None:
-        """To all others this is the end of a process: no last answer, no handover."""
+        """Stop the member as if its process had died, without final responses or a handover."""
         if self._host is None or self._host.killed:
             return
         self._host.kill()
@@ -83,7 +86,7 @@ class Member:
         ledger = self.broker.context.ledger
         if ledger.best_successor() is not None:
             with logged_as(self._source):
-                ledger.set_electable(False)  # or it would wait for a handover
+                ledger.set_electable(False)  # Otherwise it would wait for a handover.
         self._scope.cancel()
 
     async def wait_ended(self) -> None:

@@ -1,4 +1,4 @@
-"""A `FileSystem` in memory. Unlike `storage.fault_injection`, it holds each byte once."""
+"""An in-memory `FileSystem`. Unlike `storage.fault_injection`, it stores each byte only once."""
 
 import errno
 import os
@@ -7,12 +7,12 @@ from typing import Final
 from attrs import define, field, frozen
 
 CAPACITY_BYTES: Final = 1 << 30
-"""Of one member. Near it, the member refuses sends as on a full disk."""
+"""The capacity per member. Near this limit, the member rejects sends as it would on a full disk."""
 
 
 @frozen(eq=False)
 class MemoryFile:
-    """An open file. One thread may write while others read: slices are copied under the GIL."""
+    """An open file. One thread may write while others read, as slices are copied under the GIL."""
 
     path: str
     _content: bytearray
@@ -37,14 +37,14 @@ class MemoryFile:
         return len(self._content)
 
     def close(self) -> None:
-        """Memory needs no sync, and its only user no lock."""
+        """Do nothing. Memory needs no syncing, and a file with a single user needs no lock."""
 
     fdatasync = fsync = release = close
 
 
 @define(eq=False)
 class MemoryFiles:
-    """The disk of one member; it outlasts restarts."""
+    """The disk of one member. It survives restarts of the member."""
 
     _files: dict[str, bytearray] = field(factory=dict, init=False)
     _directories: set[str] = field(factory=set, init=False)
@@ -69,8 +69,8 @@ class MemoryFiles:
     def list(self, directory: str) -> list[str]:
         if directory not in self._directories:
             raise _error(errno.ENOENT, directory)
-        places = map(os.path.split, (*self._files, *self._directories))
-        return sorted(name for parent, name in places if parent == directory)
+        entries = map(os.path.split, (*self._files, *self._directories))
+        return sorted(name for parent, name in entries if parent == directory)
 
     def make_directory(self, directory: str) -> None:
         while directory not in self._directories:

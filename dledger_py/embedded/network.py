@@ -1,4 +1,4 @@
-"""The ports of a cluster, and which of its servers can reach each other."""
+"""Reserves a cluster's ports, and tracks which of its servers can reach each other."""
 
 import socket
 from collections import deque
@@ -13,24 +13,29 @@ from dledger_py.runtime.port_checks import ListenAddress, listen_at
 ATTEMPTS_MAX: Final = 20
 
 _recent_ports: Final[deque[int]] = deque(maxlen=2_000)
-"""Not chosen again by this process: a client that an earlier test left running still dials them."""
+"""The ports that this process does not reuse, because clients left over from earlier tests may
+still connect to them.
+"""
 
 
 @define(eq=False)
 class Network:
-    """Holds each port while its server does not, so that no other program gets it."""
+    """Keeps each port reserved while its server is down, so that no other program can bind it."""
 
     local_host: str
-    """Where the servers reach each other, whatever host they advertise."""
+    """The host at which the servers reach each other, regardless of the host they advertise."""
     owners: dict[int, str] = field(factory=dict, init=False)
-    """The server of each port."""
+    """The name of the server that owns each port."""
     _held: dict[int, socket.socket] = field(factory=dict, init=False)
     _paused: set[str] = field(factory=set, init=False)
     _partitions: set[frozenset[str]] = field(factory=set, init=False)
     _waiting: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
 
     def reserve(self, owner: str, host: str, port: int = 0) -> int:
-        """Listen at this port, or at a free one. **Raises** CannotListen."""
+        """Listen on *port*, or on a free port if it is 0, and return the port number.
+
+        **Raises** CannotListen if the port is unavailable.
+        """
         wanted = ListenAddress(setting=owner, host=host, port=port)
         listener = listen_at(wanted)
         with ExitStack() as rejected:
@@ -45,12 +50,12 @@ class Network:
         return port
 
     def take(self, port: int) -> socket.socket | None:
-        """The socket that holds this port; the caller closes it."""
+        """Return the socket that reserves *port*, if any. The caller must close it."""
         return self._held.pop(port, None)
 
     def hold(self, family: int, address: Any) -> None:
-        """Keep the port of a listener that was just closed. It refuses connections."""
-        with suppress(OSError), ExitStack() as stack:  # a restart reports a port that was lost
+        """Reserve the port of a listener that has just closed. The port refuses connections."""
+        with suppress(OSError), ExitStack() as stack:  # A restart reports it if this fails.
             holder = stack.enter_context(socket.socket(family))
             holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             holder.bind(address)
@@ -77,7 +82,7 @@ class Network:
         self._waiting.unpark_all()
 
     def blocks(self, name: str, peer: str | None = None) -> bool:
-        """Whether the traffic of a server has to wait: all of it, or that with `peer`."""
+        """Check whether server *name* is paused, or is partitioned from *peer*."""
         if name in self._paused:
             return True
         return bool(self._partitions) and frozenset((name, peer)) in self._partitions

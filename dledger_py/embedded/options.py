@@ -1,4 +1,4 @@
-"""What can be chosen of an embedded cluster, and the configuration of a member that follows."""
+"""The options of an embedded cluster, and the server configurations derived from them."""
 
 from collections.abc import Mapping
 from functools import lru_cache, partial
@@ -31,45 +31,57 @@ _IN_MEMORY: Final = {
 
 @frozen(kw_only=True)
 class Options:
-    """The defaults: one member, in memory, on free ports of 127.0.0.1. **Raises** ValueError."""
+    """The options of an embedded cluster.
+
+    By default, the cluster has one member, keeps its data in memory, and listens on free ports of
+    127.0.0.1. `nodes` is the number of members: 1, 3 or 5. `namesrv_port` and `grpc_port` are the
+    ports of the name server and the gRPC proxy, where 0 selects a free port.
+
+    **Raises** ValueError if an option is invalid.
+    """
 
     nodes: int = 1
     data_dir: str | PathLike[str] | None = None
-    """Where data is kept and synced; None: in memory."""
+    """The directory in which data is stored durably, or None to keep it in memory."""
     settings: Mapping[str, object] = field(factory=dict)
-    """Of every member, named as for `dledger broker --set`."""
+    """Broker settings for all members, named as for `dledger broker --set`."""
     namesrv_settings: Mapping[str, object] = field(factory=dict)
-    """Likewise; `access.*` and `tls.*` are taken from `settings`."""
+    """Name server settings. `access.*` and `tls.*` are inherited from `settings`."""
     host: str = LOOPBACK
-    """Where the servers listen for clients."""
+    """The host on which the servers listen for clients."""
     advertise: str | None = None
-    """The host in routes; by default `host`, or 127.0.0.1 if that is every address."""
+    """The host to publish in routes. The default is `host`, or 127.0.0.1 if that is a wildcard."""
     namesrv_port: int = 0
     grpc_port: int = 0
     broker_ports: tuple[int, ...] = ()
-    """One for each member."""
+    """One client port per member. By default, free ports are used."""
 
     def __attrs_post_init__(self) -> None:
         if type(self.nodes) is not int or self.nodes not in NODE_COUNTS:
-            raise ValueError(f"nodes = {self.nodes!r}: 1, 3 or 5 are possible")
+            raise ValueError(f"nodes must be 1, 3 or 5, not {self.nodes!r}")
         if len(self.broker_ports) not in (0, self.nodes):
-            raise ValueError(f"broker_ports = {self.broker_ports}: {self.nodes} are expected")
+            raise ValueError(
+                f"broker_ports must have one port per node ({self.nodes}), but is "
+                f"{self.broker_ports}"
+            )
         for port in (self.namesrv_port, self.grpc_port, *self.broker_ports):
             if not 0 <= port <= 65_535:
-                raise ValueError(f"port {port}: 0 to 65535 are possible")
+                raise ValueError(f"port {port} is not between 0 and 65535")
         for name in (*self.settings, *self.namesrv_settings):
             if any(f"{name}.".startswith(f"{fixed}.") for fixed in _FIXED):
-                raise ValueError(f"setting {name}: an embedded cluster chooses it itself")
+                raise ValueError(
+                    f"setting {name} cannot be changed, because the embedded cluster sets it"
+                )
 
     @property
     def local_host(self) -> str:
-        """Where this machine reaches the servers."""
+        """The host at which this machine reaches the servers."""
         return LOOPBACK if self.host in ("0.0.0.0", "::") else self.host
 
 
 @frozen(kw_only=True)
 class Layout:
-    """The folder and the ports that a cluster got."""
+    """The directory and the ports that were allocated to a cluster."""
 
     options: Options
     folder: Path
@@ -78,10 +90,11 @@ class Layout:
     peer_ports: Mapping[str, int]
 
     def config_of(self, node: str) -> BrokerConfig:
-        """**Raises** ValueError for wrong settings."""
+        """Return a member's configuration. **Raises** ValueError if a setting is invalid."""
         options = self.options
         settings = {**(_IN_MEMORY if options.data_dir is None else {}), **options.settings}
-        preferred_leader = str(settings.pop("preferred_leader", ""))  # valid only with members
+        # It needs `members` to be valid.
+        preferred_leader = str(settings.pop("preferred_leader", ""))
         base = _broker_config(_overrides(settings))
         host = options.advertise or options.local_host
         peers = {name: address(LOOPBACK, port) for name, port in self.peer_ports.items()}
@@ -98,7 +111,7 @@ class Layout:
         )
 
     def namesrv_config(self) -> NamesrvConfig:
-        """**Raises** ValueError for wrong settings."""
+        """Return the name server's configuration. **Raises** ValueError if a setting is invalid."""
         options = self.options
         values = {
             **{k: v for k, v in options.settings.items() if k.startswith(("access.", "tls."))},
@@ -112,7 +125,7 @@ class Layout:
 
 
 def address(host: str, port: int) -> str:
-    """host:port, with an IPv6 address in brackets."""
+    """Return "host:port", with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -123,7 +136,7 @@ def _load(kind: type[T], overrides: tuple[str, ...]) -> T:
         raise ValueError(str(error).replace("--set ", "setting ")) from None
 
 
-# Most tests have the same settings.
+# These are cached because most tests use the same settings.
 _broker_config: Final = lru_cache(partial(_load, BrokerConfig))
 _namesrv_config: Final = lru_cache(partial(_load, NamesrvConfig))
 

@@ -1,4 +1,4 @@
-"""What one consumer group has done with the stored messages, as far as can be seen."""
+"""Determines how far a consumer group has processed the stored messages."""
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.pops import Checkpoint, Held, PopQueue
@@ -9,8 +9,11 @@ from dledger_py.remoting.commands.heartbeats import SubscriptionData
 
 
 class ConsumerProgress:
-    """Valid until the next checkpoint. The broker learns of an acknowledgement only with the next
-    commit, so consumers in this process are looked at directly."""
+    """A view of one consumer group's progress, valid until the next Trio checkpoint.
+
+    The broker learns about an acknowledgement only with the next offset commit, so in-process
+    consumers are inspected directly.
+    """
 
     def __init__(self, group: str, broker: BrokerContext, watch: Watch) -> None:
         self.group = group
@@ -18,34 +21,38 @@ class ConsumerProgress:
         self.activities = [probe.activity() for probe in self.probes]
         self.connected = broker.client_table.consumer_group(group)
         local = watch.subscriptions.get(group, {})
-        self.subscriptions = {topic: each.data() for topic, each in local.items()}
+        self.subscriptions = {topic: subscription.data() for topic, subscription in local.items()}
         if self.connected is not None:
             self.subscriptions |= self.connected.subscriptions
         self._state = broker.state
 
     def subscription_for(self, copy: Message) -> SubscriptionData | None:
-        """The one that selects this copy; an SQL92 filter is not evaluated."""
+        """Return the subscription that selects *copy*, if any. SQL92 filters are not evaluated."""
         topic = copy.topic if is_for(self.group, copy) else copy.queue.topic
         found = self.subscriptions.get(topic)
         return found if found and (not found.tags_set or copy.tag in found.tags_set) else None
 
     def has_passed(self, copy: Message) -> bool:
-        """Whether the group has acknowledged this copy, sent it back or skipped it."""
+        """Check whether the group has acknowledged, sent back or skipped *copy*."""
         if (popped := self._popped(copy)) is not None:
             return copy.queue_offset < popped.next_offset and self.in_flight(copy) is None
-        offsets = [each.positions.get(copy.queue) for each in self.activities]
+        offsets = [activity.positions.get(copy.queue) for activity in self.activities]
         offsets.append(self._state.offsets.get(self.group, copy.queue.topic, copy.queue.queue_id))
         return any(copy.queue_offset < (offset or 0) for offset in offsets)
 
     def in_flight(self, copy: Message) -> Checkpoint | Held | None:
-        """The pop that keeps this copy invisible."""
+        """Return the pop record that keeps *copy* invisible, if any."""
         if (popped := self._popped(copy)) is None:
             return None
-        holding = (each for each in popped.checkpoints.values() if each.bit(copy.queue_offset))
+        holding = (
+            checkpoint
+            for checkpoint in popped.checkpoints.values()
+            if checkpoint.bit(copy.queue_offset)
+        )
         return popped.order.held.get(copy.queue_offset) or next(holding, None)
 
     def is_blocked(self, copy: Message, now_ms: int) -> bool:
-        """Whether its queue is popped in order, and waits for a message."""
+        """Check whether the queue of *copy* is blocked by an unfinished ordered pop."""
         popped = self._popped(copy)
         return popped is not None and popped.order.blocked_until_ms() > now_ms
 

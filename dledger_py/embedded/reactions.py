@@ -1,8 +1,8 @@
-"""The reactions of clients that the clock waits for: a retry counts from its nack, so the clock
-must not move between a delivery and its outcome.
+"""Finds the client reactions that the clock must wait for.
 
-A reaction is *certain* if only the client library in this process stands before it. If it depends
-on the program's own code, or on another process, it may never come.
+A retry delay starts at the nack, so the clock must not advance between a delivery and its outcome.
+A reaction is *certain* if it depends only on the client library in this process. If it depends on
+application code or on another process, it may never happen.
 """
 
 from collections.abc import Hashable, Iterator
@@ -29,7 +29,7 @@ class Reaction:
 
 @frozen
 class Reactions:
-    """Finds what is expected while `caller`, a task or thread, waits for the clock."""
+    """Finds the expected reactions while the task or thread `caller` is waiting for the clock."""
 
     broker: BrokerContext
     watch: Watch
@@ -37,8 +37,8 @@ class Reactions:
     caller: Caller
 
     def on_the_way(self) -> Iterator[Reaction]:
-        """What clients in this process have begun to tell the broker."""
-        if any(each.has_unsent() for each in tuple(self.watch.senders)):
+        """Yield the requests that in-process clients have started to send."""
+        if any(sender.has_unsent() for sender in tuple(self.watch.senders)):
             yield Reaction("a client to send its requests", certain=True)
         for probe in tuple(self.watch.probes):
             if probe.activity().reporting:
@@ -53,11 +53,11 @@ class Reactions:
         yield from self.on_the_way()
 
     def idle_groups(self) -> set[str]:
-        """Those that only the caller receives for: they do nothing while it waits."""
-        return {each.group for each in self._groups() if self._is_idle(each)}
+        """Return the consumer groups that only the waiting caller receives messages for."""
+        return {progress.group for progress in self._groups() if self._is_idle(progress)}
 
     def _groups(self) -> list[ConsumerProgress]:
-        names = {each.name for each in self.broker.client_table.consumer_groups()}
+        names = {group.name for group in self.broker.client_table.consumer_groups()}
         names |= {probe.group for probe in tuple(self.watch.probes)}
         # A proxy registers its consumers a moment after their first pop.
         popping = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
@@ -65,15 +65,17 @@ class Reactions:
         return [ConsumerProgress(name, self.broker, self.watch) for name in names]
 
     def _is_idle(self, group: ConsumerProgress) -> bool:
-        return _is_local(group) and not any(each.runs_beside(self.caller) for each in group.probes)
+        return _is_local(group) and not any(
+            probe.runs_beside(self.caller) for probe in group.probes
+        )
 
     def _of_consumers(self, group: ConsumerProgress) -> Iterator[Reaction]:
         if group.connected and group.connected.message_model is MessageModel.BROADCASTING:
-            return  # the broker delivers nothing again
+            return  # The broker never redelivers to a broadcasting group.
         ready = (
             _is_local(group)
-            and all(each.runs_beside(self.caller) for each in group.probes)
-            and not any(each.handling for each in group.activities)
+            and all(probe.runs_beside(self.caller) for probe in group.probes)
+            and not any(activity.handling for activity in group.activities)
         )
         failed, now_ms = failures(group.group, self.journal.copies), self.broker.now_ms()
         for copy in self.journal.copies:
@@ -104,6 +106,6 @@ class Reactions:
 
 
 def _is_local(group: ConsumerProgress) -> bool:
-    """Whether all its consumers are watched."""
+    """Check whether all consumers of *group* run in this process and are watched."""
     connected = len(group.connected.clients) if group.connected else 0
     return len(group.probes) >= max(1, connected)

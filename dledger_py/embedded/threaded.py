@@ -1,4 +1,4 @@
-"""An embedded cluster in a thread of its own: for asyncio, and for code without async."""
+"""Runs an embedded cluster in a separate thread, for asyncio and synchronous code."""
 
 from datetime import datetime
 from typing import Any
@@ -13,19 +13,19 @@ from dledger_py.embedded.options import Options
 
 class _ClockHandle(Handle):
     def now(self) -> datetime:
-        """The members' time, in UTC."""
+        """Return the members' current time in UTC."""
         now: datetime = self._target.now()
         return now
 
 
 class BlockingClock(_ClockHandle):
-    """A `Clock` in another thread."""
+    """A handle with blocking methods for a `Clock` in the cluster thread."""
 
     advance = blocking(Clock.advance)
 
 
 class AsyncClock(_ClockHandle):
-    """A `Clock` in another thread."""
+    """A handle with async methods for a `Clock` in the cluster thread."""
 
     advance = awaitable(Clock.advance)
 
@@ -33,12 +33,12 @@ class AsyncClock(_ClockHandle):
 class _ClusterHandle(Handle):
     @property
     def address(self) -> str:
-        """host:port of the name server."""
+        """The name server's address, as host:port."""
         return str(self._bound("address"))
 
     @property
     def grpc_address(self) -> str:
-        """host:port for gRPC clients."""
+        """The address for gRPC clients, as host:port."""
         return str(self._bound("grpc_address"))
 
     @property
@@ -51,10 +51,11 @@ class _ClusterHandle(Handle):
 
 
 class BlockingCluster(_ClusterHandle):
-    """A `Cluster` in another thread, whose methods block."""
+    """A handle with blocking methods for a `Cluster` that runs in another thread."""
 
     @property
     def clock(self) -> BlockingClock:
+        r"""The members' wall clock, which tests can advance."""
         return BlockingClock(self._thread, self._bound("clock"))
 
     wait_leader = blocking(Cluster.wait_leader)
@@ -67,10 +68,11 @@ class BlockingCluster(_ClusterHandle):
 
 
 class AsyncCluster(_ClusterHandle):
-    """A `Cluster` in another thread, whose methods are awaited under Trio or asyncio."""
+    """A handle with async methods (Trio or asyncio) for a `Cluster` that runs in another thread."""
 
     @property
     def clock(self) -> AsyncClock:
+        r"""The members' wall clock, which tests can advance."""
         return AsyncClock(self._thread, self._bound("clock"))
 
     wait_leader = awaitable(Cluster.wait_leader)
@@ -83,9 +85,12 @@ class AsyncCluster(_ClusterHandle):
 
 
 class ThreadedCluster:
-    """`with` gives a `BlockingCluster`, `async with` an `AsyncCluster`.
+    """A context manager that runs a cluster with the given `Options` in a separate thread.
 
-    **Raises** as `open_cluster`; the failure of a member from the next call, and at the end.
+    `with` yields a `BlockingCluster`, and `async with` yields an `AsyncCluster`.
+
+    **Raises** the same errors as `open_cluster`. If a member fails, ClusterError is raised by the
+    next call and on exit.
     """
 
     def __init__(self, options: Options | None = None) -> None:

@@ -1,6 +1,6 @@
-"""Fixtures for pytest, with a real broker in the test's process; see docs/testing.md.
+"""Fixtures for pytest that run a real broker in the test process. See docs/testing.md.
 
-pytest imports this package at each start, so the types of the fixtures load only on use.
+pytest imports this package on every run, so the fixture types are loaded only on first use.
 """
 
 from importlib import import_module

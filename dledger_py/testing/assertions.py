@@ -1,4 +1,4 @@
-"""Questions and assertions about the messages of a test. None of them consumes a message."""
+"""Queries and assertions about a test's messages. None of them consumes a message."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -17,8 +17,8 @@ from dledger_py.testing.message_history import describe
 
 
 @frozen
-class _Wanted:
-    """The messages that an assertion is about; None matches all."""
+class _MessageFilter:
+    """Selects the messages that an assertion is about. A field that is None matches anything."""
 
     topic: str | None
     group: str | None
@@ -33,7 +33,7 @@ class _Wanted:
             checked_topic(self.topic)
         for name, value in (("group", self.group), ("key", self.key), ("tag", self.tag)):
             if not isinstance(value, str | None):
-                raise TypeError(f"{name} {value!r:.80}: one str is expected")
+                raise TypeError(f"{name} must be a single str, not {value!r:.80}")
 
     def matches(self, copy: Message) -> bool:
         return (
@@ -51,22 +51,22 @@ class _Wanted:
 
 @define(eq=False)
 class Assertions:
-    """Its methods run in the fixture's thread."""
+    """The fixture's queries and assertions. They run in the fixture's thread."""
 
     site: Backend
     _timeout_s: float
     _has_failed: bool = field(default=False, init=False)
 
     async def messages(self, topic: str) -> list[Message]:
-        """What consumers can read in a topic now, the oldest first."""
-        wanted = _Wanted(topic, None)
+        """Return the messages that consumers can currently read from *topic*, oldest first."""
+        wanted = _MessageFilter(topic, None)
         stored = await self.site.read(topic, None)
         return _kept(_delivered(wanted, stored), stored)
 
     async def dead_letters(self, group: str | None = None) -> list[Message]:
-        """The dead letters of a group, or of all groups, the oldest first."""
+        """Return the dead letters of consumer group *group*, or of all groups, oldest first."""
         stored = await self.site.read(None, group)
-        return _kept(_dead(_Wanted(None, group), stored), stored)
+        return _kept(_dead(_MessageFilter(None, group), stored), stored)
 
     async def assert_delivered(
         self,
@@ -79,11 +79,19 @@ class Assertions:
         within: timedelta = timedelta(0),
         timeout_s: float | None = None,
     ) -> Message:
-        """Wait until such a message is in the topic or, with `to`, that group has acknowledged it.
+        """Wait until a matching message is available in *topic*, and return it.
 
-        The clock moves as far as that takes, by `within` at most. Returns the message.
+        - *body*, *key*, *tag*: what the message must have. None matches anything.
+        - *to*: a consumer group that must also have acknowledged the message.
+        - *within*: how far the cluster's clock may be advanced. It is advanced only as far as
+          needed.
+        - *timeout_s*: how long to wait in real time. The default is pytest's `rocketmq_timeout`
+          setting.
+
+        **Raises** AssertionError, with the history of the stored messages, if no message matches in
+        time.
         """
-        wanted = _Wanted(topic, to, body, key, tag)
+        wanted = _MessageFilter(topic, to, body, key, tag)
         claim = f"no {wanted} {_delivery(topic, to)}"
         return await self._wait(wanted, partial(_delivered, wanted), claim, within, timeout_s)
 
@@ -96,8 +104,13 @@ class Assertions:
         tag: str | None = None,
         to: str | None = None,
     ) -> None:
-        """The opposite of `assert_delivered`, for this moment."""
-        wanted = _Wanted(topic, to, body, key, tag)
+        """Assert that no matching message has been delivered so far.
+
+        The arguments are the same as for `assert_delivered`.
+
+        **Raises** AssertionError if a message matches.
+        """
+        wanted = _MessageFilter(topic, to, body, key, tag)
         stored = await self.site.read(topic, to)
         if _delivered(wanted, stored):
             raise self._failure(f"a {wanted} {_delivery(topic, to)}", wanted, stored)
@@ -112,8 +125,11 @@ class Assertions:
         within: timedelta = timedelta(0),
         timeout_s: float | None = None,
     ) -> Message:
-        """Wait until such a message is a dead letter of the group; see `assert_delivered`."""
-        wanted = _Wanted(None, group, body, key, tag)
+        """Wait until a matching message is a dead letter of consumer group *group*, and return it.
+
+        The other arguments and the errors are the same as for `assert_delivered`.
+        """
+        wanted = _MessageFilter(None, group, body, key, tag)
         claim = f"no {wanted} is a dead letter of {group}"
         return await self._wait(wanted, partial(_dead, wanted), claim, within, timeout_s)
 
@@ -125,7 +141,7 @@ class Assertions:
 
     async def _wait(
         self,
-        wanted: _Wanted,
+        wanted: _MessageFilter,
         find: Callable[[Stored], list[Message]],
         claim: str,
         within: timedelta,
@@ -134,7 +150,7 @@ class Assertions:
         left_ms, cluster = span_ms(within), self.site.cluster
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         if not timeout_s >= 0:
-            raise ValueError(f"timeout_s = {timeout_s}: 0 or more seconds are expected")
+            raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
         deadline = trio.current_time() + timeout_s
         while True:
             is_last = trio.current_time() >= deadline
@@ -142,7 +158,7 @@ class Assertions:
             if found := find(stored):
                 return found[0]
             if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
-                # A reaction may have brought what is wanted; then the clock stays.
+                # Do not advance the clock if a client's reaction has produced the message.
                 if not find(await self.site.read(wanted.topic, wanted.group)):
                     left_ms -= await cluster.clock.advance_to_next(left_ms)
                 deadline = trio.current_time() + timeout_s
@@ -151,11 +167,11 @@ class Assertions:
             else:
                 await trio.sleep(self.site.poll_s)
 
-    def _failure(self, claim: str, wanted: _Wanted, stored: Stored) -> AssertionError:
+    def _failure(self, claim: str, wanted: _MessageFilter, stored: Stored) -> AssertionError:
         self._has_failed = True
         shown = list(filter(wanted.matches, stored.copies))
         if stored.copies and not shown:
-            claim += "\nNo such message was sent. These were:"
+            claim += "\nNo matching message was sent. These messages were sent:"
         return AssertionError(f"{claim}\n{describe(shown or stored.copies, stored)}")
 
 
@@ -163,7 +179,7 @@ def _delivery(topic: str, group: str | None) -> str:
     return f"of {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
 
 
-def _delivered(wanted: _Wanted, stored: Stored) -> list[Message]:
+def _delivered(wanted: _MessageFilter, stored: Stored) -> list[Message]:
     found = filter(wanted.matches, stored.copies)
     if not (group := wanted.group):
         return [copy for copy in found if copy.queue.topic == wanted.topic]
@@ -177,7 +193,7 @@ def _delivered(wanted: _Wanted, stored: Stored) -> list[Message]:
     ]
 
 
-def _dead(wanted: _Wanted, stored: Stored) -> list[Message]:
+def _dead(wanted: _MessageFilter, stored: Stored) -> list[Message]:
     return [
         copy
         for copy in filter(wanted.matches, stored.copies)

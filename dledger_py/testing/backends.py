@@ -1,4 +1,4 @@
-"""The cluster under a test, and how its messages are read: in this process, or over the network."""
+"""Reads the messages of the cluster under test, either in this process or over the network."""
 
 import time
 from abc import ABC, abstractmethod
@@ -27,21 +27,21 @@ from dledger_py.remoting.wire.message import parse_offset_message_id
 
 @frozen(kw_only=True)
 class Stored:
-    """What a cluster has at one moment. Sets and keys are `offset_message_id`s."""
+    """A snapshot of a cluster's messages. Copies are identified by their `offset_message_id`."""
 
     copies: list[Message]
     began: datetime
     now: datetime
     passed: dict[str, set[str]] = field(factory=dict)
-    """By group: copies that it has acknowledged or sent back."""
+    """The copies that each consumer group has acknowledged or sent back."""
     deleted: set[str] = field(factory=set)
     remarks: dict[str, list[str]] = field(factory=dict)
     missed: list[str] = field(factory=list)
-    """What the clock has given up waiting for."""
+    """Descriptions of the client reactions that the clock stopped waiting for."""
 
 
 class Backend(ABC):
-    """Its methods run in the fixture's thread."""
+    """Access to the cluster under test. The methods run in the fixture's thread."""
 
     poll_s: float
 
@@ -53,11 +53,16 @@ class Backend(ABC):
 
     @abstractmethod
     async def read(self, topic: str | None, group: str | None) -> Stored:
-        """At least the topic's messages and what the group did with them; without a topic, the dead
-        letters."""
+        """Return a snapshot that covers at least *topic* and the progress of *group*.
+
+        If *topic* is None, the snapshot covers at least the dead letters.
+        """
 
     async def create_topic(self, topic: str, *, queues: int = 4, type: str | None = None) -> None:
-        """Create or change a topic. `type` is its message.type: FIFO, DELAY, TRANSACTION."""
+        """Create or update *topic*, with *queues* read and write queues.
+
+        *type* sets the topic's `message.type` attribute, such as FIFO, DELAY or TRANSACTION.
+        """
         if self.cluster is not None:
             await self.cluster.wait_leader()
         attributes = f"+message.type={type}" if type else ""
@@ -75,7 +80,11 @@ class Backend(ABC):
         keys: Iterable[str] = (),
         properties: Mapping[str, str] | None = None,
     ) -> Receipt:
-        """Store a half message, as a producer does that dies in its transaction."""
+        """Store a half message and return its receipt, as if a producer died in a transaction.
+
+        The broker then checks the transaction with the clients of *producer_group*. The other
+        arguments are the same as for `Client.send`.
+        """
         checked_group(producer_group)
         half = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: producer_group}
         async with connect(self.address, timeout_s=TIMEOUT_S) as mq:
@@ -84,7 +93,7 @@ class Backend(ABC):
 
 
 class EmbeddedBackend(Backend):
-    """Reads the leader's state."""
+    """Reads the state of an embedded cluster's leader directly."""
 
     poll_s = 0.002
     cluster: Cluster
@@ -97,18 +106,18 @@ class EmbeddedBackend(Backend):
             copies=copies,
             began=self.began,
             now=clock.now(),
-            deleted={each.offset_message_id for each in copies if not is_kept(broker, each)},
-            missed=sorted(each.text for each in clock.missed),
+            deleted={copy.offset_message_id for copy in copies if not is_kept(broker, copy)},
+            missed=sorted(reaction.text for reaction in clock.missed),
         )
         groups = {*broker.state.offsets.groups(), *clock.watch.subscriptions}
-        groups |= {each.name for each in broker.client_table.consumer_groups()}
+        groups |= {connected.name for connected in broker.client_table.consumer_groups()}
         for name in [group] if group else sorted(groups):
             _add_progress(stored, ConsumerProgress(name, broker, clock.watch))
         for copy in copies:
             if copy.queue.topic == names.HALF_TOPIC:
-                place = copy.offset_message_id
-                half = broker.state.transactions.get(parse_offset_message_id(place)[2])
-                stored.remarks[place] = [f"open after {half.checks} checks"] if half else []
+                offset_id = copy.offset_message_id
+                half = broker.state.transactions.get(parse_offset_message_id(offset_id)[2])
+                stored.remarks[offset_id] = [f"open after {half.checks} checks"] if half else []
         return stored
 
 
@@ -132,7 +141,7 @@ def _add_progress(stored: Stored, progress: ConsumerProgress) -> None:
 
 
 class ExternalBackend(Backend):
-    """Reads as a client, and only what was stored since the test began."""
+    """Reads an external cluster as a client, ignoring messages from before the test."""
 
     poll_s = 0.1
 
@@ -147,7 +156,7 @@ class ExternalBackend(Backend):
         offsets = {}
         if topic and group:
             topics += retry_topics(group, topic)
-            # Offsets first: a message is sent back before the offset passes it.
+            # Read the offsets first, because a message is sent back before the offset passes it.
             for name in set(topics).intersection(existing):
                 for queue in await self._client.queues(name):
                     offsets[queue] = await self._client.committed_offset(
@@ -159,9 +168,11 @@ class ExternalBackend(Backend):
         for name in set(topics).intersection(existing):
             with suppress(NoRoute):
                 copies += await self._stored_in(name)
-        copies.sort(key=lambda each: (each.stored_at, each.offset_message_id))
+        copies.sort(key=lambda copy: (copy.stored_at, copy.offset_message_id))
         passed = {
-            c.offset_message_id for c in copies if c.queue_offset < (offsets.get(c.queue) or 0)
+            copy.offset_message_id
+            for copy in copies
+            if copy.queue_offset < (offsets.get(copy.queue) or 0)
         }
         return Stored(
             copies=copies,
@@ -179,20 +190,20 @@ class ExternalBackend(Backend):
                     topic, queue.queue_id, self.began, broker=queue.broker
                 )
                 reading = read_range(self._client, queue, first, state.max_offset)
-                found += [each async for each in reading if each.stored_at >= self.began]
+                found += [message async for message in reading if message.stored_at >= self.began]
         return found
 
 
 @asynccontextmanager
 async def open_embedded(options: Options) -> AsyncIterator[Backend]:
-    with diverted_logs():  # also from the structlog of the program under test
+    with diverted_logs():  # This applies even if the program under test configures structlog.
         async with open_cluster(options) as cluster:
             yield EmbeddedBackend(cluster.address, cluster.grpc_address, cluster)
 
 
 @asynccontextmanager
 async def open_external(address: str, grpc_address: str | None) -> AsyncIterator[Backend]:
-    """Credentials and TLS come from the client's environment variables."""
+    """Connect to an external cluster, with credentials and TLS settings from the environment."""
     async with connect(address, timeout_s=TIMEOUT_S) as client:
-        await trio.sleep(0.001)  # the last test's messages are of an earlier millisecond
+        await trio.sleep(0.001)  # Start in a later millisecond than the previous test's messages.
         yield ExternalBackend(address, grpc_address, client)

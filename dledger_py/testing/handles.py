@@ -1,4 +1,4 @@
-"""What the fixtures give to a test: the cluster's controls and the assertions, in one object."""
+"""The fixture objects, which combine the cluster's controls with the assertions."""
 
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
@@ -21,11 +21,11 @@ class _Fixture(Handle):
         for owner in (self._target, site, site.cluster):
             if (found := getattr(owner, name, None)) is not None:
                 return found
-        pytest.skip(f"the cluster given by --rocketmq has no {name}")
+        pytest.skip(f"{name} is not available on the external cluster given by --rocketmq")
 
 
 class RocketMQ(_Fixture, BlockingCluster):
-    """The fixture in a plain test."""
+    """The value of the `rocketmq` and `rocketmq_cluster` fixtures in a synchronous test."""
 
     messages = blocking(Assertions.messages)
     dead_letters = blocking(Assertions.dead_letters)
@@ -37,16 +37,16 @@ class RocketMQ(_Fixture, BlockingCluster):
 
     @property
     def blocking(self) -> "RocketMQ":
-        """For plain fixtures, whichever kind of test uses them."""
+        """The blocking interface, for synchronous fixtures that any kind of test may use."""
         return self
 
     @property
     def awaitable(self) -> "AsyncRocketMQ":
-        """For async code, whichever kind of test runs it."""
+        """The async interface, for async code that any kind of test may run."""
         return AsyncRocketMQ(self._thread, self._target)
 
     def report(self) -> str:
-        """The ways of the newest messages; empty if an assertion has shown them."""
+        """Return the history of the newest messages, or "" if a failed assertion has shown it."""
         try:
             return self._thread.call(self._target.report)
         except ClusterError as error:
@@ -54,7 +54,7 @@ class RocketMQ(_Fixture, BlockingCluster):
 
 
 class AsyncRocketMQ(_Fixture, AsyncCluster):
-    """The fixture in an async test."""
+    """The value of the `rocketmq` and `rocketmq_cluster` fixtures in an async test."""
 
     messages = awaitable(Assertions.messages)
     dead_letters = awaitable(Assertions.dead_letters)
@@ -66,19 +66,19 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
 
     @property
     def blocking(self) -> RocketMQ:
-        """For plain fixtures, whichever kind of test uses them."""
+        """The blocking interface, for synchronous fixtures that any kind of test may use."""
         return RocketMQ(self._thread, self._target)
 
     @property
     def awaitable(self) -> "AsyncRocketMQ":
-        """For async code, whichever kind of test runs it."""
+        """The async interface, for async code that any kind of test may run."""
         return self
 
 
 @contextmanager
-def running(site: AbstractAsyncContextManager[Backend], timeout_s: float) -> Iterator[RocketMQ]:
-    """For one test, which fails if it has not awaited a call."""
-    thread = ClusterThread(site)
+def running(backend: AbstractAsyncContextManager[Backend], timeout_s: float) -> Iterator[RocketMQ]:
+    """Run *backend* for one test, and fail the test if it did not await a call."""
+    thread = ClusterThread(backend)
     opened = thread.wait_opened()
     try:
         yield RocketMQ(thread, Assertions(opened, timeout_s))
@@ -86,7 +86,7 @@ def running(site: AbstractAsyncContextManager[Backend], timeout_s: float) -> Ite
         thread.stop()
     if thread.unawaited:
         pytest.fail(
-            f"{thread.unawaited[0]}() was not awaited; a plain fixture of an async test uses"
-            " rocketmq.blocking",
+            f"{thread.unawaited[0]}() was not awaited; in a synchronous fixture of an async "
+            "test, use rocketmq.blocking",
             pytrace=False,
         )

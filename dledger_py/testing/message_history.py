@@ -1,4 +1,4 @@
-"""The way of messages through the broker as text: a line for each time that one was stored."""
+"""Formats the history of messages, with one line for each time a message was stored."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
@@ -17,33 +17,35 @@ BODY_BYTES_MAX: Final = 60
 
 
 def describe(chosen: Sequence[Message], stored: Stored) -> str:
-    """The ways of the newest of these messages; times count from the start of the test."""
+    """Return the history of the newest *chosen* messages, with times relative to the test start."""
     ids = list(dict.fromkeys(copy.message_id for copy in chosen))
-    lines = [] if ids else ["No message is stored."]
+    lines = [] if ids else ["No messages are stored."]
     if len(ids) > SHOWN_MAX:
-        lines.append(f"({len(ids) - SHOWN_MAX} older messages are left out)")
-    for each in ids[-SHOWN_MAX:]:
-        lines += _way([copy for copy in stored.copies if copy.message_id == each], stored)
+        lines.append(f"({len(ids) - SHOWN_MAX} older messages are omitted)")
+    for message_id in ids[-SHOWN_MAX:]:
+        lines += _history_lines(
+            [copy for copy in stored.copies if copy.message_id == message_id], stored
+        )
     lines.append(f"The clock is at {_time(stored.now, stored)}.")
-    lines += [f"It gave up waiting for {text} (patience_s)." for text in stored.missed[:SHOWN_MAX]]
+    lines += [f"It stopped waiting for {text} (patience_s)." for text in stored.missed[:SHOWN_MAX]]
     return "\n".join(lines)
 
 
-def _way(copies: Sequence[Message], stored: Stored) -> Iterator[str]:
+def _history_lines(copies: Sequence[Message], stored: Stored) -> Iterator[str]:
     yield _heading(copies[0])
     last: list[str] = []
     for copy in copies:
-        place = copy.offset_message_id
-        parts = [_step(copy, stored), *stored.remarks.get(place, ())]
+        offset_id = copy.offset_message_id
+        parts = [_step(copy, stored), *stored.remarks.get(offset_id, ())]
         if copy.queue.topic == names.HALF_TOPIC and len(parts) == len(copies) == 1:
             parts.append("rolled back")
         for group, passed in stored.passed.items():
-            if place in passed:
+            if offset_id in passed:
                 failed = (copy.message_id, copy.reconsume_times) in failures(group, copies)
                 parts.append(f"failed in {group}" if failed else f"acknowledged by {group}")
-        if place in stored.deleted and copy.queue.topic not in WAITING_TOPICS:
-            parts.append("deleted since")
-        if parts != last:  # a long delay moves from one waiting queue to the next
+        if offset_id in stored.deleted and copy.queue.topic not in WAITING_TOPICS:
+            parts.append("later deleted")
+        if parts != last:  # A long delay moves the message through several waiting queues.
             yield f"  {_time(copy.stored_at, stored)}  {'; '.join(parts)}"
         last = parts
 
@@ -51,7 +53,7 @@ def _way(copies: Sequence[Message], stored: Stored) -> Iterator[str]:
 def _heading(message: Message) -> str:
     try:
         body = message.body
-    except ClientError:  # a compression that this client lacks
+    except ClientError:  # The client cannot decompress the body.
         body = message.stored_body
     parts = [repr(body[:BODY_BYTES_MAX]) + ("..." if len(body) > BODY_BYTES_MAX else "")]
     parts += [f"tag {message.tag!r}"] if message.tag else []

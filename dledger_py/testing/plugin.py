@@ -1,5 +1,7 @@
-"""The entry point for pytest: options, the marker and the fixtures. It imports no broker until a
-fixture is used."""
+"""The pytest plugin, with its options, marker and fixtures.
+
+It does not import the broker until a fixture is used.
+"""
 
 import inspect
 import sys
@@ -18,8 +20,11 @@ _IS_ASYNC: Final = pytest.StashKey[bool]()
 
 
 class _UnchangedImports:
-    """pytest rewrites the assertions of every module in a plugin's distribution. For a whole broker
-    that takes seconds in each new environment, so this finder comes before pytest's."""
+    """An import finder that stops pytest from rewriting this package's assertions.
+
+    pytest rewrites every module in a plugin's distribution, which would take seconds in each new
+    environment.
+    """
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: object = None
@@ -35,8 +40,14 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("rocketmq", "the rocketmq fixtures of dledger-py")
-    group.addoption("--rocketmq", metavar="HOST:PORT", help="use the cluster of this name server")
-    group.addoption("--rocketmq-grpc", metavar="HOST:PORT", help="that cluster's gRPC endpoint")
+    group.addoption(
+        "--rocketmq",
+        metavar="HOST:PORT",
+        help="test against the external cluster with this name server",
+    )
+    group.addoption(
+        "--rocketmq-grpc", metavar="HOST:PORT", help="the external cluster's gRPC endpoint"
+    )
     parser.addini("rocketmq_timeout", "seconds that an assertion waits", type="float", default=10.0)
 
 
@@ -47,7 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Look at the test now: the plugins for async tests wrap it later."""
+    """Record whether the test is async, before the async test plugins wrap it."""
     function = getattr(item, "obj", None)
     function = getattr(getattr(function, "hypothesis", None), "inner_test", function)
     item.stash[_IS_ASYNC] = inspect.iscoroutinefunction(function)
@@ -55,13 +66,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture
 def rocketmq(request: pytest.FixtureRequest) -> Iterator["RocketMQ | AsyncRocketMQ"]:
-    """An empty broker at `.address` and `.grpc_address`, with a `.clock` and assertions."""
+    """Provide an empty broker, with `.address`, `.grpc_address`, `.clock` and assertions."""
     yield from _provide(request, nodes=1)
 
 
 @pytest.fixture
 def rocketmq_cluster(request: pytest.FixtureRequest) -> Iterator["RocketMQ | AsyncRocketMQ"]:
-    """As `rocketmq`, with three members: `kill_leader`, `pause`, `partition`, `heal`."""
+    """Provide three brokers that support `kill_leader`, `pause`, `partition` and `heal`."""
     yield from _provide(request, nodes=3)
 
 
@@ -72,12 +83,12 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
 
     config, settings = request.config, _settings_of(request.node)
     if not (address := config.getoption("rocketmq")):
-        site = open_embedded(Options(nodes=nodes, settings=settings))
+        backend = open_embedded(Options(nodes=nodes, settings=settings))
     elif settings:
-        pytest.skip("the settings of a cluster given by --rocketmq cannot be chosen")
+        pytest.skip("broker settings cannot be applied to the external cluster given by --rocketmq")
     else:
-        site = open_external(address, config.getoption("rocketmq_grpc"))
-    with running(site, config.getini("rocketmq_timeout")) as handle:
+        backend = open_external(address, config.getoption("rocketmq_grpc"))
+    with running(backend, config.getini("rocketmq_timeout")) as handle:
         handles = request.node.stash.setdefault(_RUNNING, [])
         handles.append(handle)
         yield handle.awaitable if request.node.stash.get(_IS_ASYNC, False) else handle
@@ -85,11 +96,13 @@ def _provide(request: pytest.FixtureRequest, nodes: int) -> Iterator["RocketMQ |
 
 
 def _settings_of(item: pytest.Item) -> dict[str, object]:
-    """The test's marker overrides those of its class and module."""
+    """Return the merged marker settings. A test's marker overrides its class's and module's."""
     settings: dict[str, object] = {}
     for marker in item.iter_markers("rocketmq"):
         if marker.args:
-            raise TypeError("the marker rocketmq takes settings by name: retention_hours=1")
+            raise TypeError(
+                "the rocketmq marker accepts only keyword arguments, such as retention_hours=1"
+            )
         settings = {**marker.kwargs, **settings}
     return settings
 
@@ -98,7 +111,7 @@ def _settings_of(item: pytest.Item) -> dict[str, object]:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Any failure of a test shows what its broker has stored."""
+    """Add the broker's stored messages to the report of every failed test."""
     report = yield
     if report.when == "call" and report.failed:
         for handle in item.stash.get(_RUNNING, []):

@@ -1,4 +1,4 @@
-"""Celery, with its tasks in this broker by `kombu_transport`.
+"""A Celery application that stores its tasks in this broker, using `kombu_transport`.
 
 celery --app celery_app worker
 celery --app celery_app call celery_app.resize --args '["cat.png"]' --countdown 5
@@ -12,8 +12,8 @@ app = Celery("celery_app")
 app.conf.update(
     broker_transport="kombu_transport:Transport",
     broker_transport_options={"name_servers": os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876")},
-    task_acks_late=True,  # the task of a worker that dies comes again
-    worker_enable_remote_control=False,  # it needs a fanout exchange
+    task_acks_late=True,  # Redeliver a task if its worker dies.
+    worker_enable_remote_control=False,  # Remote control needs a fanout exchange.
 )
 
 

@@ -1,4 +1,4 @@
-"""FastAPI: one client and one consumer for the application's lifespan. Starlette takes the same.
+"""FastAPI or Starlette: one client and one consumer for the application's lifespan.
 
 uvicorn fastapi_app:app
 curl -X POST localhost:8000/orders/o-1
@@ -14,7 +14,7 @@ from fastapi import FastAPI, HTTPException, Request
 
 from dledger_py.client import ClientError, Consumer, connect
 
-invoices: set[str] = set()  # stands for a database; a set, since a message may come twice
+invoices: set[str] = set()  # A stand-in for a database. A set ignores duplicate deliveries.
 
 
 async def bill(orders: Consumer) -> None:
@@ -32,7 +32,7 @@ async def lifespan(app: FastAPI) -> AsyncIterator[dict[str, object]]:
     ):
         tasks.start_soon(bill, orders)
         yield {"mq": mq}
-        orders.stop()  # the message in work is finished, and the offsets are committed
+        orders.stop()  # Finish the current message. The offsets are committed on exit.
 
 
 app = FastAPI(lifespan=lifespan)

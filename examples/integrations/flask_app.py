@@ -1,4 +1,4 @@
-"""Flask: views that send, and a worker as a command of the application.
+"""Flask: views that send messages, and a worker that runs as a CLI command.
 
 flask --app flask_app run
 flask --app flask_app work
@@ -14,7 +14,7 @@ from dledger_py.client import ClientError
 from dledger_py.client.shared import SharedClient
 
 app = Flask(__name__)
-mq = SharedClient(os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876"))  # for all threads and forks
+mq = SharedClient(os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876"))  # Thread-safe and fork-safe.
 
 
 @app.post("/users/<name>")
@@ -28,7 +28,7 @@ def sign_up(name: str) -> tuple[dict[str, str], int]:
 
 @app.cli.command()
 def work() -> None:
-    """Welcome new users until SIGTERM or Ctrl-C; the message in work is finished first."""
+    """Welcome new users until SIGTERM or Ctrl-C, and then finish the current message."""
     with mq.consumer("welcome", "SignUps", from_="first") as messages:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: messages.stop())

@@ -1,7 +1,7 @@
-"""A Kombu transport for Celery's task queues. A queue is a topic, which workers consume by pop.
+"""A Kombu transport for Celery. Each task queue is a topic that workers consume with pop.
 
-A task with a countdown waits in the broker, not in a worker. One that is not acknowledged within
-`invisible_s` comes again, and one that is rejected becomes a dead letter.
+A task with a countdown waits in the broker, not in a worker. A task that is not acknowledged within
+`invisible_s` is redelivered, and a rejected task becomes a dead letter.
 
 Not supported: fanout (remote control, events), priorities, purging, the `rpc://` result backend.
 """
@@ -16,14 +16,14 @@ from kombu.utils import json
 from dledger_py.client import ClientError
 from dledger_py.client.shared import SharedClient
 
-RECEIVE_S = 0.05  # Kombu asks the queues of a worker in turn
+RECEIVE_S = 0.05  # Kombu polls a worker's queues in turn.
 
 
 class Channel(virtual.Channel):
     from_transport_options = ("name_servers", "invisible_s")
     name_servers = "127.0.0.1:9876"
     invisible_s = 300
-    do_restore = False  # the broker still has what was not acknowledged
+    do_restore = False  # The broker keeps unacknowledged messages.
 
     def __init__(self, connection, **options):
         super().__init__(connection, **options)
@@ -50,11 +50,11 @@ class Channel(virtual.Channel):
             self._popping[queue] = self._stack.enter_context(consumer)
         if (message := self._popping[queue].receive(RECEIVE_S)) is None:
             raise Empty
-        tag = self._next_delivery_tag()  # of this delivery: a message may come twice
+        tag = self._next_delivery_tag()  # One per delivery, as a message may be delivered twice.
         try:
             payload = json.loads(message.body)
             payload["properties"]["delivery_tag"] = tag
-        except (ValueError, KeyError, TypeError):  # not sent by Kombu
+        except (ValueError, KeyError, TypeError):  # Kombu did not send this message.
             message.reject()
             raise Empty from None
         self._unsettled[tag] = message
@@ -85,4 +85,4 @@ class Transport(virtual.Transport):
 
 
 def topic_of(queue):
-    return queue.replace(".", "|")  # names of topics have no dots
+    return queue.replace(".", "|")  # Topic names cannot contain dots.
