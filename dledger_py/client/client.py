@@ -30,6 +30,7 @@ from dledger_py.client.messages import (
     Outgoing,
     Receipt,
     checked_body,
+    checked_number,
     checked_topic,
     delay_properties,
     render_properties,
@@ -63,6 +64,7 @@ from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.stable_addresses import StableConnections
 from dledger_py.client.transport.tasks import Starter
+from dledger_py.client.usage import async_context
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
@@ -237,9 +239,15 @@ class Client:
         of *messages* is either a body or an `Outgoing`, which adds a tag, keys and properties. The
         other arguments are the same as for `send`.
 
-        **Raises** the same errors as `send`, and ValueError if the batch is empty or larger than 4
-        MiB.
+        **Raises** the same errors as `send`, TypeError if *messages* is a single message, and
+        ValueError if the batch is empty or larger than 4 MiB.
         """
+        if isinstance(messages, str | bytes | bytearray | memoryview | Outgoing):
+            raise TypeError(
+                f"send_batch() expects a sequence of messages, not a single"
+                f" {type(messages).__name__} object; pass a list such as [b'one', b'two'], or use"
+                " send() for one message"
+            )
         if not messages:
             raise ValueError("the batch is empty; it must contain at least one message")
         items, ids = [], []
@@ -380,7 +388,8 @@ class Client:
         if delay is not None:
             merged |= delay_properties(delay)
         encoded = self._encode(topic, body, tag, keys, group, merged, queue)
-        return self._transactions.open(encoded, within(timeout_s, self._timeout_s))
+        context = self._transactions.open(encoded, within(timeout_s, self._timeout_s))
+        return async_context(context, "mq.transaction(...) as transaction")
 
     def _encode(
         self,
@@ -448,14 +457,14 @@ class Client:
         this client already has a consumer in *group*.
         """
         checked_group(group)
-        if max_reconsume_times is not None and max_reconsume_times < 0:
+        if checked_number("max_reconsume_times", max_reconsume_times or 0) < 0:
             raise ValueError(f"max_reconsume_times must be 0 or greater, not {max_reconsume_times}")
-        if concurrency < 1:
+        if checked_number("concurrency", concurrency) < 1:
             raise ValueError(f"concurrency must be at least 1, not {concurrency}")
         if ordered and broadcast:
             raise ValueError("ordered=True and broadcast=True cannot be combined; choose one")
         checked_place(from_)
-        return open_consumer(
+        context = open_consumer(
             self._services,
             group,
             parse_subscriptions(subscriptions, checked_topic),
@@ -469,6 +478,7 @@ class Client:
             version=int(self._now_s() * 1000),
             metrics=self._metrics,
         )
+        return async_context(context, "mq.consumer(...) as messages")
 
     def pop_consumer(
         self,
@@ -495,23 +505,29 @@ class Client:
 
         **Raises** the same errors as `consumer`.
         """
-        if concurrency < 1:
+        if checked_number("concurrency", concurrency) < 1:
             raise ValueError(f"concurrency must be at least 1, not {concurrency}")
-        if not 1 <= invisible_s <= INVISIBLE_S_MAX:
+        if not 1 <= checked_number("invisible_s", invisible_s) <= INVISIBLE_S_MAX:
             raise ValueError(
                 f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, not {invisible_s}"
             )
-        return open_pop_consumer(
+        if checked_place(from_) not in ("first", "last"):
+            raise ValueError(
+                f"a pop consumer cannot start at a time ({from_}); use from_='first' or 'last',"
+                " or call reset_offset()"
+            )
+        context = open_pop_consumer(
             self._services,
             checked_group(group),
             parse_subscriptions(subscriptions, checked_topic),
             invisible_s=invisible_s,
             concurrency=concurrency,
-            from_first=checked_place(from_) == "first",
+            from_first=from_ == "first",
             ordered=ordered,
             now_s=self._now_s,
             metrics=self._metrics,
         )
+        return async_context(context, "mq.pop_consumer(...) as messages")
 
     # --- pulling ---------------------------------------------------------------------------------
 
@@ -611,7 +627,7 @@ class Client:
         **Durability**: when this method returns, the offset is as durable as an acknowledged
         message.
         """
-        if offset < 0:
+        if checked_number("offset", offset) < 0:
             raise ValueError(f"offset must be 0 or greater, not {offset}")
         queue = await self._puller.find(topic, queue_id, broker)
         await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)

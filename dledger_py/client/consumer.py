@@ -29,6 +29,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
+from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
@@ -54,6 +55,7 @@ from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.tasks import Starter, open_tasks
+from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
@@ -138,6 +140,9 @@ class Consumer:
         await self._assignment.seek(queue, to)
 
     # --- handing out -----------------------------------------------------------------------------
+
+    if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
+        __iter__ = reject_sync_iteration
 
     def __aiter__(self) -> "Consumer":
         return self

@@ -302,8 +302,10 @@ class NoReply(Indefinite):
         self.unique_id = unique_id
 
 
-def no_such_queue(topic: str, queue: int, count: int) -> NoQueue:
+def no_such_queue(topic: str, queue: object, count: int) -> NoQueue:
     """Return the error for a queue id that does not exist in a topic with *count* queues."""
+    if not isinstance(queue, int):
+        return NoQueue(f"the queue id must be an int, not {type(queue).__name__} ({queue!r})")
     available = f"it has queues 0 to {count - 1}" if count else "it has no usable queues"
     return NoQueue(f"topic {topic!r} has no queue {queue!r} ({available})")
 

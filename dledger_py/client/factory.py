@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dledger_py.client.client import PRODUCER_GROUP, Client
 from dledger_py.client.credentials import FilePath, find_credentials
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
-from dledger_py.client.messages import checked_text, within
+from dledger_py.client.messages import checked_text, not_text, within
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.client.telemetry.metrics import Metrics, open_metrics
 from dledger_py.client.transactions import Check
@@ -17,9 +17,11 @@ from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.routes import RouteCache, parse_name_servers
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import Tls, find_context
+from dledger_py.client.usage import returns_async_context
 from dledger_py.remoting.wire.frame import Frame
 
 
+@returns_async_context("connect(...) as mq")
 @asynccontextmanager
 async def connect(
     name_servers: str | Sequence[str] = "127.0.0.1:9876",
@@ -35,7 +37,8 @@ async def connect(
     secret_key: str | None = None,
     credentials_file: FilePath | None = None,
     tls: Tls = None,
-    surroundings: ClientEnvironment = THIS_MACHINE,
+    environment: ClientEnvironment | None = None,
+    surroundings: ClientEnvironment | None = None,
 ) -> AsyncIterator[Client]:
     """Return a context manager that connects to a cluster and yields a `Client`.
 
@@ -57,25 +60,18 @@ async def connect(
     - *access_key*, *secret_key*: the credentials for signing requests.
     - *credentials_file*: a file that contains those two keys.
     - *tls*: True, False, the path of a CA file, or an `ssl.SSLContext`.
-    - *surroundings*: replaces the clock, network and randomness in simulations.
+    - *environment*: a `ClientEnvironment` that replaces the clock, network and randomness in
+      simulations. *surroundings* is an older name for this argument.
 
     **Raises** on entry: NoNameServer if no name server responds, InvalidAddress if an address is
     malformed, InvalidSetting if the credentials or TLS files are unusable, AccessDenied if the
     credentials are rejected, and TlsFailed if the TLS handshake fails.
     """
     addresses = parse_name_servers(name_servers)
-    checked_group(producer_group)
-    checked_text("client_id", client_id or "")
-    if not within(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
-        raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
-    if startup_wait_s is not None and not within(startup_wait_s, 0) >= 0:
-        raise ValueError(f"startup_wait_s must be 0 or greater, not {startup_wait_s}")
-    if check is not None and producer_group == PRODUCER_GROUP:
-        raise ValueError(
-            f"check= requires an explicit producer_group=, because other programs may use the"
-            f" default {PRODUCER_GROUP!r}, and a broker may ask any producer in a group"
-            " about any of its transactions"
-        )
+    _check_options(producer_group, check, client_id, timeout_s, startup_wait_s)
+    if environment is not None and surroundings is not None:
+        raise TypeError("surroundings= is an older name for environment=; pass only environment=")
+    environment = environment or surroundings or THIS_MACHINE
     credentials = find_credentials(access_key, secret_key, credentials_file)
     context = find_context(tls)
     clients: list[Client] = []
@@ -85,11 +81,11 @@ async def connect(
             client._serve(connection, frame)
 
     async with AsyncExitStack() as stack, open_tasks() as tasks:
-        pool = Pool(tasks, on_request, surroundings, credentials=credentials, tls=context)
+        pool = Pool(tasks, on_request, environment, credentials=credentials, tls=context)
         first = await find_name_server(pool, addresses, timeout_s, startup_wait_s)
         routes = RouteCache(pool, addresses)
-        client_id = client_id or _new_client_id(first.local_host, surroundings)
-        measured = stack.enter_context(open_metrics(metrics, client_id, surroundings.now_s))
+        client_id = client_id or _new_client_id(first.local_host, environment)
+        measured = stack.enter_context(open_metrics(metrics, client_id, environment.now_s))
         client = Client(
             tasks,
             pool,
@@ -101,7 +97,7 @@ async def connect(
             trace=trace,
             metrics=measured,
             timeout_s=timeout_s,
-            surroundings=surroundings,
+            surroundings=environment,
         )
         clients.append(client)
         tasks.start_soon(routes.run, name="routes")
@@ -111,6 +107,31 @@ async def connect(
         finally:
             await client._close_trace()
             await pool.close()
+
+
+def _check_options(
+    producer_group: str,
+    check: object,
+    client_id: str | None,
+    timeout_s: float,
+    startup_wait_s: float | None,
+) -> None:
+    checked_group(producer_group)
+    if client_id is not None and not isinstance(client_id, str):
+        raise not_text("client_id", client_id)
+    checked_text("client_id", client_id or "")
+    if not within(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
+        raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
+    if startup_wait_s is not None and not within(startup_wait_s, 0) >= 0:
+        raise ValueError(f"startup_wait_s must be 0 or greater, not {startup_wait_s}")
+    if check is not None and not callable(check):
+        raise TypeError(f"check must be a function that returns a TransactionState, not {check!r}")
+    if check is not None and producer_group == PRODUCER_GROUP:
+        raise ValueError(
+            f"check= requires an explicit producer_group=, because other programs may use the"
+            f" default {PRODUCER_GROUP!r}, and a broker may ask any producer in a group"
+            " about any of its transactions"
+        )
 
 
 def _new_client_id(local_host: str, environment: ClientEnvironment) -> str:

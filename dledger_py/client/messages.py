@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from types import TracebackType
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from attrs import field, frozen
 from msgspec import Struct
@@ -77,7 +77,11 @@ def as_keys(keys: Iterable[str]) -> tuple[str, ...]:
     """Validate *keys* and return them as a tuple. A single string counts as one key."""
     if isinstance(keys, str):
         keys = (keys,)
-    found = tuple(keys)
+    try:
+        iterator = iter(keys)
+    except TypeError:
+        raise TypeError(f"keys must be a str or a list of str, not {keys!r}") from None
+    found = tuple(iterator)
     for key in found:
         if not isinstance(key, str):
             raise not_text("key", key)
@@ -165,6 +169,14 @@ class _AckScope:
     source: MessageSource
     after_s: float | None
     span: ProcessSpan = field(factory=ProcessSpan)
+
+    def __enter__(self, *_exception: object) -> NoReturn:
+        raise TypeError(
+            "the async client does not support a plain `with`;"
+            " use `async with message.ack_on_success():`"
+        )
+
+    __exit__ = __enter__  # Python looks for both methods before it calls the first.
 
     async def __aenter__(self) -> "Message":
         message = self.message
@@ -374,6 +386,8 @@ def render_properties(
     if group is not None:
         if not isinstance(group, str):
             raise not_text("group", group)
+        if not group:
+            raise ValueError("group must not be empty; omit it if the message has no message group")
         text += _encode_property(property_text.SHARDING_KEY, group)
     if properties:
         if type(properties) is not dict and not isinstance(properties, Mapping):
@@ -386,6 +400,8 @@ def render_properties(
                     f"property {name!r} is reserved for the client; use tag=, keys= or group= to "
                     "set the tag, keys or message group"
                 )
+            if not isinstance(name, str):
+                raise not_text("a property name", name)
             if not isinstance(value, str):
                 raise not_text(f"property {name!r}", value)
             text += _encode_property(name, value)
@@ -504,6 +520,13 @@ def checked_tag(tag: str) -> str:
     return tag
 
 
+def checked_number(name: str, value: float) -> float:
+    """Return *value*, or raise TypeError if the argument *name* is not a number."""
+    if not hasattr(value, "__float__"):
+        raise TypeError(f"{name} must be a number, not {value!r}")
+    return value
+
+
 def within(timeout_s: float | None, default_s: float) -> float:
     """Return *timeout_s*, or *default_s* if it is None.
 
@@ -521,6 +544,8 @@ def within(timeout_s: float | None, default_s: float) -> float:
 def as_seconds(pause: float | timedelta | None) -> float | None:
     """Convert a retry delay to seconds."""
     seconds = pause.total_seconds() if isinstance(pause, timedelta) else pause
+    if seconds is not None and not hasattr(seconds, "__float__"):
+        raise TypeError(f"retry_after must be a number of seconds or a timedelta, not {pause!r}")
     if seconds is not None and not seconds >= 0:  # This also rejects NaN.
         raise ValueError(f"retry_after must be 0 or greater, not {pause}")
     return seconds

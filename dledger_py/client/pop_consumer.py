@@ -26,6 +26,7 @@ import random
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
@@ -57,6 +58,7 @@ from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.tasks import Starter, open_tasks
+from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
@@ -157,6 +159,9 @@ class PopConsumer:
         self._ended = False
 
     # --- handing out -----------------------------------------------------------------------------
+
+    if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
+        __iter__ = reject_sync_iteration
 
     def __aiter__(self) -> "PopConsumer":
         return self

@@ -240,6 +240,8 @@ def records(queue: Queue, body: bytes) -> list[Record]:
 
 def as_timestamp_ms(at: datetime) -> int:
     """Convert *at* to a timestamp in milliseconds."""
+    if not isinstance(at, datetime):
+        raise TypeError(f"the time must be a datetime, not {at!r}; include a time zone")
     if at.tzinfo is None:
         raise ValueError(
             f"the time {at} has no time zone; call .astimezone() on it, or use datetime.now(UTC)"

@@ -1,6 +1,6 @@
 """Subscriptions: the topics that a consumer group reads, their filters, and where to start."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Literal
 
@@ -130,6 +130,11 @@ def parse_subscriptions(
     subscriptions: Mapping[str, Selection] | Sequence[str] | str, check: Callable[[str], str]
 ) -> dict[str, Subscription]:
     """Validate and normalise the *subscriptions* argument of `Client.consumer`."""
+    if not isinstance(subscriptions, Iterable):
+        raise TypeError(
+            "subscriptions must be a topic, a list of topics, or a mapping from topics to filters,"
+            f" not {subscriptions!r}"
+        )
     if isinstance(subscriptions, str):
         subscriptions = {subscriptions: "*"}
     elif not isinstance(subscriptions, Mapping):

@@ -62,6 +62,7 @@ from dledger_py.client.transactions import Transaction, TransactionState
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.loop_thread import LoopThread
 from dledger_py.client.transport.tls import Tls
+from dledger_py.client.usage import sync_context
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -303,19 +304,22 @@ class Client:
     @_same_signature_as(AsyncClient.transaction)
     def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
         """Return a context manager that sends a message if and only if its block succeeds."""
-        return self._thread.open(self._client.transaction(*arguments, **options))
+        context = self._thread.open(self._client.transaction(*arguments, **options))
+        return sync_context(context, "mq.transaction(...) as transaction")
 
     # --- consuming -------------------------------------------------------------------------------
 
     @_same_signature_as(AsyncClient.consumer)
     def consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[Consumer]:
         """Return a context manager that joins a consumer group and yields a `Consumer`."""
-        return self._consuming(self._client.consumer(*arguments, **options), Consumer)
+        context = self._consuming(self._client.consumer(*arguments, **options), Consumer)
+        return sync_context(context, "mq.consumer(...) as messages")
 
     @_same_signature_as(AsyncClient.pop_consumer)
     def pop_consumer(self, *arguments: Any, **options: Any) -> AbstractContextManager[PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`."""
-        return self._consuming(self._client.pop_consumer(*arguments, **options), PopConsumer)
+        context = self._consuming(self._client.pop_consumer(*arguments, **options), PopConsumer)
+        return sync_context(context, "mq.pop_consumer(...) as messages")
 
     @contextmanager
     def _consuming(
@@ -401,7 +405,7 @@ def connect(
     opening = factory.connect(
         name_servers,
         producer_group=producer_group,
-        check=None if check is None else checked,
+        check=checked if callable(check) else check,  # `connect` rejects other values.
         trace=trace,
         metrics=metrics,
         client_id=client_id,
@@ -412,7 +416,7 @@ def connect(
         credentials_file=credentials_file,
         tls=tls,
     )
-    return _ClientContext(opening, backend)
+    return sync_context(_ClientContext(opening, backend), "connect(...) as mq")
 
 
 class _ClientContext:

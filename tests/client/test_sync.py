@@ -91,7 +91,7 @@ def test_the_names_are_those_of_the_async_client() -> None:
         assert parameters(getattr(sync.Message, name)) == parameters(getattr(Message, name)), name
     assert "queues" in public(Consumer) & public(sync.Consumer)
     here, there = parameters(sync.connect), parameters(connect)
-    assert set(there) - set(here) == {"surroundings"}
+    assert set(there) - set(here) == {"environment", "surroundings"}
     assert set(here) - set(there) == {"backend"}
 
 

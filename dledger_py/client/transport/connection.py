@@ -497,7 +497,7 @@ async def open_connection(
     TlsFailed if the TLS handshake fails.
     """
     address = f"{host}:{port}"
-    stream = await _open_stream(dial, host, port, address, connect_timeout_s, tls)
+    stream = await open_stream(dial, host, port, address, connect_timeout_s, tls)
     try:
         connection = Connection(stream, address, on_request, credentials)
         async with open_tasks() as tasks:
@@ -512,9 +512,10 @@ async def open_connection(
         await anyio.aclose_forcefully(stream)
 
 
-async def _open_stream(
+async def open_stream(
     dial: Dial, host: str, port: int, address: str, timeout_s: float, tls: ssl.SSLContext | None
 ) -> ByteStream:
+    """Open a TCP or TLS stream. **Raises** Unreachable or TlsFailed if that fails."""
     name, _, ip = host.partition("/")
     try:
         with anyio.fail_after(timeout_s):

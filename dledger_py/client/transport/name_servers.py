@@ -11,7 +11,9 @@ Invariants:
 """
 
 import logging
+import ssl
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import anyio
 
@@ -28,6 +30,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.other_protocols import HTTP2_GREETING, is_http2_settings
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.client.transport.routes import DEFAULT_PORT
@@ -41,7 +44,7 @@ STARTUP_WAIT_S = 3.0
 start applications and servers together.
 """
 
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 """The response timeout for one address. It is short, because name servers respond from memory."""
 
 HINT = (
@@ -58,6 +61,9 @@ with an error immediately, instead of waiting for the end of the line.
 
 PLAIN_HINT = "this client uses plain TCP unless tls= or DLEDGER_TLS_CA is set"
 CLOSED_HINT = f"the port may require TLS, and {PLAIN_HINT}. Otherwise, {HINT}"
+GRPC_HINT = (
+    f"this client does not use gRPC; use the name server's address, usually port {DEFAULT_PORT}"
+)
 TLS_CLOSED_HINT = (
     "check that the server has TLS enabled, and whether it requires a client certificate"
 )
@@ -125,7 +131,7 @@ async def _reach(pool: Pool, address: str) -> Connection:
     connection = await pool.get(address)
     request = GetRoute(topic=DEFAULT_TOPIC, accept_standard_json_only=True)
     try:
-        await connection.call(request, LINE_END, timeout_s=ANSWER_S)
+        await connection.call(request, LINE_END, timeout_s=RESPONSE_TIMEOUT_S)
     except AccessDenied:
         raise
     except ResponseError as error:
@@ -134,13 +140,33 @@ async def _reach(pool: Pool, address: str) -> Connection:
                 "it is a broker, not a name server",
                 hint="use the name server's address; the client gets the broker addresses from it",
             ) from error
-    except GarbageReceived as error:
+    except ConnectionLost as error:
+        protocol = error.protocol if isinstance(error, GarbageReceived) else None
+        if protocol is None and await _speaks_http2(pool, address):
+            raise _NotANameServer("it is a gRPC port, not a name server", hint=GRPC_HINT) from error
+        if not isinstance(error, GarbageReceived):
+            raise
         what = f"it speaks {error.protocol}" if error.protocol else "it speaks another protocol"
         hint = f"name servers usually listen on port {DEFAULT_PORT}"
         if error.protocol == "TLS":
             hint = PLAIN_HINT
         raise _NotANameServer(what, hint=hint) from error
     return connection
+
+
+async def _speaks_http2(pool: Pool, address: str) -> bool:
+    """Check on a new connection whether the server speaks HTTP/2, as gRPC servers do.
+
+    Such a server may close a connection in another protocol without sending anything.
+    """
+    with (
+        anyio.move_on_after(RESPONSE_TIMEOUT_S),
+        suppress(Unreachable, anyio.EndOfStream, anyio.BrokenResourceError, ssl.SSLError),
+    ):
+        async with await pool.open_stream(address, RESPONSE_TIMEOUT_S) as stream:
+            await stream.send(HTTP2_GREETING)
+            return is_http2_settings(await stream.receive())
+    return False
 
 
 def _listed(addresses: Sequence[str], failures: Mapping[str, ClientError]) -> str:

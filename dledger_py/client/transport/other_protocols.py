@@ -15,6 +15,15 @@ _PREFIXES = (
 )
 
 
+HTTP2_GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
+"""The client's connection preface and an empty SETTINGS frame (RFC 9113, section 3.4)."""
+
+
+def is_http2_settings(first_bytes: bytes) -> bool:
+    """Check for the SETTINGS frame on stream 0 with which every HTTP/2 server starts."""
+    return first_bytes[3:9] == b"\4\0\0\0\0\0"
+
+
 def spoken(first_bytes: bytes) -> str | None:
     """Return the name of the protocol that starts with *first_bytes*, or None if it is unknown."""
     for prefix, name in _PREFIXES:

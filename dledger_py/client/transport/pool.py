@@ -10,6 +10,7 @@ import ssl
 from collections.abc import Callable
 
 import anyio
+from anyio.abc import ByteStream
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
@@ -19,6 +20,7 @@ from dledger_py.client.transport.connection import (
     Connection,
     OnRequest,
     open_connection,
+    open_stream,
     parse_address,
 )
 from dledger_py.client.transport.tasks import Starter
@@ -103,6 +105,10 @@ class Pool:
         if dial.connection is None:
             raise self._failure(address, dial)
         return dial.connection
+
+    async def open_stream(self, address: str, timeout_s: float) -> ByteStream:
+        """Open a raw stream with the pool's network and TLS settings. The caller must close it."""
+        return await open_stream(self._dial, *parse_address(address), address, timeout_s, self.tls)
 
     def _failure(self, address: str, dial: _Dial) -> ClientError:
         if dial.failure is None:

@@ -12,7 +12,7 @@ Invariants:
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TypeVar
 
 import anyio
@@ -53,7 +53,13 @@ def parse_name_servers(text: str | Sequence[str]) -> tuple[str, ...]:
 
     **Raises** InvalidAddress if there is no address, or one is malformed.
     """
-    pieces = text.replace(",", ";").split(";") if isinstance(text, str) else list(text)
+    given = text.replace(",", ";").split(";") if isinstance(text, str) else text
+    pieces = list(given) if isinstance(given, Iterable) else None
+    if pieces is None or not all(isinstance(piece, str) for piece in pieces):
+        raise TypeError(
+            f"name_servers must be a string such as 'localhost:{DEFAULT_PORT}' or a list of such"
+            f" strings, not {text!r}"
+        )
     found = tuple(dict.fromkeys(piece.strip() for piece in pieces if piece.strip()))
     if not found:
         raise InvalidAddress(

@@ -44,6 +44,10 @@ def find_context(tls: Tls) -> ssl.SSLContext | None:
     """
     if isinstance(tls, ssl.SSLContext):
         return tls
+    if tls is not None and not isinstance(tls, bool | str | bytes | os.PathLike):
+        raise TypeError(
+            f"tls must be a bool, the path of a CA file or an ssl.SSLContext, not {tls!r}"
+        )
     ca, certificate, key = (
         os.environ.get(name) or None for name in (CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE)
     )

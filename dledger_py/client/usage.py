@@ -1,0 +1,117 @@
+"""Context manager wrappers that show the correct usage when they are awaited or misused.
+
+Without them, `await connect()` would fail with the name of an internal class. The public functions
+are annotated with the standard context manager types, so type checkers still report such mistakes.
+"""
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import wraps
+from types import TracebackType
+from typing import Generic, NoReturn, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class _UsageErrors:
+    """Raises an error that shows `_usage` when a context manager is used without entering it."""
+
+    _usage = ""
+
+    def __await__(self) -> NoReturn:
+        raise TypeError(f"this call cannot be awaited; {self._usage}")
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError(f"the context manager must be entered before iterating; {self._usage}")
+
+    __aiter__ = __iter__
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"the context manager has no attribute {name!r}; {self._usage}")
+
+
+class _AsyncContext(_UsageErrors, Generic[T]):
+    def __init__(self, manager: AbstractAsyncContextManager[T], statement: str) -> None:
+        self._manager = manager
+        self._usage = f"use `async with {statement}:`"
+
+    async def __aenter__(self) -> T:
+        return await self._manager.__aenter__()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> bool | None:
+        return await self._manager.__aexit__(kind, error, trace)
+
+    def __enter__(self, *_exception: object) -> NoReturn:
+        raise TypeError(
+            f"the async client does not support a plain `with`; {self._usage}, or import connect"
+            " from dledger_py.client.sync"
+        )
+
+    __exit__ = __enter__  # Python looks for both methods before it calls the first.
+
+
+class _SyncContext(_UsageErrors, Generic[T]):
+    def __init__(self, manager: AbstractContextManager[T], statement: str) -> None:
+        self._manager = manager
+        self._usage = f"use `with {statement}:`"
+
+    def __enter__(self) -> T:
+        return self._manager.__enter__()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> bool | None:
+        return self._manager.__exit__(kind, error, trace)
+
+    async def __aenter__(self, *_exception: object) -> NoReturn:
+        raise TypeError(
+            f"the synchronous client does not support `async with`; {self._usage}, or import"
+            " connect from dledger_py.client"
+        )
+
+    __aexit__ = __aenter__  # Python looks for both methods before it calls the first.
+
+
+def async_context(
+    manager: AbstractAsyncContextManager[T], statement: str
+) -> AbstractAsyncContextManager[T]:
+    """Wrap *manager* so that misusing it suggests `async with <statement>:`."""
+    return _AsyncContext(manager, statement)
+
+
+def sync_context(manager: AbstractContextManager[T], statement: str) -> AbstractContextManager[T]:
+    """Wrap *manager* so that misusing it suggests `with <statement>:`."""
+    return _SyncContext(manager, statement)
+
+
+def returns_async_context(
+    statement: str,
+) -> Callable[
+    [Callable[P, AbstractAsyncContextManager[T]]], Callable[P, AbstractAsyncContextManager[T]]
+]:
+    """Return a decorator that applies `async_context` to a function's result."""
+
+    def decorate(
+        function: Callable[P, AbstractAsyncContextManager[T]],
+    ) -> Callable[P, AbstractAsyncContextManager[T]]:
+        @wraps(function)
+        def wrapper(*arguments: P.args, **keywords: P.kwargs) -> AbstractAsyncContextManager[T]:
+            return async_context(function(*arguments, **keywords), statement)
+
+        return wrapper
+
+    return decorate
+
+
+def reject_sync_iteration(_consumer: object) -> NoReturn:
+    """Serve as the `__iter__` method of an async consumer."""
+    raise TypeError("this consumer is async; use `async for message in messages:`")
