@@ -11,7 +11,6 @@ Invariants:
 """
 
 import logging
-import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
@@ -140,17 +139,16 @@ async def _reach(pool: Pool, address: str) -> Connection:
                 "it is a broker, not a name server",
                 hint="use the name server's address; the client gets the broker addresses from it",
             ) from error
-    except ConnectionLost as error:
-        protocol = error.protocol if isinstance(error, GarbageReceived) else None
-        if protocol is None and await _speaks_http2(pool, address):
-            raise _NotANameServer("it is a gRPC port, not a name server", hint=GRPC_HINT) from error
-        if not isinstance(error, GarbageReceived):
-            raise
+    except GarbageReceived as error:
         what = f"it speaks {error.protocol}" if error.protocol else "it speaks another protocol"
         hint = f"name servers usually listen on port {DEFAULT_PORT}"
         if error.protocol == "TLS":
             hint = PLAIN_HINT
         raise _NotANameServer(what, hint=hint) from error
+    except ConnectionLost as error:
+        if await _speaks_http2(pool, address):
+            raise _NotANameServer("it is a gRPC port, not a name server", hint=GRPC_HINT) from error
+        raise
     return connection
 
 
@@ -161,7 +159,7 @@ async def _speaks_http2(pool: Pool, address: str) -> bool:
     """
     with (
         anyio.move_on_after(RESPONSE_TIMEOUT_S),
-        suppress(Unreachable, anyio.EndOfStream, anyio.BrokenResourceError, ssl.SSLError),
+        suppress(Unreachable, anyio.EndOfStream, anyio.BrokenResourceError, OSError),
     ):
         async with await pool.open_stream(address, RESPONSE_TIMEOUT_S) as stream:
             await stream.send(HTTP2_GREETING)
