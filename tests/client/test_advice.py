@@ -45,8 +45,8 @@ def test_a_consumer_that_acknowledges_nothing_logs_a_warning(
                         pass
 
     anyio.run(main)
-    (warning,) = warnings(caplog, "gets no more messages")
-    assert "2 are handed out" in warning
+    (warning,) = warnings(caplog, "is stalled")
+    assert "has 2 messages" in warning
     assert "ack()" in warning
     assert "concurrency=" in warning
 
@@ -60,7 +60,7 @@ def test_a_subscription_that_matches_nothing_logs_one_warning(
     matches.passed_over(1)
     matches.passed_over(5000)
     (warning,) = warnings(caplog, "'payed'")
-    assert "none of 1000 messages of 't'" in warning
+    assert "none of 1000 messages in topic 't'" in warning
 
 
 def test_a_subscription_that_matched_once_is_right(caplog: pytest.LogCaptureFixture) -> None:
@@ -81,7 +81,7 @@ def test_a_handler_that_blocks_the_loop_is_noticed(
         await lag.sleep(0)
 
     anyio.run(main)
-    (warning,) = warnings(caplog, "the event loop stood still")
+    (warning,) = warnings(caplog, "the event loop was blocked")
     assert "in a thread" in warning
 
 
@@ -97,7 +97,7 @@ def test_a_topic_that_does_not_exist_is_named(caplog: pytest.LogCaptureFixture) 
             )
 
     anyio.run(main)
-    assert warnings(caplog, "g waits for topic 'Orderz'")
+    assert warnings(caplog, "g is waiting for topic 'Orderz'")
 
 
 def share_id(broker: FakeBroker) -> None:

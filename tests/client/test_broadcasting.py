@@ -96,7 +96,7 @@ async def test_a_queue_that_comes_back_is_read_on() -> None:
 def test_there_is_no_order_in_it() -> None:
     async def main() -> None:
         async with connected() as (_, mq):
-            with pytest.raises(ValueError, match="one of them"):
+            with pytest.raises(ValueError, match="cannot be combined"):
                 mq.consumer("g", "t", ordered=True, broadcast=True)
 
     anyio.run(main)

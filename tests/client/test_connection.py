@@ -114,7 +114,7 @@ async def test_callers_wait_while_too_much_waits_to_be_sent() -> None:
 async def test_a_late_answer_is_indefinite_and_the_connection_goes_on() -> None:
     server = make_server()
     async with running(server), open_connection("127.0.0.1", server.port) as connection:
-        with pytest.raises(CallTimedOut, match="did not answer in time"):
+        with pytest.raises(CallTimedOut, match="did not respond in time"):
             await ask(connection, SILENT, timeout_s=0.01)
 
         assert (await ask(connection, ECHO, b"still here")).body == b"still here"
@@ -241,7 +241,9 @@ async def test_the_end_of_a_connection_fails_its_calls_indefinitely() -> None:
 async def test_garbage_closes_the_connection_with_an_error() -> None:
     server = make_server()
     async with running(server), open_connection("127.0.0.1", server.port) as connection:
-        with pytest.raises(GarbageReceived, match=r"127.0.0.1:\d+ sent bytes that are no frame"):
+        with pytest.raises(
+            GarbageReceived, match=r"127.0.0.1:\d+ sent data that is not a valid frame"
+        ):
             await ask(connection, GARBAGE)
         await server.wait_for(lambda: not server.peers)
 
@@ -331,7 +333,7 @@ async def test_without_a_callback_the_servers_requests_are_not_supported() -> No
 def test_a_refusal_carries_code_and_remark(remark: str | None, text: str) -> None:
     answer = ResponseError(29, remark)
 
-    assert str(answer) == f"answered with code 29{text}"
+    assert str(answer) == f"the server responded with code 29{text}"
     assert answer.remark == remark
 
 
@@ -345,5 +347,5 @@ def test_addresses_are_host_and_port(text: str, expected: tuple[str, int]) -> No
 
 @pytest.mark.parametrize("text", ["", "mq", ":9876", "mq:", "mq:x", "mq:0", "mq:65536"])
 def test_what_is_no_address_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="host:port is expected"):
+    with pytest.raises(ValueError, match="not in the form host:port"):
         parse_address(text)

@@ -138,7 +138,7 @@ async def test_a_failure_is_logged_with_its_traceback() -> None:
     finally:
         logging.getLogger("dledger_py.client").removeHandler(handler)
 
-    assert " failed at attempt 1\n" in text.getvalue()
+    assert " failed on attempt 1\n" in text.getvalue()
     assert "ValueError: boom" in text.getvalue()
 
 
@@ -220,7 +220,7 @@ async def test_two_consumers_share_the_queues_and_the_rest_when_one_leaves() -> 
 @on_both_loops
 async def test_one_client_is_one_member_of_a_group() -> None:
     async with connected() as (_, mq), mq.consumer("g", "t"):
-        with pytest.raises(ValueError, match="'g' is being consumed by this client already"):
+        with pytest.raises(ValueError, match="already has a consumer in group 'g'"):
             async with mq.consumer("g", "t"):
                 pytest.fail("joined twice")
 
@@ -455,12 +455,12 @@ async def test_several_tasks_share_one_consumer() -> None:
 @pytest.mark.parametrize(
     "arguments, complaint",
     [
-        ({"group": "a b"}, "group 'a b'"),
+        ({"group": "a b"}, "group name 'a b'"),
         ({"group": "g" * 121}, "at most 120 characters"),
         ({"subscriptions": {}}, "at least one topic"),
         ({"concurrency": 0}, "at least 1"),
         ({"from_": "middle"}, "'last', 'first' or a datetime"),
-        ({"from_": datetime(2026, 1, 1)}, "with a time zone"),  # noqa: DTZ001 - that is the point
+        ({"from_": datetime(2026, 1, 1)}, "has no time zone"),  # noqa: DTZ001 - that is the point
     ],
 )
 def test_what_cannot_be_consumed_is_a_value_error(
@@ -477,9 +477,9 @@ def test_what_cannot_be_consumed_is_a_value_error(
 @pytest.mark.parametrize(
     "arguments, complaint",
     [
-        ({"group": 3}, "group 3 is int: str is expected"),
-        ({"subscriptions": {"t": ["a", "b"]}}, "of topic 't': '\\*', tags as in"),
-        ({"subscriptions": {5: "*"}}, "topic 5 is int: str is expected"),
+        ({"group": 3}, "group must be a str, not int .3"),
+        ({"subscriptions": {"t": ["a", "b"]}}, "for topic 't'; use '\\*', a tag expression"),
+        ({"subscriptions": {5: "*"}}, "topic must be a str, not int .5"),
     ],
 )
 def test_invalid_consumer_arguments_are_value_errors(
@@ -510,6 +510,6 @@ async def test_pulls_read_any_offset_without_a_group() -> None:
         at = datetime.fromtimestamp(1_700_000_000.004, UTC)
         assert await mq.search_offset("t", 0, at) == 4
         assert not cluster.broker.requests_of(QUERY_OFFSET)
-        with pytest.raises(RuntimeError, match="only messages of a consumer"):
+        with pytest.raises(RuntimeError, match="only messages from a consumer"):
             (await mq.pull("t", 0, 0)).messages[0].ack()
     assert not cluster.broker.requests_of(SEND)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from dledger_py.client import CommitUncertain, TransactionState
-from dledger_py.client.transactions import _Half
+from dledger_py.client.transactions import _HalfMessage
 from tests.broker.test_admin_questions import admin_harness
 
 
@@ -13,7 +13,7 @@ from tests.broker.test_admin_questions import admin_harness
 async def test_a_repeated_commit_succeeds_if_the_message_was_committed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rolled_back: bool
 ) -> None:
-    halves: list[_Half] = []
+    halves: list[_HalfMessage] = []
     async with admin_harness(tmp_path) as at:
         transactions = at.client._transactions
         monkeypatch.setattr(transactions, "_trace", lambda half, state: halves.append(half))

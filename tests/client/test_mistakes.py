@@ -39,7 +39,7 @@ def test_a_suspicious_tag_filter_is_reported_immediately(caplog, expression) -> 
     parse_subscriptions({"Orders": expression}, checked_topic)
 
     (warning,) = caplog.messages
-    assert f"{expression!r} of topic 'Orders'" in warning
+    assert f"{expression!r} for topic 'Orders'" in warning
     assert SUSPICIOUS[expression] in warning
 
 
@@ -85,5 +85,5 @@ def test_a_pop_retry_topic_of_the_longest_names_is_a_valid_topic() -> None:
 
     assert longest == checked_topic(longest)
     for invalid in (longest + "t", "g+t"):
-        with pytest.raises(ValueError, match="expected"):
+        with pytest.raises(ValueError, match="invalid topic name"):
             checked_topic(invalid)

@@ -66,7 +66,7 @@ def test_if_all_name_servers_refuse_the_wait_is_short_and_logged(
         anyio.run(run)
     (record,) = caplog.records
     assert closed in record.getMessage()
-    assert "waiting for a name server" in record.getMessage()
+    assert "s for a name server" in record.getMessage()
 
 
 @on_both_loops
@@ -103,10 +103,10 @@ async def test_a_web_server_is_named_as_such() -> None:
         ("http://mq:9876/path", "'mq:9876'"),
         ("mq", "'mq:9876'"),
         ("mq:9876/", "localhost:9876"),
-        ("mq1:9876 mq2:9876", "separated by ;"),
+        ("mq1:9876 mq2:9876", "separate several addresses with ';'"),
         ("", "localhost:9876"),
         (" ; ,", "localhost:9876"),
-        ("mq:70000", "host:port is expected"),
+        ("mq:70000", "not in the form host:port"),
     ],
 )
 def test_what_is_no_address_is_refused_with_advice(text: str, advice: str) -> None:

@@ -239,7 +239,7 @@ async def test_a_broken_expression_ends_the_iteration() -> None:
 def test_what_cannot_be_popped_is_a_value_error(how: dict[str, float]) -> None:
     async def main() -> None:
         async with connected() as (_, mq):
-            with pytest.raises(ValueError, match="expected"):
+            with pytest.raises(ValueError, match="must be"):
                 mq.pop_consumer("g", "t", **how)  # type: ignore[arg-type]
 
     anyio.run(main)

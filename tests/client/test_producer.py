@@ -71,7 +71,7 @@ async def test_a_topic_may_be_called_with_percents() -> None:
 
 @on_both_loops
 async def test_a_timeout_is_a_number_of_seconds() -> None:
-    expected = "timeout_s datetime.timedelta.*: a number of seconds is expected"
+    expected = "timeout_s must be a number of seconds, not datetime.timedelta"
     span: Any = timedelta(seconds=1)
     async with connected() as (_, mq):
         for call in (mq.send, mq.request, mq.send_oneway):
@@ -81,7 +81,7 @@ async def test_a_timeout_is_a_number_of_seconds() -> None:
         async with connect("127.0.0.1:1", timeout_s=span):
             raise AssertionError("not reached")
     for seconds in (-1, math.nan):
-        with pytest.raises(ValueError, match=f"timeout_s {seconds}: 0 or more seconds"):
+        with pytest.raises(ValueError, match=f"timeout_s must be 0 or greater, not {seconds}"):
             async with connect("127.0.0.1:1", timeout_s=seconds):
                 raise AssertionError("not reached")
 
@@ -318,7 +318,7 @@ async def test_messages_of_one_key_share_a_queue_and_others_take_turns() -> None
         round_robin = {(await mq.send("t", b"x")).queue_id for _ in range(4)}
         named = (await mq.send("t", b"x", queue=2)).queue_id
 
-        with pytest.raises(NoQueue, match="queue 9 of 't': only 0-3 exist"):
+        with pytest.raises(NoQueue, match=r"topic 't' has no queue 9 \(it has queues 0 to 3"):
             await mq.send("t", b"x", queue=9)
     assert len(keyed) == 1
     assert round_robin == {0, 1, 2, 3}
@@ -364,15 +364,15 @@ async def test_many_sends_at_once_all_get_their_own_receipt() -> None:
 @pytest.mark.parametrize(
     "arguments, complaint",
     [
-        ({"topic": "a.b"}, "topic 'a.b'"),
-        ({"topic": ""}, "topic ''"),
+        ({"topic": "a.b"}, "topic name 'a.b'"),
+        ({"topic": ""}, "topic name ''"),
         ({"tag": "a || b"}, "tag 'a || b'"),
         ({"keys": ["a b"]}, "key 'a b'"),
-        ({"properties": {"KEYS": "x"}}, "set by an argument of its own"),
-        ({"properties": {"x": ""}}, "empty ones do not arrive"),
-        ({"properties": {"x": "a\x02b"}}, "0x01 and 0x02"),
-        ({"properties": {"x": "y" * 40_000}}, "at most 32767 fit"),
-        ({"body": b"x" * (4 * 1024 * 1024 + 1)}, "at most 4194304 fit"),
+        ({"properties": {"KEYS": "x"}}, "is reserved for the client"),
+        ({"properties": {"x": ""}}, "has an empty name or value"),
+        ({"properties": {"x": "a\x02b"}}, "0x01 or 0x02"),
+        ({"properties": {"x": "y" * 40_000}}, "limit of 32767 bytes"),
+        ({"body": b"x" * (4 * 1024 * 1024 + 1)}, "limit of 4194304 bytes"),
     ],
 )
 def test_what_cannot_be_sent_is_a_value_error(arguments: dict[str, object], complaint: str) -> None:
@@ -387,14 +387,14 @@ def test_what_cannot_be_sent_is_a_value_error(arguments: dict[str, object], comp
 @pytest.mark.parametrize(
     "arguments, complaint",
     [
-        ({"topic": b"t"}, "topic b't' is bytes: str is expected"),
-        ({"tag": 1}, "tag 1 is int: str is expected"),
-        ({"keys": [17]}, "key 17 is int: str is expected"),
-        ({"group": 7}, "group 7 is int: str is expected"),
-        ({"properties": {"a": 1}}, "property 'a': 1 is int: str is expected"),
-        ({"properties": ["a"]}, "properties are list: a mapping is expected"),
-        ({"body": "text"}, "body is str: bytes are expected"),
-        ({"delay": 5}, "delay 5: a timedelta or a datetime is expected"),
+        ({"topic": b"t"}, "topic must be a str, not bytes .b't'"),
+        ({"tag": 1}, "tag must be a str, not int .1"),
+        ({"keys": [17]}, "key must be a str, not int .17"),
+        ({"group": 7}, "group must be a str, not int .7"),
+        ({"properties": {"a": 1}}, "property 'a' must be a str, not int .1"),
+        ({"properties": ["a"]}, "properties must be a mapping such as a dict, not list"),
+        ({"body": "text"}, "body must be bytes, not str"),
+        ({"delay": 5}, "delay must be a timedelta or a datetime, not 5"),
     ],
 )
 def test_what_is_of_the_wrong_type_is_named(arguments: dict[str, object], complaint: str) -> None:
@@ -410,7 +410,7 @@ def test_what_is_of_the_wrong_type_is_named(arguments: dict[str, object], compla
 async def test_only_a_receipt_can_be_recalled() -> None:
     async with connected() as (_, mq):
         receipt = await mq.send("t", b"x")
-        with pytest.raises(TypeError, match="what send returned is expected"):
+        with pytest.raises(TypeError, match="needs the Receipt"):
             await mq.recall(receipt.message_id)  # type: ignore[arg-type]
 
 

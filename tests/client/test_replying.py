@@ -202,7 +202,7 @@ async def test_a_reply_to_a_requester_that_is_gone_fails_at_once() -> None:
         broker.cluster.store.append("t", 0, b"ping", "REPLY_TO_CLIENT\x01x\x02CLUSTER\x01c\x02")
         async with mq.consumer("g", "t", from_="first") as messages:
             message = await anext(messages)
-            with pytest.raises(ResponseError, match=r"channel not found .*has stopped waiting"):
+            with pytest.raises(ResponseError, match=r"channel not found .*or stopped waiting"):
                 await message.reply(b"pong")
             assert len(broker.replies) == 1
 

@@ -68,10 +68,10 @@ def test_a_topic_created_on_use_gets_at_most_four_queues() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"[]", b'{"brokerDatas":[{}]}'])
 def test_a_body_that_is_no_route_is_named(body: bytes) -> None:
-    with pytest.raises(ValueError, match="route of 't' cannot be read"):
+    with pytest.raises(ValueError, match="route for topic 't' is malformed"):
         parse_route("t", body)
 
 
 def test_a_broker_id_that_is_no_number_is_named() -> None:
-    with pytest.raises(ValueError, match="route of 't' cannot be read"):
+    with pytest.raises(ValueError, match="route for topic 't' is malformed"):
         parse_route("t", route_body({"x": "h:0"}))

@@ -87,9 +87,9 @@ async def test_only_what_is_assigned_can_be_moved() -> None:
         fill(cluster)
         async with mq.consumer("g", "t", from_="first") as messages:
             await anext(messages)
-            with pytest.raises(NoQueue, match="is not assigned to this member now"):
+            with pytest.raises(NoQueue, match="is not assigned to this consumer"):
                 await messages.seek(Queue("t", "broker-a", 7), 0)
-            with pytest.raises(ValueError, match="0 or more"):
+            with pytest.raises(ValueError, match="0 or greater"):
                 await messages.seek(PLACE, -1)
             with pytest.raises(ValueError, match="'last', 'first' or"):
                 await messages.seek(PLACE, "middle")  # type: ignore[arg-type]

@@ -228,7 +228,7 @@ def test_spans_below_zero_are_none(span: float) -> None:
         async with connected() as (cluster, mq):
             Returns(cluster)
             async with mq.consumer("g", "t", from_="first") as messages:
-                with pytest.raises(ValueError, match="0 or more"):
+                with pytest.raises(ValueError, match="0 or greater"):
                     (await anext(messages)).nack(retry_after=span)
 
     anyio.run(main)

@@ -91,5 +91,5 @@ async def test_pulls_take_expressions() -> None:
 
 @pytest.mark.parametrize("expression", ["", "  ", None])
 def test_an_empty_expression_is_refused(expression: str) -> None:
-    with pytest.raises(ValueError, match="one like"):
+    with pytest.raises(ValueError, match="non-empty string"):
         Sql(expression)

@@ -196,12 +196,12 @@ def test_errors_are_those_of_the_async_client(servers: Servers) -> None:
         sync.connect(servers.address) as mq,
         mq.consumer("g", {"t": Sql("a >")}) as messages,
     ):
-        with pytest.raises(ValueError, match="at most 4194304 fit"):
+        with pytest.raises(ValueError, match="limit of 4194304 bytes"):
             mq.send("t", b"x" * 5_000_000)
         with pytest.raises(NoReply):
             mq.request("t", b"ping", timeout_s=1)
         message = mq.pull("t", 0, 0).messages[0]
-        with pytest.raises(RuntimeError, match="only messages of a consumer"):
+        with pytest.raises(RuntimeError, match="only messages from a consumer"):
             message.ack()
         assert messages.receive(timeout_s=0.01) is None
 

@@ -17,9 +17,9 @@ from tests.runtime.test_client_tls import settings_in
     ("tls", "says"),
     [
         (False, "accepts only TLS"),
-        (trusting(OTHER_CA), "its certificate is not accepted"),
-        (trusting(), "wants a client certificate"),
-        (trusting(signed_by=OTHER_CA), "wants a client certificate"),
+        (trusting(OTHER_CA), "its certificate was rejected"),
+        (trusting(), "requires a trusted client certificate"),
+        (trusting(signed_by=OTHER_CA), "requires a trusted client certificate"),
     ],
 )
 async def test_a_failure_of_tls_names_its_cause(tmp_path, tls, says):
@@ -35,7 +35,7 @@ async def test_a_connection_that_ends_in_the_handshake_may_be_tried_again():
     context = trusting()
     context.options |= ssl.OP_IGNORE_UNEXPECTED_EOF
     async with serving(None) as served:
-        with pytest.raises(Unreachable, match="is TLS switched on") as caught:
+        with pytest.raises(Unreachable, match="server has TLS enabled") as caught:
             async with open_connection(
                 *served.server.addresses[0], tls=context, connect_timeout_s=20
             ):

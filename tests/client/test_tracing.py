@@ -147,7 +147,7 @@ async def test_a_trace_that_cannot_be_sent_is_complained_of_once_and_fails_nothi
     finally:
         logging.getLogger("dledger_py.client").removeHandler(handler)
 
-    assert text.getvalue().count("message trace is lost") == 1
+    assert text.getvalue().count("message trace records were lost") == 1
     assert len(cluster.store.queues["t", 0]) == 3
 
 

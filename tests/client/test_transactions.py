@@ -185,7 +185,7 @@ async def test_a_half_that_is_stored_weakly_is_rolled_back() -> None:
 async def test_an_unconfirmed_commit_is_uncertain_and_repeated_when_the_broker_asks() -> None:
     async with harness(timeout_s=1) as (broker, mq):
         broker.lost = 1
-        with pytest.raises(CommitUncertain, match="keep what the block did") as raised:
+        with pytest.raises(CommitUncertain, match="do not undo the block's work") as raised:
             async with mq.transaction("t", b"pay") as transaction:
                 pass
         assert raised.value.unique_id == transaction.message_id
@@ -346,7 +346,7 @@ def test_a_check_needs_a_group_of_its_own() -> None:
         async with connect("127.0.0.1:1", check=check):
             pytest.fail("any producer may be in the default group")
 
-    with pytest.raises(ValueError, match="needs a producer_group= of its own"):
+    with pytest.raises(ValueError, match="requires an explicit producer_group="):
         anyio.run(main)
 
 

@@ -57,7 +57,7 @@ async def test_three_nodes_serve_without_the_calls_of_linux_and_keep_their_data(
         ):
             assert BODY == (await anext(messages)).body
         assert 0 == stop(again)
-    with pytest.raises(ValueError, match="made with --nodes 3"):
+    with pytest.raises(ValueError, match="created with --nodes 3"):
         evolve(FREE_PORTS, data=tmp_path).cluster_options()
 
 

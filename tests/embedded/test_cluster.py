@@ -56,9 +56,9 @@ def test_a_call_under_asyncio_is_awaited_and_refused_after_the_end():
     async def main():
         async with ThreadedCluster() as cluster:
             assert "n0" == await cluster.wait_leader()
-            with pytest.raises(ValueError, match="one of n0"):
+            with pytest.raises(ValueError, match="the nodes are n0"):
                 await cluster.kill("n7")
-        with pytest.raises(ClusterError, match="ended"):
+        with pytest.raises(ClusterError, match="has stopped"):
             await cluster.heal()
 
     asyncio.run(main())
@@ -85,7 +85,7 @@ def test_a_taken_port_is_named():
     "options, text",
     [
         ({"nodes": 2}, "1, 3 or 5"),
-        ({"settings": {"listen": "x:1"}}, "chooses it itself"),
+        ({"settings": {"listen": "x:1"}}, "the embedded cluster sets it"),
         ({"settings": {"retention_hour": 1}}, "did you mean retention_hours"),
     ],
 )

@@ -38,7 +38,7 @@ def test_a_failure_shows_the_way_of_the_message(rocketmq, mq):
 
 
 def test_a_failure_names_the_likely_mistake(rocketmq, mq):
-    assert "No message is stored" in failure(rocketmq.assert_dead_letter, "billing")
+    assert "No messages are stored" in failure(rocketmq.assert_dead_letter, "billing")
     for tag in ("new", "paid"):
         mq.send("Orders", b"x", tag=tag, queue=0)
     with mq.consumer("billing", {"Orders": "paid"}) as messages:
@@ -54,7 +54,7 @@ def test_a_failure_names_the_likely_mistake(rocketmq, mq):
         rocketmq.assert_not_delivered("Orders", tag="paid")
     with pytest.raises(TypeError):
         rocketmq.assert_not_delivered("Orders", "text, which no body equals")
-    with pytest.raises(TypeError, match="one str"):
+    with pytest.raises(TypeError, match="a single str"):
         rocketmq.assert_not_delivered("Orders", key=["o-1"])
 
 

@@ -147,7 +147,7 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
     rocketmq.abandon_transaction("Orders", b"x", producer_group="shop")
     rocketmq.clock.advance(hours=73, patience_s=0)
     assert "the transaction expired" in rocketmq.report()
-    assert "gave up waiting for a producer of group shop" in rocketmq.report()
+    assert "stopped waiting for a producer of group shop" in rocketmq.report()
 
 
 @pytest.mark.rocketmq(retention_hours=3)
@@ -162,7 +162,7 @@ async def test_retention_deletes_only_what_is_old(rocketmq_cluster):
 
 
 def test_wrong_spans_are_refused(rocketmq):
-    with pytest.raises(TypeError, match="no unit"):
+    with pytest.raises(TypeError, match="must be a timedelta"):
         rocketmq.clock.advance(5)
     for wrong in ({"hours": -1}, {"days": 10_000}, {"patience_s": -1}):
         with pytest.raises(ValueError):
