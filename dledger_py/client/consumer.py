@@ -90,9 +90,10 @@ class Consumer:
         tasks: Starter,
         group: str,
         subscriptions: Mapping[str, Subscription],
-        options: ConsumeOptions,
+        manner: ConsumeOptions,
         metrics: ClientMetrics | None = None,
     ) -> None:
+        options = manner  # The parameter name is part of the released API.
         self.group = group
         self._delivering: dict[Queue, QueueReader] = {}  # Filled only if there is a probe.
         self._probe: Probe | None = None
@@ -139,7 +140,7 @@ class Consumer:
             checked_place(to)
         await self._assignment.seek(queue, to)
 
-    # --- handing out -----------------------------------------------------------------------------
+    # --- delivering ------------------------------------------------------------------------------
 
     if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
         __iter__ = reject_sync_iteration

@@ -158,7 +158,7 @@ class PopConsumer:
         self._is_leaving = False
         self._ended = False
 
-    # --- handing out -----------------------------------------------------------------------------
+    # --- delivering ------------------------------------------------------------------------------
 
     if not TYPE_CHECKING:  # Type checkers should still reject a plain `for` loop.
         __iter__ = reject_sync_iteration
@@ -271,7 +271,7 @@ class PopConsumer:
             self._changed = anyio.Event()
         await self._changed.wait()
 
-    # --- settling --------------------------------------------------------------------------------
+    # --- reporting outcomes ----------------------------------------------------------------------
 
     def _end_delivery(self, message: Received) -> PoppedMessage | None:
         """End the delivery of *message* and return its state, or None if it has already ended."""

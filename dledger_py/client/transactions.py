@@ -293,7 +293,7 @@ class TransactionProducer:
         while len(self._ended) > ENDED_MAX:
             self._ended.popitem(last=False)
 
-    # --- answering brokers -----------------------------------------------------------------------
+    # --- responding to checks --------------------------------------------------------------------
 
     def asked(self, connection: Connection, frame: Frame) -> None:
         """Handle a broker's request for the outcome of a transaction."""

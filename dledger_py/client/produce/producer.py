@@ -281,7 +281,8 @@ class Producer:
             uncertain=decision is RetryDecision.UNCERTAIN,
             unknown_topic=frame.code == ResponseCode.TOPIC_NOT_EXIST,
         )
-        bound = encoded.key is not None or len({each.broker for each in route.write_queues}) == 1
+        broker_groups = {writable.broker for writable in route.write_queues}
+        bound = encoded.key is not None or len(broker_groups) == 1
         if decision is RetryDecision.GIVE_UP or (decision is RetryDecision.TRY_ELSEWHERE and bound):
             raise attempts.final_error(encoded, retryable=False)
         attempts.avoid = queue.broker

@@ -174,7 +174,7 @@ class RouteCache:
         )
 
     async def is_stable(self, address: str) -> bool:
-        """Check whether *address* is a broker group's stable address. **Raises** like `get`."""
+        """Check whether *address* is a broker group's stable address. See `get` for the errors."""
         routed = (group for route in self._known.values() for group in route.groups.values())
         if any(address in group.addresses and len(group.addresses) > 1 for group in routed):
             return False
