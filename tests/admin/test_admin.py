@@ -53,7 +53,7 @@ async def test_a_broker_that_hangs_is_a_failure_like_others(tmp_path: Path) -> N
         with pytest.raises(CallTimedOut):
             await Admin(fake.name_server, 2.0).broker_status(cluster="DefaultCluster")
 
-    assert "did not answer in time" in str(leader.failure)
+    assert "did not respond in time" in str(leader.failure)
 
 
 async def test_topics_are_listed_by_name_server_and_by_cluster(tmp_path: Path) -> None:

@@ -365,7 +365,7 @@ def test_a_refusal_is_one_line_and_code_1(dledger: Any, fake: FakeCluster) -> No
 
     assert (ended.code, ended.err) == (
         1,
-        "dledger: answered with code 29 (INVALID_PARAMETER): no such thing\n",
+        "dledger: the server responded with code 29 (INVALID_PARAMETER): no such thing\n",
     )
 
 
@@ -384,7 +384,7 @@ def test_the_name_of_a_group_is_no_address(dledger: Any, arguments: list[str]) -
     ended = dledger("admin", *arguments, "-b", "broker-a")
 
     assert ended.code == 2
-    assert "'--brokerAddr': address 'broker-a': host:port is expected" in ended.err
+    assert "'--brokerAddr': address 'broker-a' is not in the form host:port" in ended.err
 
 
 @pytest.mark.parametrize(
