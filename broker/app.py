@@ -122,11 +122,11 @@ class Broker:
         self.monitor = BrokerMonitor(context, self.deliveries, self.redelivery, peer_credentials)
         losses = UnreadLosses(context, self.monitor.events)
         self.retention = components.retention(context, self.deliveries, self.redelivery, losses)
-        self.clock_watch = ClockMonitor(context, self._may_be_ready, self._clock_stepped)
+        self.clock_monitor = ClockMonitor(context, self._may_be_ready, self._clock_stepped)
         self.key_index = KeyIndex(context, context.config.data_dir / "keyindex")
         self.check_back = components.check_back(context)
         self.feature_levels = FeatureLevelUpgrader(context)
-        self.preferred_leader = PreferredLeader(context, self.clock_watch)
+        self.preferred_leader = PreferredLeader(context, self.clock_monitor)
         self.pop_queues = PopQueues(context, components.pop_selection(context))
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
@@ -157,7 +157,7 @@ class Broker:
         context, config = self.context, self.context.config
         children: list[Child[Never]] = [
             Child("ledger", self._ledger),
-            Child("clock watch", lambda: self.clock_watch),
+            Child("clock watch", lambda: self.clock_monitor),
         ]
         if (loader := context.deduplication_loader) is not None:
             children.append(Child("deduplication cache", lambda: loader))
@@ -239,7 +239,7 @@ class Broker:
     def _ledger_role_changed(self, view: RoleView) -> None:
         if self.context.deduplication_loader is not None:
             self.context.deduplication_loader.role_changed(view)
-        self.clock_watch.role_changed()
+        self.clock_monitor.role_changed()
         self._role_changed()
 
     def _may_be_ready(self) -> None:

@@ -38,7 +38,9 @@ STEP_S: Final = 0.25
 """The duration of each of the first two steps. Their sum is less than any client's retry delay."""
 
 OPEN_REQUESTS_S: Final = 1.0  # The time limit for the third step.
-LOOK_S: Final = 0.02  # How often to check for connections that became idle without a response.
+IDLE_CHECK_S: Final = (
+    0.02  # How often to check for connections that became idle without a response.
+)
 
 ISOLATED_S: Final = (2, 6, 15, 30)
 """The numbers of seconds without contact with its group after which a member drains its clients.
@@ -128,9 +130,9 @@ class ClientListener:
         self._end_long_polls()
         with trio.move_on_after(step_s):
             await server.wait_no_connections()
-        for _ in range(round(OPEN_REQUESTS_S / LOOK_S)):
+        for _ in range(round(OPEN_REQUESTS_S / IDLE_CHECK_S)):
             server.close_idle()
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(IDLE_CHECK_S):
                 await server.wait_no_connections()
                 return
 

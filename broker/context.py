@@ -176,7 +176,7 @@ class BrokerContext:
         self.server = Server(
             self.routes,
             self.config.listen_addresses(),
-            on_iteration_end=self.propose_gathered,
+            on_iteration_end=self.propose_batched,
             host=self.environment.host,
             budget=self.environment.memory,
             tls=self.tls,
@@ -214,11 +214,11 @@ class BrokerContext:
         """Return a member's client address, as configured or as announced by that member."""
         return self.config.members.get(node) or self.ledger.members.contact_of(node)
 
-    def applied_place(self) -> tuple[int, int]:
+    def applied_index_and_position(self) -> tuple[int, int]:
         """Return the index of the last applied entry and the log position after it."""
         return self.ledger.applied_index, self.ledger.committed_position
 
-    def propose_gathered(self) -> None:
+    def propose_batched(self) -> None:
         """Propose the commands that were batched during this event loop iteration."""
         if self.put_batch.messages:
             self.put_batch.propose_if_due()
@@ -232,7 +232,7 @@ class BrokerContext:
 
         Call this after doing work outside the server's own iterations.
         """
-        self.propose_gathered()
+        self.propose_batched()
         self.server.flush()
         if self.deduplication_cache is not None:
             self.deduplication_cache.read_entry()  # Done last so that it delays no response.

@@ -97,4 +97,4 @@ class EffectPerformer:
             case PopsBegan(group, topic, queue_id):
                 self.redelivery.schedule((group, topic, queue_id))
             case QueueFreed(group, topic, _queue_id):
-                broker.held_pops.freed(group, topic)
+                broker.held_pops.wake_unblocked(group, topic)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import ClassVar
 
 from dledger_py.remoting.router import Refused
-from dledger_py.remoting.wire.codes import CLOSING, LASTING, OUTCOME_UNKNOWN, ResponseCode
+from dledger_py.remoting.wire.codes import CLOSING, OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
 
 
 class NoLeader(Refused):
@@ -61,7 +61,7 @@ class DiskLow(Refused):
     """The leader's disk is nearly full."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
-    fields: ClassVar[Mapping[str, str]] = {LASTING: "true"}
+    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
     def __init__(self, free_bytes: int, floor_bytes: int) -> None:
         super().__init__(
@@ -75,7 +75,7 @@ class TooManyHalfMessages(Refused):
     """Too many transactions are waiting for a commit or a rollback."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
-    fields: ClassVar[Mapping[str, str]] = {LASTING: "true"}
+    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
     def __init__(self, half_messages_max: int) -> None:
         super().__init__(

@@ -33,6 +33,6 @@ def queue_file_name(offset: int) -> str:
     return f"{offset // UNITS_PER_FILE * FILE_BYTES:020d}"
 
 
-def place_in_file(offset: int) -> int:
+def position_in_file(offset: int) -> int:
     """Return the byte position of the unit for `offset` within its file."""
     return offset % UNITS_PER_FILE * UNIT.size

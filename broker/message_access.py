@@ -117,7 +117,7 @@ def needs_of_record(broker: BrokerContext, record: Record, actions: Actions) -> 
     return _needs(sorted(OriginalTopics(broker).of_record(record)), actions)
 
 
-def require_own_topics(
+def require_original_topics(
     broker: BrokerContext, context: RequestContext, record: Record, actions: Actions
 ) -> None:
     """Check access to a message that was requested by its log position.

@@ -36,7 +36,7 @@ from dledger_py.broker.components import Components
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.group_identity import note_founders
+from dledger_py.broker.settings.group_identity import record_founders
 from dledger_py.broker.settings.start_checks import (
     check_start,
     open_metrics_port,
@@ -252,7 +252,7 @@ async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
 def _create_data_directory(config: BrokerConfig) -> None:
     try:
         config.data_dir.mkdir(parents=True, exist_ok=True)
-        note_founders(config)
+        record_founders(config)
     except OSError as error:
         raise FailStop(f"the data directory cannot be created: {error}") from error
 

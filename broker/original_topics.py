@@ -27,7 +27,7 @@ UNKNOWN: Final = "*"
 
 TRACE_BYTES_MAX: Final = 1 << 20  # After decompression. Clients send at most 128,000 bytes.
 
-CROWDED_BYTES: Final = props.PROPERTIES_SIZE_MAX - 1024
+LARGE_PROPERTIES_BYTES: Final = props.PROPERTIES_SIZE_MAX - 1024
 """The size of properties above which a copy may have had no room to record its original topic."""
 
 _WAITING_TOPICS: Final = frozenset(
@@ -73,7 +73,7 @@ def origin_digest(record: Record) -> int:
     If the properties may have no room for `RETRY_TOPIC`, it identifies the original topic.
     Otherwise it is 0.
     """
-    if len(record.properties.encode()) <= CROWDED_BYTES:
+    if len(record.properties.encode()) <= LARGE_PROPERTIES_BYTES:
         return 0
     origin = retried_topic(record)
     if record.topic.startswith(_COPY_PREFIXES) and _origin_is_unknown(origin):
@@ -126,7 +126,10 @@ class OriginalTopics:
         if popped and not popped.startswith(_COPY_PREFIXES):
             # The two differ if the group popped the message from a shared retry topic.
             return sorted({popped, origin or popped})
-        if _origin_is_unknown(origin) and len(props.encode(properties).encode()) > CROWDED_BYTES:
+        if (
+            _origin_is_unknown(origin)
+            and len(props.encode(properties).encode()) > LARGE_PROPERTIES_BYTES
+        ):
             return (UNKNOWN,)
         if origin is None:
             return ()

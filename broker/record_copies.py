@@ -13,7 +13,7 @@ from typing import Final
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import TRANSACTION_MASK, Record, encode_record
 
-OLD_TIMES: Final = (
+DELAY_PROPERTIES: Final = (
     props.TIMER_OUT_MS,
     props.TIMER_ENQUEUE_MS,
     props.TIMER_DEQUEUE_MS,
@@ -141,7 +141,7 @@ def copy_for_retry(
         now_ms=now_ms,
         store_host=store_host,
         sys_flag=record.sys_flag & ~TRANSACTION_MASK,
-        reconsume_times=record.reconsume_times_again,
+        reconsume_times=record.next_reconsume_times,
         prepared_offset=origin_digest,
     )
 

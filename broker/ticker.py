@@ -52,7 +52,7 @@ class Ticker(SupervisedTask):
         for steps, _ in enumerate(broker.rates.sampling(now_s), 1):
             if steps % METERS_PER_SLICE == 0:
                 await trio.lowlevel.checkpoint()
-        broker.rates.day_is(time.localtime(broker.now_ms() // 1000)[:3])
-        broker.disk.look()
+        broker.rates.set_date(time.localtime(broker.now_ms() // 1000)[:3])
+        broker.disk.check()
         if now_s % CLIENTS_CHECK_S == 0:
             self.heartbeats.expire()

@@ -13,7 +13,7 @@ from typing import Final
 from dledger_py.namesrv.kv_file import FILE_NAME
 from dledger_py.runtime.interfaces import any_address, own_address
 from dledger_py.runtime.property_settings import (
-    Meaning,
+    KeyMapping,
     Properties,
     PropertyFormat,
     flag,
@@ -24,17 +24,19 @@ from dledger_py.runtime.property_settings import (
 
 LISTEN_PORT: Final = 9876
 
-MEANINGS: Final[Mapping[str, Meaning]] = {
-    "scanNotActiveBrokerInterval": Meaning("expiry_scan_ms", number),
-    "supportActingMaster": Meaning("policy.support_acting_master", flag),
-    "deleteTopicWithBrokerRegistration": Meaning(
+MEANINGS: Final[Mapping[str, KeyMapping]] = {
+    "scanNotActiveBrokerInterval": KeyMapping("expiry_scan_ms", number),
+    "supportActingMaster": KeyMapping("policy.support_acting_master", flag),
+    "deleteTopicWithBrokerRegistration": KeyMapping(
         "policy.delete_topic_with_broker_registration", flag
     ),
-    "orderMessageEnable": Meaning("policy.order_message_enable", flag),
-    "returnOrderTopicConfigToBroker": Meaning("policy.return_order_topic_config_to_broker", flag),
-    "enableTopicList": Meaning("policy.enable_topic_list", flag),
-    "enableAllTopicList": Meaning("policy.enable_all_topic_list", flag),
-    "needWaitForService": Meaning("policy.need_wait_for_service", flag),
+    "orderMessageEnable": KeyMapping("policy.order_message_enable", flag),
+    "returnOrderTopicConfigToBroker": KeyMapping(
+        "policy.return_order_topic_config_to_broker", flag
+    ),
+    "enableTopicList": KeyMapping("policy.enable_topic_list", flag),
+    "enableAllTopicList": KeyMapping("policy.enable_all_topic_list", flag),
+    "needWaitForService": KeyMapping("policy.need_wait_for_service", flag),
 }
 
 COMBINED: Final[Mapping[str, str]] = {

@@ -23,7 +23,7 @@ from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.views import in_zone
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.registrations import crc_of, decode_registration
+from dledger_py.remoting.commands.registrations import decode_registration, registration_crc
 from dledger_py.remoting.commands.routes import (
     BrokerData,
     BrokerMemberGroup,
@@ -97,7 +97,7 @@ class RegistrationHandler:
     @handles(RegisterBroker)
     def register(self, request: RegisterBroker, context: RequestContext) -> Answer[RegisterReply]:
         body = context.frame.body
-        if request.body_crc32 and crc_of(body) != request.body_crc32:
+        if request.body_crc32 and registration_crc(body) != request.body_crc32:
             raise Refused("crc32 not match")
         registration = Registration(
             cluster=request.cluster_name,

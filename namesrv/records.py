@@ -16,7 +16,7 @@ MASTER_ID: Final = 0
 _PLACED_DIGITS: Final = 16
 """The hexadecimal length of an id that includes an address. Such ids are at least 2**63.
 
-See also: `dledger_py.ledger.members.PLACED`.
+See also: `dledger_py.ledger.members.LOCATION_HASH_BIT`.
 """
 
 ConnectionId = int

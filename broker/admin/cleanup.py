@@ -35,7 +35,7 @@ class CleanupHandler:
         """
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
-        self.retention.look_soon()
+        self.retention.check_soon()
         return Answer()
 
     @handles(CleanExpiredConsumeQueues)

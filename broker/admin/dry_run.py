@@ -17,7 +17,7 @@ from dledger_py.broker.state.topics import TOPICS_MAX
 from dledger_py.remoting.router import Refused
 
 
-def rehearse_topics(state: Tables, puts: Sequence[PutTopic], created_before: int) -> None:
+def dry_run_topics(state: Tables, puts: Sequence[PutTopic], created_before: int) -> None:
     """Check that the topics could be stored after `created_before` other topics are created.
 
     **Raises** InvalidParameter if a topic is invalid or the limit on topics would be exceeded.
@@ -26,27 +26,27 @@ def rehearse_topics(state: Tables, puts: Sequence[PutTopic], created_before: int
     for put in puts:
         if (existing := state.topics.get(put.name)) is not None:
             scratch.topics.restore(existing)
-        with naming("topic", put.name):
+        with errors_prefixed_with("topic", put.name):
             _apply(scratch, put)
     created = sum(put.name not in state.topics for put in puts)
     _check_limit("topics", len(state.topics), created and created + created_before, TOPICS_MAX)
 
 
-def rehearse_groups(state: Tables, puts: Sequence[PutGroup], created_before: int) -> None:
+def dry_run_groups(state: Tables, puts: Sequence[PutGroup], created_before: int) -> None:
     """Check that the groups could be stored after `created_before` other groups are created.
 
     **Raises** InvalidParameter if a group is invalid or the limit on groups would be exceeded.
     """
     scratch = Tables()
     for put in puts:
-        with naming("group", put.config.name):
+        with errors_prefixed_with("group", put.config.name):
             _apply(scratch, put)
     created = sum(put.config.name not in state.groups for put in puts)
     _check_limit("groups", len(state.groups), created and created + created_before, GROUPS_MAX)
 
 
 @contextmanager
-def naming(noun: str, name: str) -> Iterator[None]:
+def errors_prefixed_with(noun: str, name: str) -> Iterator[None]:
     """Add the name of a list entry to any `Refused` error that the block raises."""
     try:
         yield

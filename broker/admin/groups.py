@@ -8,9 +8,9 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.access.permissions import CREATE_GROUP, UPDATE_GROUP, on_group
-from dledger_py.broker.admin.dry_run import naming, rehearse_groups
+from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
 from dledger_py.broker.clients.group_creation import recreate_group
-from dledger_py.broker.clients.offset_restarts import fresh_starts
+from dledger_py.broker.clients.offset_restarts import restart_resets
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.consume.retry_policies import policy_of
 from dledger_py.broker.context import BrokerContext
@@ -70,10 +70,10 @@ class GroupHandler:
             )
         puts = []
         for config in configs:
-            with naming("group", config.group_name):
+            with errors_prefixed_with("group", config.group_name):
                 puts.append(self._put(config, context))
         if body.check_only:
-            rehearse_groups(broker.state, puts, body.created_before or 0)
+            dry_run_groups(broker.state, puts, body.created_before or 0)
             return Answer()
         return broker.proposer.propose_and_respond(puts, context)
 
@@ -116,7 +116,7 @@ class GroupHandler:
         if not clean:
             return broker.proposer.propose_and_respond([deletion], context)
         connected = broker.client_table.consumer_group(name)
-        resets = [*fresh_starts(broker.state, connected, now_ms)] if connected else []
+        resets = [*restart_resets(broker.state, connected, now_ms)] if connected else []
         retries = (
             commands.DeleteTopic(stamped_ms=now_ms, name=topic)
             for topic in retry_topics.of_group(broker.state, name)

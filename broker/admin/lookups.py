@@ -12,7 +12,7 @@ from attrs import define
 from dledger_py.access.permissions import LOOK_UP, on_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, MessageNotFound, NotSupported, SearchAborted
-from dledger_py.broker.message_access import MessageAccess, require_own_topics
+from dledger_py.broker.message_access import MessageAccess, require_original_topics
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.store.key_ranges import is_key
 from dledger_py.broker.store.key_search import KeySearch
@@ -94,5 +94,5 @@ class LookupHandler:
             raise Refused(f"can not find message by the offset, {request.offset}")
         decoded = decode_record(record)
         broker.guard.require(context, on_topic(destination_of(decoded), LOOK_UP))
-        require_own_topics(broker, context, decoded, LOOK_UP)
+        require_original_topics(broker, context, decoded, LOOK_UP)
         return Answer(body=record)

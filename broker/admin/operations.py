@@ -127,19 +127,19 @@ class StatusHandler:
         broker = self.broker
         match name:
             case "TOPIC_PUT_NUMS":
-                return broker.rates.put_by_topic.passed(key)
+                return broker.rates.put_by_topic.recent(key)
             case "TOPIC_PUT_SIZE":
-                return broker.rates.put_bytes_by_topic.passed(key)
+                return broker.rates.put_bytes_by_topic.recent(key)
             case "GROUP_GET_NUMS":
-                return broker.rates.got_by_group.passed(_topic_and_group(key))
+                return broker.rates.got_by_group.recent(_topic_and_group(key))
             case "GROUP_GET_SIZE":
-                return broker.rates.got_bytes_by_group.passed(_topic_and_group(key))
+                return broker.rates.got_bytes_by_group.recent(_topic_and_group(key))
             case "SNDBCK_PUT_NUMS":
-                return broker.rates.sent_back_by_group.passed(_topic_and_group(key))
+                return broker.rates.sent_back_by_group.recent(_topic_and_group(key))
             case "BROKER_PUT_NUMS" if key == broker.config.cluster_name:
-                return broker.rates.put_passed()
+                return broker.rates.recent_stored()
             case "BROKER_GET_NUMS" if key == broker.config.cluster_name:
-                return broker.rates.got_passed()
+                return broker.rates.recent_delivered()
             case _:
                 return None
 

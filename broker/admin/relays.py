@@ -11,7 +11,7 @@ from attrs import define, evolve
 from dledger_py.access.guard import AccessDenied
 from dledger_py.access.permissions import SUB, on_consumed_topic, on_topic
 from dledger_py.broker.admin.lookups import LookupHandler
-from dledger_py.broker.clients.client_calls import ClientCalls, handed_on
+from dledger_py.broker.clients.client_calls import ClientCalls, relayed_response
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -44,7 +44,7 @@ from dledger_py.remoting.wire.message import (
     parse_offset_message_id,
 )
 
-ASKED_MAX: Final = 256  # Consumers queried for one status table.
+QUERIED_CONSUMERS_MAX: Final = 256  # Consumers queried for one status table.
 TABLE_BYTES_MAX: Final = 8 * 1024 * 1024  # For all their responses; half the frame size limit.
 
 
@@ -61,13 +61,13 @@ class RelayHandler:
         self, request: GetConsumerRunningInfo, context: RequestContext
     ) -> Answer[None]:
         """Return the runtime state that a consumer reports."""
-        with self.calls.holding(context.frame.size):
+        with self.calls.track_in_flight(context.frame.size):
             client = self._consumer(request.consumer_group, request.client_id)
             if client is None:
                 return await self._forward_to_peers(
                     request.consumer_group, request.client_id, context
                 )
-            return handed_on(await self.calls.call(client, request))
+            return relayed_response(await self.calls.call(client, request))
 
     @handles(ConsumeDirectly)
     async def consume(self, request: ConsumeDirectly, context: RequestContext) -> Answer[None]:
@@ -77,16 +77,16 @@ class RelayHandler:
             _host, _port, position = parse_offset_message_id(request.msg_id)
         except MalformedRecord as error:
             raise InvalidParameter(str(error)) from error
-        with self.calls.holding(context.frame.size):
+        with self.calls.track_in_flight(context.frame.size):
             client = self._consumer(request.consumer_group, client_id)
             if client is None:
                 return await self._forward_to_peers(request.consumer_group, client_id, context)
             message = (await self.lookups.view(ViewMessage(offset=position), context)).body
             if self.broker.guard.enforces:
                 self._check_recipient(client, request.consumer_group, decode_record(message))
-            with self.calls.holding(len(message)):
+            with self.calls.track_in_flight(len(message)):
                 named = evolve(request, broker_name=self.broker.config.broker_name)
-                return handed_on(await self.calls.call(client, named, message))
+                return relayed_response(await self.calls.call(client, named, message))
 
     @handles(GetConsumerStatus)
     async def status(self, request: GetConsumerStatus, context: RequestContext) -> Answer[None]:
@@ -100,10 +100,10 @@ class RelayHandler:
             for client in group.clients.values()
             if not client_id or client.client_id == client_id
         ]
-        if len(clients) > ASKED_MAX:
+        if len(clients) > QUERIED_CONSUMERS_MAX:
             raise InvalidParameter(
                 f"group '{request.group}' has {len(clients)} consumers on this broker, but at "
-                f"most {ASKED_MAX} can be queried in one request; specify a client id"
+                f"most {QUERIED_CONSUMERS_MAX} can be queried in one request; specify a client id"
             )
         status_request = GetStatusFromClient(topic=request.topic, group=request.group)
         table: dict[str, dict[MessageQueue, int]] = {}
@@ -112,7 +112,7 @@ class RelayHandler:
         async def ask(client: ConnectedClient) -> None:
             nonlocal left_bytes
             try:
-                with self.calls.holding(context.frame.size):
+                with self.calls.track_in_flight(context.frame.size):
                     frame = await self.calls.call(client, status_request)
                 if frame.code != ResponseCode.SUCCESS or len(frame.body) > left_bytes:
                     return
@@ -150,7 +150,7 @@ class RelayHandler:
     async def _forward_to_peers(
         self, group: str, client_id: str, context: RequestContext
     ) -> Answer[Any]:
-        answer = await self.calls.elsewhere(context)
+        answer = await self.calls.forward_to_members(context)
         if answer is None:
             raise ClientUnknown(f"The Consumer <{group}> <{client_id}> not online")
         return answer

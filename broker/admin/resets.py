@@ -24,7 +24,7 @@ from dledger_py.broker.request_checks import known_queue, known_topic
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import Boundary
-from dledger_py.broker.store.message_reader import Cold
+from dledger_py.broker.store.message_reader import RecordNotCached
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.resets import (
     CloneOffsets,
@@ -152,7 +152,7 @@ class ResetHandler:
                 return
             try:
                 search.found[search.remaining[-1]] = self._target(search, search.remaining[-1])
-            except Cold as cold:
+            except RecordNotCached as cold:
                 self._fetch(search, cold.position)
                 return
             except Refused as error:

@@ -203,8 +203,8 @@ class RuntimeTable:
         }
         # As in RocketMQ, these totals count from the start of the process.
         for kind, meter, baselines in (
-            ("Put", rates.put, rates.put_mornings),
-            ("Get", rates.got, rates.got_mornings),
+            ("Put", rates.put, rates.stored_baselines),
+            ("Get", rates.got, rates.delivered_baselines),
         ):
             table[f"msg{kind}TotalYesterdayMorning"] = str(baselines.yesterday)
             table[f"msg{kind}TotalTodayMorning"] = str(baselines.today)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from attrs import define
 
-from dledger_py.broker.admin.dry_run import naming, rehearse_topics
+from dledger_py.broker.admin.dry_run import dry_run_topics, errors_prefixed_with
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported
@@ -34,7 +34,7 @@ from dledger_py.remoting.router import Answer, DeferredResponse, Refused, Reques
 
 LIST_MAX: Final = 1_000  # Topics per request. Each topic needs one log entry.
 
-NOT_DONE: Final[Mapping[Change, str]] = {
+UNSUPPORTED_ATTRIBUTES: Final[Mapping[Change, str]] = {
     ("queue.type", "BatchCQ"): "queues that store whole batches",
     ("cleanup.policy", "COMPACTION"): "keeping only the newest message of each key",
 }
@@ -88,10 +88,10 @@ class TopicHandler:
             )
         puts = []
         for config in configs:
-            with naming("topic", config.topic_name):
+            with errors_prefixed_with("topic", config.topic_name):
                 puts.append(self._put(config))
         if body.check_only:
-            rehearse_topics(broker.state, puts, body.created_before or 0)
+            dry_run_topics(broker.state, puts, body.created_before or 0)
             return Answer()
         return broker.proposer.propose_and_respond(puts, context)
 
@@ -169,8 +169,8 @@ class TopicHandler:
                 raise InvalidParameter(
                     "message.type MIXED: mixed topics are not enabled; set mixed_topics = true"
                 )
-            if change in NOT_DONE:
-                raise NotSupported(f"{change[0]} {change[1]}: {NOT_DONE[change]}")
+            if change in UNSUPPORTED_ATTRIBUTES:
+                raise NotSupported(f"{change[0]} {change[1]}: {UNSUPPORTED_ATTRIBUTES[change]}")
             if change[0] == "reserve.time" and change[1] not in (None, "-1"):
                 raise NotSupported(
                     f"reserve.time {change[1]}: a retention time per topic; use the broker "

@@ -245,7 +245,7 @@ class UserHandler:
         def applied(reply: Reply) -> None:
             if reply == Done(changed=True):
                 log.info("access.changed", change=type(command).__name__, user=name, by=caller.name)
-            broker.registrar.once_known(lambda: deferred.answer(Answer()))
+            broker.registrar.when_registered(lambda: deferred.answer(Answer()))
 
         broker.proposer.propose(command, applied, deferred.refuse)
         return deferred

@@ -20,7 +20,7 @@ import trio
 from attrs import evolve
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.broker.clients.client_calls import handed_on
+from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.statistics import ConsumeStats, StatisticReply, Sum
@@ -122,7 +122,7 @@ async def _leaders_answer(broker: BrokerContext, context: RequestContext) -> Ans
     is_search = context.frame.code == RequestCode.QUERY_MESSAGE
     timeout_s = SEARCH_TIMEOUT_S if is_search else MEMBER_TIMEOUT_S
     frame = await broker.leadership.ask(leader, context, timeout_s)
-    return None if frame is None else handed_on(frame)
+    return None if frame is None else relayed_response(frame)
 
 
 async def _combined(
@@ -137,7 +137,7 @@ async def _combined(
 
     async def ask(member: str) -> None:
         if (frame := await broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)) is not None:
-            answers[member] = handed_on(frame)
+            answers[member] = relayed_response(frame)
 
     async with trio.open_nursery() as nursery:
         for member in broker.other_members():

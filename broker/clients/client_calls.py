@@ -7,8 +7,8 @@ uses the first response from one that knows it. A request from another member is
 again.
 
 Invariants:
-- A client that does not respond delays only its caller, by at most `ANSWER_S`. Requests in flight
-  are limited in number, in bytes and per client (see `Connection.request`).
+- A client that does not respond delays only its caller, by at most `CLIENT_TIMEOUT_S`. Requests in
+  flight are limited in number, in bytes and per client (see `Connection.request`).
 - Nothing is stored, and the broker never retries. If two members know the client and one response
   is lost, a caller that retries may reach the client twice.
 
@@ -30,8 +30,8 @@ from dledger_py.remoting.router import Answer, RequestContext
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.remoting.wire.schema import Request
 
-ANSWER_S: Final = 10.0  # The timeout for a client's response, as in Java.
-OTHERS_S: Final = ANSWER_S + 1.0  # Allows for the other member's own timeout.
+CLIENT_TIMEOUT_S: Final = 10.0  # The timeout for a client's response, as in Java.
+MEMBER_TIMEOUT_S: Final = CLIENT_TIMEOUT_S + 1.0  # Allows for the other member's own timeout.
 IN_FLIGHT_MAX: Final = 8_192  # Calls in flight. Each one is a task.
 IN_FLIGHT_BYTES_MAX: Final = 128 * 1024 * 1024  # Eight frames of the maximum size.
 
@@ -45,7 +45,7 @@ class ClientCalls:
     _in_flight_bytes: int = 0
 
     @contextmanager
-    def holding(self, size_bytes: int) -> Iterator[None]:
+    def track_in_flight(self, size_bytes: int) -> Iterator[None]:
         """Count a request and its bytes as in flight. **Raises** TooManyCalls at the limits."""
         if (
             self._in_flight >= IN_FLIGHT_MAX
@@ -77,7 +77,7 @@ class ClientCalls:
 
         request_id = client.connection.request(request, body, on_reply=on_reply)
         try:
-            with trio.move_on_after(ANSWER_S):
+            with trio.move_on_after(CLIENT_TIMEOUT_S):
                 await answered.wait()
         finally:
             client.connection.forget(request_id)
@@ -85,7 +85,7 @@ class ClientCalls:
             return answer
         raise ClientGone(client.client_id) if answered.is_set() else ClientSilent(client.client_id)
 
-    async def elsewhere(self, context: RequestContext) -> Answer[Any] | None:
+    async def forward_to_members(self, context: RequestContext) -> Answer[Any] | None:
         """Forward a request to the other members, and return the response of one that knows the
         client.
 
@@ -97,7 +97,7 @@ class ClientCalls:
 
         async def ask(member: str) -> None:
             nonlocal found
-            frame = await self.broker.leadership.ask(member, context, OTHERS_S)
+            frame = await self.broker.leadership.ask(member, context, MEMBER_TIMEOUT_S)
             if frame is not None and CLIENT_UNKNOWN not in frame.fields:
                 found = found or frame
                 nursery.cancel_scope.cancel()
@@ -105,10 +105,10 @@ class ClientCalls:
         async with trio.open_nursery() as nursery:
             for member in self.broker.other_members():
                 nursery.start_soon(ask, member)
-        return None if found is None else handed_on(found)
+        return None if found is None else relayed_response(found)
 
 
-def handed_on(frame: Frame) -> Answer[Any]:
+def relayed_response(frame: Frame) -> Answer[Any]:
     """Convert a response from another member or a client into this member's response."""
     return Answer(
         body=frame.body,

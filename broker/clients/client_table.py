@@ -25,7 +25,11 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.subscriptions import Disagreement, Subscriptions, spelt
+from dledger_py.broker.clients.subscriptions import (
+    Disagreement,
+    Subscriptions,
+    normalise_expression,
+)
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.heartbeats import (
@@ -168,7 +172,7 @@ class ConsumerGroup:
             connections = (current, *reversed(self._others.get(client_id, ())))
             yield from islice((client for client in connections if not client.is_remote), 1)
 
-    def beats_by(self, connection: Connection) -> str | None:
+    def consumer_id_on(self, connection: Connection) -> str | None:
         """Return the id of the consumer that sends heartbeats on a connection, if there is one."""
         for client in self.clients.values():
             if client.connection is connection:
@@ -194,7 +198,7 @@ class ConsumerGroup:
             self._others[client_id] = others
         return len(others) + 1 - before
 
-    def rival(self, client: ConnectedClient) -> ConnectedClient | None:
+    def conflicting_client(self, client: ConnectedClient) -> ConnectedClient | None:
         """Return another live client with the same id. Call this after a heartbeat from `client`.
 
         Connections to other members are ignored, because one client may connect to all members.
@@ -275,8 +279,8 @@ class ConsumerGroup:
         """
         if old is None or old.sub_version < new.sub_version:
             return new
-        expression = spelt(old.expression_type, old.sub_string)
-        is_same = expression == spelt(new.expression_type, new.sub_string)
+        expression = normalise_expression(old.expression_type, old.sub_string)
+        is_same = expression == normalise_expression(new.expression_type, new.sub_string)
         return old if is_same or self.by_consumer.has(old.topic, expression) else new
 
 
@@ -543,7 +547,7 @@ def size_of(subscriptions: Iterable[SubscriptionData]) -> int:
 
 
 def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[IdTaken]:
-    other = group.rival(client)
+    other = group.conflicting_client(client)
     if other is not None:
         is_new = not (client.reported and other.reported)
         client.reported = other.reported = True

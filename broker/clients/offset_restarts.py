@@ -14,7 +14,7 @@ from dledger_py.broker.state.names import is_retry_topic
 from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageModel
 
 
-def fresh_starts(
+def restart_resets(
     state: ReplicatedState, group: ConsumerGroup, now_ms: int
 ) -> Iterator[ResetOffsets]:
     """Yield a reset for each topic that the group has consumed. Propose them after the deletion."""

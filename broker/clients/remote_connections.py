@@ -12,7 +12,11 @@ import msgspec
 import trio
 from attrs import define
 
-from dledger_py.broker.clients.client_calls import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, OTHERS_S
+from dledger_py.broker.clients.client_calls import (
+    IN_FLIGHT_BYTES_MAX,
+    IN_FLIGHT_MAX,
+    MEMBER_TIMEOUT_S,
+)
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.shared_clients import CallSharedClient, SharedClient
@@ -49,7 +53,7 @@ class MemberLink:
     async def _call(self, call: CallSharedClient, body: bytes, on_reply: OnReply) -> None:
         response = None
         try:
-            reply = await self.connection.call(call, body, timeout_s=OTHERS_S)
+            reply = await self.connection.call(call, body, timeout_s=MEMBER_TIMEOUT_S)
             code, remark = reply.header.client_code, reply.header.client_remark
             response = Frame(code=code, flag=RESPONSE, remark=remark, body=reply.body)
         except ClientError:

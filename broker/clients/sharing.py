@@ -53,7 +53,7 @@ POLL_TIMEOUT_S: Final = 2.5  # After this, the member is considered unreachable.
 POLL_PAUSE_S: Final = 0.01  # Lets many heartbeats share one response.
 REDIAL_S: Final = 0.2
 REFUSED_PAUSE_S: Final = 1.0  # For a member that is starting, stopping or on an earlier release.
-LOOK_S: Final = 1.0  # How often to check for new members and expired entries.
+CHECK_INTERVAL_S: Final = 1.0  # How often to check for new members and expired entries.
 
 _CALLS: Final = frozenset(
     {
@@ -190,7 +190,7 @@ class ClientSharing(SupervisedTask):
         if request.one_way:
             local.client.connection.request(for_client, context.frame.body)
             return Answer(SharedClientReply())
-        with self.calls.holding(context.frame.size):
+        with self.calls.track_in_flight(context.frame.size):
             response = await self.calls.call(local.client, for_client, context.frame.body)
         reply = SharedClientReply(client_code=response.code, client_remark=response.remark)
         return Answer(reply, body=response.body)
@@ -207,7 +207,7 @@ class ClientSharing(SupervisedTask):
                         if member not in followed:
                             followed.add(member)
                             nursery.start_soon(self._follow, member, followed)
-                    await trio.sleep(LOOK_S)
+                    await trio.sleep(CHECK_INTERVAL_S)
                     self._expire()
         finally:
             self._running = False
@@ -279,7 +279,7 @@ class ClientSharing(SupervisedTask):
             connection = RemoteConnection(shared)
         connection.use(link if shared.presence is Presence.CONNECTED else None)
         broker.guard.adopt(connection, shared.users)
-        broker.guard.note_producer(connection, shared.client_id, shared.producer_user)
+        broker.guard.record_producer(connection, shared.client_id, shared.producer_user)
         client = ConnectedClient(
             client_id=shared.client_id,
             connection=connection,

@@ -140,13 +140,13 @@ def subscribed_by(data: ConsumerData) -> Subscribed | None:
     if data.consume_type is ConsumeType.CONSUME_ACTIVELY:
         return None
     return {
-        item.topic: spelt(item.expression_type, item.sub_string)
+        item.topic: normalise_expression(item.expression_type, item.sub_string)
         for item in data.subscription_data_set
         if not is_retry_topic(item.topic)
     }
 
 
-def spelt(expression_type: str, expression: str) -> str:
+def normalise_expression(expression_type: str, expression: str) -> str:
     """Normalise an expression for comparison and display. Tags are sorted, and `*` means all."""
     if expression_type not in ("", TAG_EXPRESSION):
         kind = "" if expression_type == SQL_EXPRESSION else f"{expression_type}: "

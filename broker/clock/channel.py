@@ -15,9 +15,9 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.clock.group_clock import ClockReading, GroupClock
-from dledger_py.ledger.admission import says_unknown_channel
+from dledger_py.ledger.admission import is_unknown_channel_rejection
 from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.fetch_frames import Unavailable, decode_answer
+from dledger_py.ledger.fetch_frames import Unavailable, decode_fetch_response
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.peer_frames import (
@@ -77,7 +77,7 @@ class PeerClock:
                 return await self._request()
         except (FetchFailed, PeerFrameError, OSError, trio.TooSlowError) as error:
             log.debug("clock.not_read", peer=self.peer, reason=str(error))
-            self.unsupported |= says_unknown_channel(str(error))
+            self.unsupported |= is_unknown_channel_rejection(str(error))
             self.close()
             return None
 
@@ -114,7 +114,7 @@ def _decode_response(header: bytes, body: bytes) -> list[int]:
     values = decode_array(header)
     if len(values) == 4 and values[0] == _RESPONSE_TAG and are_integers(values) and not body:
         return values[1:]
-    response = decode_answer(header, body)
+    response = decode_fetch_response(header, body)
     raise PeerFrameError(
         response.reason
         if isinstance(response, Unavailable)

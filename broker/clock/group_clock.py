@@ -126,7 +126,7 @@ class GroupClock:
                 limit_ms += step.size_ms
         return limit_ms
 
-    def not_in_future(self, stamp_ms: int) -> int:
+    def clamp_timestamp(self, stamp_ms: int) -> int:
         """Return the timestamp or, if it is in the future, the latest time at which it was possibly
         taken.
 

@@ -17,7 +17,7 @@ from attrs import define, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clock.channel import RESPONSE_S, PeerClock
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS, ClockReading
-from dledger_py.broker.clock.saved_time import SavedTime, load_time, newest_stamp, save_time
+from dledger_py.broker.clock.saved_time import SavedTime, load_time, newest_timestamp, save_time
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
 
@@ -89,7 +89,7 @@ class ClockMonitor(SupervisedTask):
         broker = self.broker
         if saved := load_time(broker.environment.files, str(broker.config.data_dir)):
             return saved
-        stamp_ms = newest_stamp(broker.ledger.log)
+        stamp_ms = newest_timestamp(broker.ledger.log)
         return None if stamp_ms is None else SavedTime(time_ms=stamp_ms, uptime_ms=0)
 
     async def _review(self) -> None:

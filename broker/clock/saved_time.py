@@ -58,7 +58,7 @@ def load_time(files: FileSystem, directory: str) -> SavedTime | None:
         return None
 
 
-def newest_stamp(entries: Log) -> int | None:
+def newest_timestamp(entries: Log) -> int | None:
     """Return the timestamp of the last command in the log, or None if no command is near its end.
 
     This function blocks.

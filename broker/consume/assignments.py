@@ -24,7 +24,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import pops as commands
 from dledger_py.broker.state.request_modes import POP
 from dledger_py.broker.state.request_modes import RequestMode as Mode
-from dledger_py.client.consume.rebalance import averaged
+from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.assignments import (
     Assignment,
@@ -149,7 +149,7 @@ def shared_by_pop(
 
 
 def _averaged(queues: Sequence[Queue], consumers: Sequence[str], consumer: str) -> Sequence[Queue]:
-    return averaged(queues, consumers, consumer) or ()
+    return allocate_evenly(queues, consumers, consumer) or ()
 
 
 def _by_circle(queues: Sequence[Queue], consumers: Sequence[str], consumer: str) -> Sequence[Queue]:

@@ -10,7 +10,7 @@ Pops use a separate `LongPolls` instance. A pop can wait for any queue of a topi
 can also wait on several keys at the same time: it then has one `HeldPull` per key, and the first to
 be resumed releases the others.
 
-If one event wakes many pulls, only `RUN_AT_ONCE_MAX` of them run immediately. The rest are left to
+If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are left to
 the `run` task, so that the event loop can serve other requests in between.
 
 Deadlines use a monotonic clock.
@@ -30,7 +30,7 @@ from attrs import define, field, frozen
 HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
 ANY_QUEUE: Final = -1  # the queue id of a pop that accepts messages from any queue
-RUN_AT_ONCE_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
+RESUME_BATCH_MAX: Final = 64  # A few milliseconds of work, as each pull reads up to 256 KB.
 ENDED_MAX: Final = 1_024  # slack for finished pulls before the deadline heap is compacted
 
 
@@ -130,11 +130,13 @@ class LongPolls:
             for pull in waiting
             if pull.tag_codes is None or not pull.tag_codes.isdisjoint(codes)
         ]
-        for pull in matched[RUN_AT_ONCE_MAX:]:
+        for pull in matched[RESUME_BATCH_MAX:]:
             del waiting[pull]
             self._postpone(pull)
         matched = [
-            pull for pull in matched[:RUN_AT_ONCE_MAX] if pull.has_match is None or pull.has_match()
+            pull
+            for pull in matched[:RESUME_BATCH_MAX]
+            if pull.has_match is None or pull.has_match()
         ]
         for pull in matched:
             del waiting[pull]
@@ -174,7 +176,7 @@ class LongPolls:
 
         A pull that no longer has a matching message is suspended again.
         """
-        for _ in range(min(RUN_AT_ONCE_MAX, len(self._postponed))):
+        for _ in range(min(RESUME_BATCH_MAX, len(self._postponed))):
             pull = self._postponed.popleft()
             if pull.ended or pull.has_match is None or pull.has_match():
                 self._end_wait(pull)
@@ -198,7 +200,7 @@ class LongPolls:
             self._remove_from_queue(pull)
             self._forget(pull)
 
-    def end_of_group(self, owner: int, group: str, kept_topics: Collection[str] = ()) -> None:
+    def resume_for_group(self, owner: int, group: str, kept_topics: Collection[str] = ()) -> None:
         """Resume a connection's pulls for a consumer group, except those on `kept_topics`.
 
         Call this when the consumer leaves the group or unsubscribes from topics.
@@ -231,7 +233,7 @@ class LongPolls:
     def _end_waits(self, pulls: Iterable[HeldPull]) -> None:
         """Resume the pulls regardless of their filters, postponing all but the first batch."""
         pulls = iter(pulls)
-        for pull in list(islice(pulls, RUN_AT_ONCE_MAX)):
+        for pull in list(islice(pulls, RESUME_BATCH_MAX)):
             self._end_wait(pull)
         for pull in pulls:
             pull.has_match = None

@@ -15,8 +15,8 @@ from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
 
-GATHER_MS: Final = 50  # A crash loses far less than RocketMQ's flush interval of 5 s.
-GATHERED_MAX: Final = 1_000  # offsets per entry
+BATCH_DELAY_MS: Final = 50  # A crash loses far less than RocketMQ's flush interval of 5 s.
+BATCH_SIZE_MAX: Final = 1_000  # offsets per entry
 
 Answered = Callable[[Exception | None], None]
 """A callback that receives None on success, or the error to send to the client."""
@@ -26,8 +26,8 @@ Answered = Callable[[Exception | None], None]
 class OffsetCommits:
     """Collects offset commits and proposes them in batches.
 
-    A batch is proposed after at most `GATHER_MS`, or sooner if a client is waiting for a response.
-    If a queue's offset is committed several times, the latest commit wins.
+    A batch is proposed after at most `BATCH_DELAY_MS`, or sooner if a client is waiting for a
+    response. If a queue's offset is committed several times, the latest commit wins.
     """
 
     _proposer: Proposer
@@ -55,7 +55,7 @@ class OffsetCommits:
         self.gathered[group, topic, queue_id] = offset
         if answered is not None:
             self._waiting.append(answered)
-        if len(self.gathered) >= GATHERED_MAX:
+        if len(self.gathered) >= BATCH_SIZE_MAX:
             self.propose()
 
     def end_reset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
@@ -81,7 +81,9 @@ class OffsetCommits:
 
         This is called at the end of each event-loop iteration.
         """
-        if self._waiting or (self.gathered and self._monotonic_ms() - self._since_ms >= GATHER_MS):
+        if self._waiting or (
+            self.gathered and self._monotonic_ms() - self._since_ms >= BATCH_DELAY_MS
+        ):
             self.propose()
 
     def propose(self, answered: Answered | None = None) -> None:

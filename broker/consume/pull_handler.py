@@ -58,7 +58,7 @@ from dledger_py.broker.original_topics import holds_other_topics, is_retry_topic
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.resets import Reset
-from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, Fetched, matching
+from dledger_py.broker.store.message_reader import BYTES_MAX, MESSAGES_MAX, FetchedRecords, matching
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
@@ -79,7 +79,7 @@ from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 
 SCANNED_MAX: Final = 800  # Index entries per pull. This bounds the cost of filtering.
-OTHERS_MESSAGES_MAX: Final = 32
+NON_PYTHON_MESSAGES_MAX: Final = 32
 """The maximum number of messages per pull for non-Python clients, however many they request.
 RocketMQ's brokers never return more, and clients size their buffers and flow control accordingly.
 """
@@ -137,8 +137,8 @@ class PullHandler:
     ) -> Answer[Any] | DeferredResponse[Any]:
         """Respond with messages from one queue, or suspend the request until a message arrives."""
         broker = self.broker
-        if request.max_msg_nums > OTHERS_MESSAGES_MAX and context.language != OUR_LANGUAGE:
-            request.max_msg_nums = OTHERS_MESSAGES_MAX
+        if request.max_msg_nums > NON_PYTHON_MESSAGES_MAX and context.language != OUR_LANGUAGE:
+            request.max_msg_nums = NON_PYTHON_MESSAGES_MAX
         message_filter = self._admit(request)
         if message_filter is not None:
             broker.filter_warnings.check(
@@ -274,7 +274,7 @@ class PullHandler:
         units = broker.queues.range(
             topic, queue_id, offset, limit if message_filter is None else SCANNED_MAX
         )
-        read: Callable[..., Fetched]
+        read: Callable[..., FetchedRecords]
         if isinstance(message_filter, SqlFilter):
             read = partial(self._select, units, offset, message_filter, limit)
         else:
@@ -296,7 +296,7 @@ class PullHandler:
         except BlockingIOError:
             started_ms = broker.monotonic_ms()
 
-            def found(fetched: Fetched) -> None:
+            def found(fetched: FetchedRecords) -> None:
                 elapsed_ms = broker.monotonic_ms() - started_ms
                 broker.rates.longest_read_ms = max(broker.rates.longest_read_ms, elapsed_ms)
                 self._answer(pull, fetched)
@@ -313,7 +313,7 @@ class PullHandler:
         messages_max: int,
         *,
         nowait: bool,
-    ) -> Fetched:
+    ) -> FetchedRecords:
         """Return the messages that match the expression.
 
         When this runs on the event loop, it stops after `FILTERING_MS_MAX`.
@@ -329,7 +329,7 @@ class PullHandler:
             nowait=nowait,
         )
 
-    def _answer(self, pull: _Pull, fetched: Fetched) -> None:
+    def _answer(self, pull: _Pull, fetched: FetchedRecords) -> None:
         request, rates = pull.request, self.broker.rates
         if pull.checked_as is not None:
             try:
@@ -341,7 +341,9 @@ class PullHandler:
             self._answer_empty(pull, RETRY, NO_MATCH, fetched.next_offset)
             return
         rates.pulls_found.total += 1
-        rates.handed_out(request.topic, request.consumer_group, fetched.messages, len(fetched.body))
+        rates.count_delivered(
+            request.topic, request.consumer_group, fetched.messages, len(fetched.body)
+        )
         self.broker.client_table.pulled(
             request.consumer_group, request.topic, request.queue_id, fetched.next_offset
         )
@@ -353,7 +355,9 @@ class PullHandler:
             )
         )
 
-    def _permitted(self, pull: _Pull, context: RequestContext, fetched: Fetched) -> Fetched:
+    def _permitted(
+        self, pull: _Pull, context: RequestContext, fetched: FetchedRecords
+    ) -> FetchedRecords:
         """Return the messages that match the filter and that the user is allowed to consume.
 
         A consumer group's own retries are never skipped, because its offset would move past
@@ -383,7 +387,7 @@ class PullHandler:
             next_offset = record.queue_offset + 1
             if broker.monotonic_ms() >= until_ms:
                 break
-        return Fetched(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
+        return FetchedRecords(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
 
     def _run_out_of_range(self, pull: _Pull, first: int, end: int) -> None:
         """Handle a pull whose offset is outside the range of stored messages."""

@@ -88,7 +88,7 @@ def policy_of(text: str) -> Policy | None:
             )
 
 
-def kept_policy_of(text: str) -> Policy | None:
+def stored_policy_of(text: str) -> Policy | None:
     """Parse a stored policy like `policy_of`, but return None if it is invalid.
 
     The policy may have been stored by a release that did not validate policies.

@@ -21,15 +21,15 @@ from typing import Any, Final
 from attrs import define, evolve, frozen
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
-from dledger_py.broker.consume.retry_policies import kept_policy_of
+from dledger_py.broker.consume.retry_policies import stored_policy_of
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.requested_delays import pause_of_its_own
+from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
 from dledger_py.broker.delay.waiting_records import waiting_content
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
-from dledger_py.broker.message_access import require_own_topics
+from dledger_py.broker.message_access import require_original_topics
 from dledger_py.broker.original_topics import origin_digest, retried_topic
-from dledger_py.broker.produce.topic_checks import TopicChecks, error_of_refused_put, max_retries
-from dledger_py.broker.record_copies import OLD_TIMES, copy_for_retry, fit_stored_properties
+from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
+from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
@@ -53,17 +53,17 @@ FIRST_LEVEL: Final = 3
 
 @frozen(kw_only=True)
 class _Pause:
-    """The delay of a retry. `own_ms` takes precedence over `level`; if both are 0, there is no
+    """The delay of a retry. `custom_ms` takes precedence over `level`; if both are 0, there is no
     delay.
     """
 
     level: int = 0
-    own_ms: int = 0
+    custom_ms: int = 0
 
     def waiting(self, now_ms: int) -> WaitingQueue | None:
         """Return the queue in which the retry waits, or None if it is not delayed."""
-        if self.own_ms:
-            return until(now_ms + self.own_ms, now_ms)
+        if self.custom_ms:
+            return until(now_ms + self.custom_ms, now_ms)
         return at_level(self.level, now_ms) if self.level else None
 
 
@@ -122,7 +122,7 @@ class SendBackHandler:
             raise Refused(f"look message by offset failed, {request.offset}")
         record = decode_record(stored)
         broker.guard.require(context, on_consumed_topic(record.topic, group.name))
-        require_own_topics(broker, context, record, SUB)
+        require_original_topics(broker, context, record, SUB)
         if record.reconsume_times >= retries_max or request.delay_level < 0:
             topic, queue_id = self._dead_letter_topic(group), 0
             message = self._copy(self._marked_if_popped(record, group), topic, queue_id, NO_PAUSE)
@@ -134,7 +134,7 @@ class SendBackHandler:
 
         def completed(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):
-                deferred.refuse(error_of_refused_put(replies[0], topic, queue_id))
+                deferred.refuse(rejected_put_error(replies[0], topic, queue_id))
             else:
                 consumed = props.find(record.properties, props.RETRY_TOPIC) or record.topic
                 broker.rates.sent_back_by_group.of((consumed, group.name)).total += 1
@@ -162,13 +162,13 @@ class SendBackHandler:
         broker choose, the consumer group's retry policy applies. Without a policy, the level grows
         with the number of retries.
         """
-        policy = kept_policy_of(group.retry_policy) if level == 0 else None
+        policy = stored_policy_of(group.retry_policy) if level == 0 else None
         if policy is not None:
-            return _Pause(own_ms=policy.pause_ms(retries))
+            return _Pause(custom_ms=policy.pause_ms(retries))
         levels_ms = self.broker.config.delay_levels_ms
         # A producer may have set a negative retry count on the message.
         level = min(level or FIRST_LEVEL + max(retries, 0), len(levels_ms))
-        return _Pause(level=level, own_ms=pause_of_its_own(level, levels_ms))
+        return _Pause(level=level, custom_ms=custom_level_delay_ms(level, levels_ms))
 
     def _retry_topic(self, group: GroupConfig) -> TopicConfig:
         broker = self.broker
@@ -192,7 +192,7 @@ class SendBackHandler:
         """Return the copy of the message to store in `topic`."""
         now_ms = self.broker.now_ms()
         parsed = props.decode(record.properties)
-        for key in OLD_TIMES:
+        for key in DELAY_PROPERTIES:
             parsed.pop(key, None)
         if names.is_dead_letter_topic(topic.name):  # Record the retry topic that it came from.
             group = topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
@@ -206,8 +206,8 @@ class SendBackHandler:
         waiting, content = pause.waiting(now_ms), None
         if waiting is not None:
             parsed[props.REAL_TOPIC], parsed[props.REAL_QUEUE_ID] = topic.name, str(queue_id)
-            if pause.own_ms:
-                parsed[props.TIMER_OUT_MS] = str(now_ms + pause.own_ms)
+            if pause.custom_ms:
+                parsed[props.TIMER_OUT_MS] = str(now_ms + pause.custom_ms)
             content = waiting_content(parsed, record.body, self.broker.state.feature_level)
         if waiting is not None and content is not None:
             queue, code = (waiting.topic, waiting.queue_id), waiting.due_ms

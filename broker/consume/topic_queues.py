@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.routes import TopicRoute
 from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 
-BELIEVED_MS: Final = 5_000
+ROUTE_CACHE_TTL_MS: Final = 5_000
 """How long a name server's response is cached. Each consumer requests its assignment for each topic
 every 20 s, so without a cache many consumers would put a heavy load on the name servers.
 """
@@ -65,7 +65,7 @@ class TopicQueues:
     async def _queue_counts(self, topic: str) -> QueueCounts | None:
         now_ms = self.broker.monotonic_ms()
         cached = self._cache.get(topic)
-        if cached is not None and now_ms - cached[0] < BELIEVED_MS:
+        if cached is not None and now_ms - cached[0] < ROUTE_CACHE_TTL_MS:
             return cached[1]
         try:
             counts = _counts(await self.broker.registrar.ask(GetRoute(topic=topic)))

@@ -166,7 +166,7 @@ class Deliveries(Scheduler[Queue]):
     def _corrected(self, queue: Queue, due_ms: int) -> int:
         """Return the due time, moved earlier if it was computed by a clock that was ahead."""
         wait_ms = longest_wait_ms(*queue)
-        return self.broker.clock.not_in_future(due_ms - wait_ms) + wait_ms
+        return self.broker.clock.clamp_timestamp(due_ms - wait_ms) + wait_ms
 
     def begin(self, queue: Queue, now_ms: int) -> None:
         """Read the due messages of a queue, and then propose to move them."""
@@ -276,8 +276,8 @@ class _Copies:
             topic is None
             or not topic.queues
             or not queue_id.isdecimal()
-            or deletions.is_void(topic.name, position)
-            or deletions.is_void(parsed.get(props.RETRY_TOPIC, ""), position)
+            or deletions.deleted_after(topic.name, position)
+            or deletions.deleted_after(parsed.get(props.RETRY_TOPIC, ""), position)
         ):
             log.warning(
                 "deliveries.dropped",

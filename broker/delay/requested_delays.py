@@ -71,7 +71,7 @@ def delay_of(
     if level:
         added = {props.DELAY: str(len(levels_ms))} if level > len(levels_ms) else {}
         level = min(level, len(levels_ms))
-        custom_ms = pause_of_its_own(level, levels_ms)
+        custom_ms = custom_level_delay_ms(level, levels_ms)
         if not custom_ms:
             return Delay(waiting=at_level(level, now_ms), added=added, deliver_ms=None)
         deliver_ms = now_ms + custom_ms
@@ -99,7 +99,7 @@ def delay_of(
     return None
 
 
-def pause_of_its_own(level: int, levels_ms: Sequence[int]) -> int:
+def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
     """Return a level's delay in milliseconds if it differs from RocketMQ's default, or else 0.
 
     All messages in a level's queue must have the same delay, on every member and across restarts. A

@@ -114,7 +114,7 @@ def _unquoted(token: str) -> str:
     return token[1:-1].replace("''", "'")
 
 
-class Meanings:
+class ExpressionBuilder:
     """The Lark transformer that builds a `Part` for each rule of the grammar.
 
     Each method receives the children of its rule, which are parts and tokens.

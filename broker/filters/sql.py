@@ -2,8 +2,8 @@
 
 Invariants: Compiling raises no exception other than `FilterError`, and `LENGTH_MAX` bounds the time
 it takes. Matching never raises. The filters and errors of recently used expressions are cached, up
-to a total of `KEPT_MAX` characters, so identical expressions share a filter and an invalid
-expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
+to a total of `CACHE_CHARACTERS_MAX` characters, so identical expressions share a filter and an
+invalid expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
 
 Source: docs/development/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.
 """
@@ -12,16 +12,18 @@ from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.filters.conditions import Evaluate, Meanings, Properties
+from dledger_py.broker.filters.conditions import Evaluate, ExpressionBuilder, Properties
 from dledger_py.broker.filters.errors import FilterError
 from dledger_py.broker.filters.grammar import read
 from dledger_py.broker.filters.values import Incomparable
 
 LENGTH_MAX: Final = 8_192  # In the worst case, parsing this many characters takes 0.1 s.
-KEPT_MAX: Final = 512 * 1024  # This counts characters. A filter uses up to 100 bytes per character.
+CACHE_CHARACTERS_MAX: Final = (
+    512 * 1024
+)  # This counts characters. A filter uses up to 100 bytes per character.
 _OVERHEAD: Final = 64  # A cache entry counts as this many characters in addition to its text.
 
-_MEANINGS: Final = Meanings()
+_MEANINGS: Final = ExpressionBuilder()
 
 
 @frozen
@@ -73,7 +75,7 @@ class _FilterCache:
             result = _compile(text)
             self._size += len(text) + _OVERHEAD
         self._results[text] = result
-        while self._size > KEPT_MAX:
+        while self._size > CACHE_CHARACTERS_MAX:
             oldest = next(iter(self._results))
             del self._results[oldest]
             self._size -= len(oldest) + _OVERHEAD

@@ -107,7 +107,7 @@ class HeartbeatHandler:
         self._watch(connection)
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
-            broker.guard.note_producer(connection, data.client_id, user)
+            broker.guard.record_producer(connection, data.client_id, user)
         if data.without_sub:  # The client may have learnt this form from another broker.
             complete = broker.client_table.refresh(data, client, beat_ms)
             # Only full ones can be shared.
@@ -140,7 +140,7 @@ class HeartbeatHandler:
             return answer
         deferred = context.deferred()
         if not missing:  # Another consumer may have created the group a moment ago.
-            broker.registrar.once_known(lambda: deferred.answer(answer))
+            broker.registrar.when_registered(lambda: deferred.answer(answer))
             return deferred
         *before, last = missing
         for command in before:
@@ -211,7 +211,7 @@ class HeartbeatHandler:
     def expire(self) -> None:
         """Remove clients that have not sent a heartbeat for too long."""
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
-        self.pop_owners.look()
+        self.pop_owners.release_expired()
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set
@@ -242,7 +242,7 @@ class HeartbeatHandler:
         broker = self.broker
         if group in broker.state.groups or broker.client_table.consumer_group(group) is not None:
             broker.held_pops.left(connection, group, kept_topics)
-            broker.long_polls.end_of_group(connection.id, group, kept_topics)
+            broker.long_polls.resume_for_group(connection.id, group, kept_topics)
 
     def _watch(self, connection: Connection) -> None:
         if WATCHED not in connection.attributes:

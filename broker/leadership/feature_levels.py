@@ -26,13 +26,13 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 log = structlog.get_logger()
 
-ASK_S: Final = 1.0
+QUERY_INTERVAL_S: Final = 1.0
 """The interval between rounds of queries, and the timeout for each query."""
 
-SOON_S: Final = 0.1
+INITIAL_INTERVAL_S: Final = 0.1
 """The shorter interval for the first rounds, because a new group's members start one by one."""
 
-SOON_ROUNDS: Final = 20
+INITIAL_ROUNDS: Final = 20
 
 
 @define(eq=False)
@@ -51,13 +51,15 @@ class FeatureLevelUpgrader(SupervisedTask):
             self._changed = trio.Event()
             rounds = 0
             while self.broker.leadership.leads and not self.broker.state.feature_level.has(HIGHEST):
-                await self.look()
+                await self.check()
                 rounds += 1
-                await trio.sleep(SOON_S if rounds < SOON_ROUNDS else ASK_S)
+                await trio.sleep(
+                    INITIAL_INTERVAL_S if rounds < INITIAL_ROUNDS else QUERY_INTERVAL_S
+                )
             if not self.broker.state.feature_level.has(HIGHEST):
                 await self._changed.wait()
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Raise the level if all members support a higher one."""
         levels = [HIGHEST]
 
@@ -85,9 +87,9 @@ class FeatureLevelUpgrader(SupervisedTask):
             return FIRST
         host, port = split_address(address, of=member)
         try:
-            with trio.fail_after(ASK_S):
+            with trio.fail_after(QUERY_INTERVAL_S):
                 async with self.broker.dialer.open_as_server(host, port) as connection:
-                    reply = await connection.call(GetFeatureLevel(), timeout_s=ASK_S)
+                    reply = await connection.call(GetFeatureLevel(), timeout_s=QUERY_INTERVAL_S)
                     return reply.header.highest
         except ResponseError:
             log.debug("feature_level.earlier_release", member=member)

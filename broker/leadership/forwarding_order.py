@@ -24,7 +24,7 @@ class ForwardedWrite:
     context: RequestContext
     deferred: DeferredResponse[Any]
     repeatable: bool
-    came_at: float
+    received_at: float
     number: int
     """The sequence number, which increases with each write."""
     may_be_stored: bool = False

@@ -16,7 +16,7 @@ Invariants:
 - During a handover, writes wait for the next leader, as they do during an election.
 - The writes on one connection keep their order (`forwarding_order`).
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
-  `LAST_ANSWERS_S` to respond. After that, the connection to it is aborted, which discards any
+  `DEPOSED_GRACE_S` to respond. After that, the connection to it is aborted, which discards any
   requests that have not arrived. This matters because the client retries elsewhere, and an offset
   commit that arrived late would overwrite newer ones.
 """
@@ -56,20 +56,20 @@ from dledger_py.remoting.router import (
     ResponseWriter,
     refusal,
 )
-from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, ResponseCode
+from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, render_fields
 
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # The same as the server's total for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
-ANSWER_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
-LAST_ANSWERS_S: Final = 0.05  # A deposed leader responds to all pending requests immediately.
+RESPONSE_TIMEOUT_S: Final = 3.0  # Measured from arrival. It equals the clients' send timeout.
+DEPOSED_GRACE_S: Final = 0.05  # A deposed leader responds to all pending requests immediately.
 DIAL_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
 REDIAL_S: Final = 0.05  # The pause after the leader was unreachable or rejected the request.
 TURN_S: Final = 1.5  # The minimum time allowed for the connection's earlier writes.
 PREPARE_S: Final = 1.0  # How long a handover waits for the successor to prepare.
 SETTLE_S: Final = 0.25  # How long a handover waits for the entries in flight.
-SETTLE_LOOK_S: Final = 0.001
+SETTLE_POLL_S: Final = 0.001
 
 
 @frozen(kw_only=True)
@@ -143,7 +143,7 @@ class Leadership:
             context=context,
             deferred=context.deferred(),
             repeatable=repeatable,
-            came_at=trio.current_time(),
+            received_at=trio.current_time(),
             number=next(self._numbers),
         )
         self._pending += 1
@@ -196,7 +196,7 @@ class Leadership:
         try:
             with trio.move_on_after(SETTLE_S):
                 while ledger.has_pending_proposals:  # noqa: ASYNC110 - no event on the hot path
-                    await trio.sleep(SETTLE_LOOK_S)
+                    await trio.sleep(SETTLE_POLL_S)
             await ledger.transfer_leadership(successor)
         finally:
             self._count_handovers(-1)
@@ -233,7 +233,7 @@ class Leadership:
             if member == leader:
                 scope.deadline = inf
             else:
-                scope.deadline = min(scope.deadline, trio.current_time() + LAST_ANSWERS_S)
+                scope.deadline = min(scope.deadline, trio.current_time() + DEPOSED_GRACE_S)
 
     def next_role_change(self) -> trio.Event:
         """Return an event that is set the next time this member's role or the leader changes."""
@@ -279,11 +279,11 @@ class Leadership:
         Return None if the client has disconnected, or if this member became the leader and handled
         the write itself.
         """
-        deadline = write.came_at + self.wait_ms / 1000
+        deadline = write.received_at + self.wait_ms / 1000
         refused: Answer[Any] = refusal(NoLeader())
         while write.is_open():
             order = self._orders[write.context.connection.id]
-            with trio.move_on_at(max(deadline, write.came_at + TURN_S)) as waiting:
+            with trio.move_on_at(max(deadline, write.received_at + TURN_S)) as waiting:
                 await order.wait_turn(write)
             if not write.is_open():
                 break
@@ -299,7 +299,7 @@ class Leadership:
                 answer, final = await self._send_to_leader(leader, write, order, deadline)
                 if answer is not None and write.repeatable and _is_outcome_unknown(answer):
                     write.may_be_stored = True
-                    deadline = write.came_at + ANSWER_TIMEOUT_S - LAST_ANSWERS_S
+                    deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
                 elif answer is not None and final:
                     return _account_for_unknown_outcome(write, answer)
                 refused = answer or refused
@@ -331,7 +331,7 @@ class Leadership:
             try:
                 with (
                     self._while_leading(leader),
-                    trio.move_on_at(max(deadline, write.came_at + DIAL_S)),
+                    trio.move_on_at(max(deadline, write.received_at + DIAL_S)),
                 ):
                     connection = await self._connection(leader)
             except Unreachable:
@@ -340,7 +340,7 @@ class Leadership:
             return None, False
         self._forwarded += 1
         order.sent(write)
-        left_s = max(write.came_at + ANSWER_TIMEOUT_S - trio.current_time(), LAST_ANSWERS_S)
+        left_s = max(write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S)
         reply = None
         try:
             with self._while_leading(leader):
@@ -358,7 +358,10 @@ class Leadership:
             remark=reply.remark,
             rendered=render_fields(reply.fields),
         )
-        return answer, reply.code != ResponseCode.SERVICE_NOT_AVAILABLE or LASTING in reply.fields
+        return (
+            answer,
+            reply.code != ResponseCode.SERVICE_NOT_AVAILABLE or PERMANENT_FIELD in reply.fields,
+        )
 
     def _forwarded_frame(self, context: RequestContext) -> Frame:
         """Return the request with this member's name and the client's address added."""
@@ -370,7 +373,7 @@ class Leadership:
 
     @contextmanager
     def _while_leading(self, member: str) -> Iterator[None]:
-        """Cancel the block `LAST_ANSWERS_S` after `member` stops being the leader."""
+        """Cancel the block `DEPOSED_GRACE_S` after `member` stops being the leader."""
         with trio.CancelScope() as scope:
             self._leader_calls[scope] = member
             try:

@@ -36,10 +36,10 @@ from dledger_py.ledger.ledger import LedgerStatistics
 
 log = structlog.get_logger()
 
-LOOK_S: Final = 0.5
+CHECK_INTERVAL_S: Final = 0.5
 """The interval between checks."""
 
-BEGINNING_S: Final = 1.0
+INITIAL_PAUSE_S: Final = 1.0
 """The waiting period if the preferred member has not lost leadership before."""
 
 LOST_PAUSE_S: Final = 5.0
@@ -86,11 +86,11 @@ class HandoverPolicy:
     def pause_s(self) -> float:
         """How long the preferred member must be ready without interruption."""
         if not self.failures:
-            return BEGINNING_S
+            return INITIAL_PAUSE_S
         factor: int = PAUSE_FACTOR ** min(self.failures - 1, FACTORS_MAX)
         return min(LOST_PAUSE_S * factor, PAUSE_MAX_S)
 
-    def look(self, observation: Observation, now_s: float) -> bool:
+    def update(self, observation: Observation, now_s: float) -> bool:
         """Record an observation, and return True if leadership should be transferred.
 
         Call this on every role change, and periodically in between.
@@ -146,12 +146,12 @@ class PreferredLeader(SupervisedTask):
 
     def role_changed(self) -> None:
         """Update the policy, because the leader may change more often than this task polls."""
-        self.policy.look(self._observe(), trio.current_time())
+        self.policy.update(self._observe(), trio.current_time())
 
     async def work(self) -> None:
         while True:
-            await trio.sleep(LOOK_S)
-            if self.policy.look(self._observe(), trio.current_time()):
+            await trio.sleep(CHECK_INTERVAL_S)
+            if self.policy.update(self._observe(), trio.current_time()):
                 await self._hand_over()
 
     async def _hand_over(self) -> None:

@@ -46,7 +46,7 @@ class GroupEvents:
         elif before.leader is None:
             report("member.came_back", leader, f"the leader {leader} is reachable again")
 
-    def followers_are(self, up: Mapping[str, bool]) -> None:
+    def update_followers(self, up: Mapping[str, bool]) -> None:
         """Record which followers are responding. `up` is empty unless this member is the leader."""
         for name, is_up in up.items():
             if is_up and name in self._down:

@@ -25,11 +25,11 @@ from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 
 log = structlog.get_logger()
 
-LOOK_S: Final = 1.0
-START_LOOKS: Final = 10  # Time for members that start together to respond for the first time.
+CHECK_INTERVAL_S: Final = 1.0
+STARTUP_CHECKS: Final = 10  # Time for members that start together to respond for the first time.
 SURVEYS: Final = 5  # Surveys per `metrics.consumer_stuck_s`. Scrapes can trigger more.
 FAILURE_PAUSE_S: Final = 60.0
-PART_S: Final = 2.0
+SCRAPE_STEP_TIMEOUT_S: Final = 2.0
 """How long a scrape waits for a lag survey, and then again for the message ages.
 
 Prometheus times out after 10 s.
@@ -100,11 +100,11 @@ class BrokerMonitor(SupervisedTask):
             await self._collect_names(NameMetrics(broker, out))
 
     async def work(self) -> None:
-        self._broker.disk.look()  # The first scrape may precede the ticker's first disk check.
+        self._broker.disk.check()  # The first scrape may precede the ticker's first disk check.
         self._running = True
         try:
             for second in count(1):
-                await trio.sleep(LOOK_S)
+                await trio.sleep(CHECK_INTERVAL_S)
                 try:
                     await self._check(second)
                 except Exception:
@@ -119,22 +119,22 @@ class BrokerMonitor(SupervisedTask):
         await metrics.add_groups()
         if self._broker.leadership.leads:
             await metrics.add_clients()
-            with trio.move_on_after(PART_S):
+            with trio.move_on_after(SCRAPE_STEP_TIMEOUT_S):
                 await self._survey.refresh()
             lags = self._survey.lags
             await metrics.add_lags(lags)
-            with trio.move_on_after(PART_S):
+            with trio.move_on_after(SCRAPE_STEP_TIMEOUT_S):
                 await metrics.add_ages(lags)
 
     async def _check(self, second: int) -> None:
         if (ledger := self._ledger()) is None:
             return
         up = readiness.followers_up(self._broker, ledger)
-        if second < START_LOOKS:
+        if second < STARTUP_CHECKS:
             up = {
                 follower.peer: up[follower.peer] for follower in ledger.raft.peers if follower.match
             }
-        self.group_events.followers_are(up)
+        self.group_events.update_followers(up)
         self._check_disk()
         self.clock_events.check()
         self._check_certificates()

@@ -179,7 +179,7 @@ class NameMetrics:
     async def _totals(self, tally: Tally[KeyT]) -> list[tuple[KeyT | None, int]]:
         busy = tuple(tally.meters)
         for start in range(0, len(busy), STEPS_MAX):
-            tally.add_up(busy[start : start + STEPS_MAX])
+            tally.update_totals(busy[start : start + STEPS_MAX])
             await self._pacer.step(STEPS_MAX)
         return list(tally.totals.counts.items())
 

@@ -5,7 +5,7 @@ from attrs import evolve
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.ledger.ledger import LedgerStatistics
-from dledger_py.monitoring.health import Finding, MemberReport, Severity, judge_group
+from dledger_py.monitoring.health import Finding, MemberReport, Severity, evaluate_group
 
 
 def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
@@ -39,7 +39,7 @@ def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, 
     routes = {
         name_server: ids if name_server in known_by else {} for name_server in broker.config.namesrv
     }
-    return judge_group(members, routes)
+    return evaluate_group(members, routes)
 
 
 def followers_up(broker: BrokerContext, ledger: LedgerStatistics) -> dict[str, bool]:

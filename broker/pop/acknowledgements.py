@@ -35,8 +35,8 @@ from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import (
     IN_ORDER,
-    OF_RETRY_V2,
     RENEWABLE,
+    RETRY_V2_QID,
     AckMessage,
     AckMessages,
     BatchAck,
@@ -202,12 +202,12 @@ class AckHandler:
         except Malformed:
             self._check_location(request)  # RocketMQ reports these errors first.
             raise
-        is_v2 = handle.origin is Origin.RETRY_V2 or handle.revive_qid == OF_RETRY_V2
+        is_v2 = handle.origin is Origin.RETRY_V2 or handle.revive_qid == RETRY_V2_QID
         if is_v2 and not names.is_retry_topic(request.topic):
             stored_in = names.pop_retry_topic_name(request.consumer_group, request.topic)
             request = evolve(request, topic=stored_in)
             if handle.revive_qid not in (IN_ORDER, RENEWABLE):
-                handle = evolve(handle, revive_qid=OF_RETRY_V2)
+                handle = evolve(handle, revive_qid=RETRY_V2_QID)
         self._check_location(request)
         return request, handle
 

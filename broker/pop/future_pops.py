@@ -38,7 +38,7 @@ class FuturePops(Scheduler[Pop]):
     def due_ms(self, key: Pop) -> int | None:
         queue, handle = self.broker.state.pops.get(key[0]), key[1]
         pop_ms = handle[1]
-        start_ms = self.broker.clock.not_in_future(pop_ms)
+        start_ms = self.broker.clock.clamp_timestamp(pop_ms)
         if queue is None or start_ms == pop_ms:
             return None
         invisible_ms = _until_ms(queue, handle) - pop_ms

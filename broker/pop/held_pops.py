@@ -61,7 +61,7 @@ class HeldPops:
         """Complete a departing consumer's suspended requests, except those on `kept_topics`."""
         self.departures += 1
         connection.attributes.setdefault(_DEPARTURES, {})[group] = (self.departures, kept_topics)
-        self.polls.end_of_group(connection.id, group, kept_topics)
+        self.polls.resume_for_group(connection.id, group, kept_topics)
 
     def has_left(self, connection: Connection, request: PopMessage, since: int) -> bool:
         """Check whether the pop's consumer has left since `departures` had the value `since`."""
@@ -129,7 +129,7 @@ class HeldPops:
         if names.is_retry_topic(topic) and (owner := names.split_pop_retry_topic(topic)):
             self.polls.wake(_retry_wait_key(*owner), ANY_QUEUE, ())
 
-    def freed(self, group: str, topic: str) -> None:
+    def wake_unblocked(self, group: str, topic: str) -> None:
         """Wake waiting pops because an ordered queue may be unblocked earlier than expected."""
         if self.polls.busy:
             self.polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())

@@ -41,7 +41,7 @@ from dledger_py.remoting.router import Connection
 EXPIRED_MAX: Final = 1_000
 """The maximum number of pops per log entry, which is about 200 KB with the longest names."""
 
-PRUNED_FROM: Final = 64  # Finished pops are pruned once a consumer has this many.
+PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer has this many.
 
 Taken = tuple[PopKey, Handle]
 
@@ -74,21 +74,21 @@ class PopOwners:
     _orphaned: list[_OrphanedPops] = field(factory=list, init=False)
     """The pops of disconnected clients, ordered by `due_ms`."""
 
-    def took(self, connection: Connection, group: str, taken: Iterable[Taken]) -> None:
+    def record_pops(self, connection: Connection, group: str, taken: Iterable[Taken]) -> None:
         """Record that a connection has popped messages."""
         if WATCHED not in connection.attributes:  # No client sends heartbeats on it.
             return
-        owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNED_FROM))
+        owned = self._owned.setdefault((connection.id, group), _OwnedPops(PRUNE_THRESHOLD))
         owned.taken += taken
         if len(owned.taken) >= owned.pruned_at:
             owned.taken = [pop for pop in owned.taken if self._in_flight(pop)]
-            owned.pruned_at = max(PRUNED_FROM, 2 * len(owned.taken))
+            owned.pruned_at = max(PRUNE_THRESHOLD, 2 * len(owned.taken))
 
     def left(self, connection: Connection, group: str) -> None:
         """Release the messages of a consumer that is leaving its group."""
         owned = self._owned.pop((connection.id, group), None)
         if owned is not None:
-            self.give_back(owned.taken)
+            self.release(owned.taken)
 
     def closed(self, connection: Connection) -> None:
         """Schedule the release of the messages of a connection that has closed.
@@ -99,20 +99,20 @@ class PopOwners:
         for key in self._owned.keys_with(0, connection.id):
             taken = self._owned.pop(key).taken
             group = self.broker.client_table.consumer_group(key[1])
-            client_id = group.beats_by(connection) if group is not None else None
+            client_id = group.consumer_id_on(connection) if group is not None else None
             if client_id is not None:
                 self._orphaned.append(_OrphanedPops(due_ms, client_id, key[1], taken))
 
-    def look(self) -> None:
+    def release_expired(self) -> None:
         """Release the messages of clients that have not reconnected in time."""
         now_ms = self.broker.monotonic_ms()
         while self._orphaned and self._orphaned[0].due_ms <= now_ms:
             orphaned = self._orphaned.pop(0)
             group = self.broker.client_table.consumer_group(orphaned.group)
             if group is None or orphaned.client_id not in group.clients:
-                self.give_back(orphaned.taken)
+                self.release(orphaned.taken)
 
-    def give_back(self, taken: Iterable[Taken]) -> None:
+    def release(self, taken: Iterable[Taken]) -> None:
         """Expire the invisible time of these messages, if they are still in flight."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(LIFECYCLES):
@@ -124,11 +124,11 @@ class PopOwners:
             chunk = tuple(rows[start : start + EXPIRED_MAX])
             broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=chunk))
 
-    def give_back_undelivered(self, taken: Iterable[Taken]) -> None:
+    def release_undelivered(self, taken: Iterable[Taken]) -> None:
         """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.give_back(taken)
+            self.release(taken)
             return
         changes = tuple(
             HandleChange(*key, *handle, offset, 0)

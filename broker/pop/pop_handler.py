@@ -30,7 +30,7 @@ from dledger_py.broker.message_access import filter_for_pop, require_popped
 from dledger_py.broker.pop.batch import Failed, Outcomes, Taken
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
-from dledger_py.broker.pop.responses import PopResponse, answer_of, empty_answer
+from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.selection import RECHECK_MS, Blocked, Full, QueueQuery, Selected
 from dledger_py.broker.state.commands.pops import Pop
 from dledger_py.broker.state.replies import Reason
@@ -416,11 +416,11 @@ class PopHandler:
             for result in results
         ]
         if pop.deferred.abandoned or self._has_left(pop):
-            self.owners.give_back_undelivered(taken)
+            self.owners.release_undelivered(taken)
             if not pop.deferred.abandoned:
                 self._answer_empty(pop, ResponseCode.POLLING_TIMEOUT, "the consumer has left")
             return
-        self.owners.took(pop.context.connection, pop.request.consumer_group, taken)
+        self.owners.record_pops(pop.context.connection, pop.request.consumer_group, taken)
 
         def read(*, nowait: bool) -> list[bytes]:
             return [result.read(broker.reader, nowait=nowait) for result in results]
@@ -431,7 +431,7 @@ class PopHandler:
                 for popped, body in zip(results, bodies, strict=True):
                     require_popped(broker, pop.context, popped.part.key[1], body)
             remaining = self.pop_queues.count_left(request, pop.message_filter)
-            answer = answer_of(
+            answer = build_response(
                 request, broker.config.broker_name, stamped_ms, results, bodies, remaining
             )
             self._count_popped(pop, results, len(answer.body))
@@ -444,14 +444,14 @@ class PopHandler:
         broker = self.broker
         messages = sum(len(result.part.chosen) for result in results)
         broker.rates.pulls_found.total += 1
-        broker.rates.handed_out(pop.request.topic, pop.request.consumer_group, messages, size)
+        broker.rates.count_delivered(pop.request.topic, pop.request.consumer_group, messages, size)
         for result in results:
             group, topic, queue_id = result.part.key
             broker.client_table.pulled(group, topic, queue_id, result.part.claim.next_offset)
 
     def _answer_empty(self, pop: _Pop, code: ResponseCode, remark: str) -> None:
         self.broker.rates.pulls_missed.total += 1
-        pop.deferred.answer(empty_answer(pop.request, code, remark))
+        pop.deferred.answer(empty_response(pop.request, code, remark))
 
 
 def _no_read() -> None:

@@ -29,7 +29,7 @@ from dledger_py.broker.formats import UNIT_PLACE
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.original_topics import origin_digest, retried_topic
 from dledger_py.broker.produce.message_types import is_fifo
-from dledger_py.broker.record_copies import OLD_TIMES, copy_for_retry, fit_stored_properties
+from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
@@ -283,7 +283,7 @@ class Redelivery(Scheduler[PopKey]):
         parsed = props.decode(record.properties)
         tag = parsed.get(props.TAGS)
         if is_dead_letter:
-            for key in OLD_TIMES:
+            for key in DELAY_PROPERTIES:
                 parsed.pop(key, None)
             parsed[props.DELAY] = "0"
             parsed.setdefault(props.REAL_TOPIC, record.topic)

@@ -67,7 +67,7 @@ class PopResponse:
         return fetched.body
 
 
-def answer_of(
+def build_response(
     request: PopMessage,
     broker_name: str,
     stamped_ms: int,
@@ -122,7 +122,7 @@ def answer_of(
     )
 
 
-def empty_answer(request: PopMessage, code: ResponseCode, remark: str) -> Answer[PopReply]:
+def empty_response(request: PopMessage, code: ResponseCode, remark: str) -> Answer[PopReply]:
     """Build a response that contains no messages."""
     header = PopReply(invisible_time=request.invisible_time)
     return Answer(header, code=code, remark=remark)

@@ -26,7 +26,7 @@ from dledger_py.broker.formats import UNIT, UNIT_PLACE
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_pop_offset
 from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, runs_of
-from dledger_py.broker.store.message_reader import Fetched, matching
+from dledger_py.broker.store.message_reader import FetchedRecords, matching
 from dledger_py.remoting.commands.pop import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
 
@@ -75,7 +75,7 @@ class Selected:
     chosen: Sequence[int]
     """The indexes of the selected units."""
     size: int
-    fetched: Fetched | None = None
+    fetched: FetchedRecords | None = None
     """The records, if the filter had to read them."""
     follows_failure: bool = False
     """Whether these are ordered messages that were popped before but not acknowledged."""
@@ -307,7 +307,7 @@ class PopSelection:
 
     def _matching(
         self, message_filter: MessageFilter, units: bytes, offset: int, limit: int, bytes_max: int
-    ) -> tuple[Sequence[int], int, Fetched | None]:
+    ) -> tuple[Sequence[int], int, FetchedRecords | None]:
         """Apply the filter and the limits to the units.
 
         Return the indexes of the matching units, the offset to continue from, and the records if

@@ -80,7 +80,7 @@ class DeduplicationCache:
 
     count: int
     """The minimum number of recent messages to keep."""
-    kept: bool = field(default=False, init=False)
+    enabled: bool = field(default=False, init=False)
     """Whether the cache is enabled, so that applied entries are added to it."""
     oldest_position: int = field(default=0, init=False)
     """The log position before which messages are too old to be returned."""
@@ -139,11 +139,11 @@ class DeduplicationCache:
     def start(self) -> None:
         """Clear the cache, and start adding applied entries to it."""
         self.stop()
-        self.kept = True
+        self.enabled = True
 
     def stop(self) -> None:
         """Clear the cache, and stop adding entries to it."""
-        self.kept, self.oldest_position = False, 0
+        self.enabled, self.oldest_position = False, 0
         self._unread = None
         self._newest, self._second, self._third, self._oldest = {}, {}, {}, {}
         self._slots, self._generation = bytearray(_SLOTS), _TABLES
@@ -166,7 +166,7 @@ class DeduplicationCache:
         Its messages are read lazily, unless the proposer first supplies their identities by calling
         `completed`.
         """
-        if self.kept and committed.payload[0] == put_messages.TAG:
+        if self.enabled and committed.payload[0] == put_messages.TAG:
             if self._unread is not None:
                 self.read_entry()
             self._unread = _UnreadEntry(committed, outcome)

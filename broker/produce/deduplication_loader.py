@@ -14,7 +14,7 @@ Invariants:
 - If the cache is stopped during loading, the loaded data is discarded.
 - A message's age is measured on this member's clock, because leaders' clocks may differ or be
   adjusted. It is measured from when the message was stored or from the start of the term, whichever
-  is later. The loader samples the end position of the log `NOTES` times per maximum age, and
+  is later. The loader samples the end position of the log `SAMPLES` times per maximum age, and
   messages before the oldest sample are too old.
 
 See also: `deduplication_cache` describes the cache's contents, and `duplicate_lookup` queries it.
@@ -41,7 +41,7 @@ from dledger_py.storage import Corrupt
 
 log = structlog.get_logger()
 
-NOTES = 8
+SAMPLES = 8
 """The number of times that the end position of the log is sampled per maximum message age."""
 
 PREPARED_S = 10.0
@@ -77,7 +77,7 @@ class DeduplicationLoader:
     """The index of the last entry to load. `_end_position` is the log position after that entry."""
     _end_position: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
-    _ends: deque[int] = field(factory=lambda: deque(maxlen=NOTES + 1), init=False)
+    _ends: deque[int] = field(factory=lambda: deque(maxlen=SAMPLES + 1), init=False)
     """The end positions of the log that were sampled in this term."""
 
     @property
@@ -90,7 +90,7 @@ class DeduplicationLoader:
         term = view.term if view.role == "leader" else None
         if term == self._term:
             return
-        is_prepared = self._term is None and self.cache.kept
+        is_prepared = self._term is None and self.cache.enabled
         self._term, self._prepared_until = term, inf
         self._ends.clear()
         if term is None:
@@ -102,7 +102,7 @@ class DeduplicationLoader:
         """Load the cache before this member becomes the leader, and wait for loading to finish."""
         if self._term is None:
             self._prepared_until = trio.current_time() + PREPARED_S
-            if not self.cache.kept:
+            if not self.cache.enabled:
                 self._start()
         with trio.move_on_after(PREPARED_S):
             await self._loaded.wait()
@@ -132,7 +132,7 @@ class DeduplicationLoader:
 
     async def _load_when_started(self) -> None:
         while True:
-            while self.cache.kept and not self.loaded:
+            while self.cache.enabled and not self.loaded:
                 await self._load()
             if trio.current_time() >= self._prepared_until:
                 self._stop()
@@ -142,9 +142,9 @@ class DeduplicationLoader:
 
     async def _drop_old(self) -> None:
         while True:
-            await trio.sleep(self.age_max_ms / 1000 / NOTES)
+            await trio.sleep(self.age_max_ms / 1000 / SAMPLES)
             self._ends.append(self.ledger.committed_position)
-            if self.cache.kept and len(self._ends) > NOTES:
+            if self.cache.enabled and len(self._ends) > SAMPLES:
                 self.cache.oldest_position = self._ends[0]
 
     async def _load(self) -> None:

@@ -32,7 +32,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, Place
 from dledger_py.broker.produce.message_identity import (
-    STORED_FOR_ANOTHER,
+    STAGING_TOPICS,
     identified_records,
     identity_of,
     intended_topic,
@@ -141,7 +141,7 @@ class DuplicateLookup:
             return 0
         return identity_of(record, 0, len(record), intended)
 
-    def identities_behind(self, messages: Sequence[Message]) -> Sequence[int]:
+    def remaining_identities(self, messages: Sequence[Message]) -> Sequence[int]:
         """Return the identities of all but the first message of a deduplicated batch."""
         topic = messages[0][0]
         return self.cache.identities_of(topic, [message[3] for message in messages[1:]])
@@ -247,7 +247,7 @@ class DuplicateLookup:
         if not _are_same(originals, messages):
             return None
         first = originals[0]
-        if state.deletions.is_void(_topic(first) or "", first.physical_offset):
+        if state.deletions.deleted_after(_topic(first) or "", first.physical_offset):
             return None
         if (
             first.topic == names.HALF_TOPIC
@@ -282,7 +282,7 @@ def _is_same(original: Record, record: Record) -> bool:
 
 
 def _topic(record: Record) -> str | None:
-    if record.topic not in STORED_FOR_ANOTHER:
+    if record.topic not in STAGING_TOPICS:
         return record.topic
     return record.property(props.REAL_TOPIC)
 
@@ -294,7 +294,7 @@ def _properties_of_producer(record: Record) -> dict[str, str]:
 
 def _original(record: Record) -> Original:
     queue_id, deliver = record.queue_id, None
-    if record.topic in STORED_FOR_ANOTHER:
+    if record.topic in STAGING_TOPICS:
         queue_id = int(record.property(props.REAL_QUEUE_ID) or 0)
     if record.topic == names.TIMER_TOPIC:
         deliver = record.property(props.TIMER_OUT_MS)

@@ -8,11 +8,11 @@ from typing import cast
 from dledger_py import native
 from dledger_py.broker.produce.message_encoding import REGION
 from dledger_py.broker.produce.put_batch import FastSend
-from dledger_py.broker.produce.topic_checks import error_of_refused_put
+from dledger_py.broker.produce.topic_checks import rejected_put_error
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.statistics.rates import Rates
-from dledger_py.remoting.commands.send import plain_answer_fields
+from dledger_py.remoting.commands.send import send_response_template
 from dledger_py.remoting.router import ResponseWriter, refusal, render_head
 from dledger_py.remoting.wire.frame import JSON, head_parts, head_renderer
 
@@ -29,7 +29,7 @@ class FastResponses:
     def __init__(self, rates: Rates, store_host: bytes) -> None:
         self._rates = rates
         self._between_ids = f",{store_host.hex().upper()}"
-        fields = plain_answer_fields(REGION, True, store_host)
+        fields = send_response_template(REGION, True, store_host)
         self._answer = head_renderer(fields)
         self._template = head_parts(fields)
 
@@ -74,7 +74,7 @@ class FastResponses:
                 request_bytes += size
                 reply = replies[index]
                 if isinstance(reply, Reason):
-                    error = error_of_refused_put(reply, topic, queue_id)
+                    error = rejected_put_error(reply, topic, queue_id)
                     heads.append(render_head(refusal(error), opaque, JSON))
                     self._rates.put_refused.total += count
                     continue

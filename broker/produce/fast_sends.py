@@ -30,8 +30,8 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_responses import FastResponses
-from dledger_py.broker.produce.message_encoding import properties_of_broker
-from dledger_py.broker.produce.message_types import takes_all
+from dledger_py.broker.produce.message_encoding import encode_broker_properties
+from dledger_py.broker.produce.message_types import accepts_any_type
 from dledger_py.broker.produce.put_batch import PutBatch
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED
 from dledger_py.broker.settings.config import BrokerConfig
@@ -128,12 +128,12 @@ class FastSends:
         self._topic_configs, self._batch = broker.state.topics, broker.put_batch
         self._disk, self._leadership = broker.disk, broker.leadership
         self._now_ms, self._store_host = broker.now_ms, broker.store_host
-        self._added_properties = properties_of_broker(broker.config.cluster_name)
+        self._added_properties = encode_broker_properties(broker.config.cluster_name)
         if self.duplicates is not None:
             self._pending = broker.put_batch.pending
             self._is_cached = self.duplicates.cache.__contains__
         self._use_settings()
-        broker.put_batch.answer_fast_sends_by(FastResponses(broker.rates, broker.store_host))
+        broker.put_batch.set_fast_responder(FastResponses(broker.rates, broker.store_host))
 
     def _use_settings(self) -> None:
         self._config = self._settings.config
@@ -278,7 +278,7 @@ class FastSends:
             or names.is_retry_topic(name)
             or len(encoded) > TOPIC_SIZE_V1_MAX
             or len(self._store_host) != 8
-            or (self._config.check_message_types and not takes_all(config))
+            or (self._config.check_message_types and not accepts_any_type(config))
         ):
             return None
         if len(self._topics) >= _TOPICS_MAX:

@@ -21,7 +21,7 @@ from dledger_py.broker.record_copies import copy_record, encode_for_client
 from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.state.transactions import Half
+from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.store.message_reader import ReadableLog, corrupt_record
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
@@ -31,7 +31,7 @@ HALF_TOPIC: Final = TopicConfig(name=names.HALF_TOPIC, read_queues=1, write_queu
 EXPIRED_TOPIC: Final = TopicConfig(name=names.CHECKS_EXHAUSTED_TOPIC, read_queues=1, write_queues=1)
 
 # The broker sets these properties on a half message, replacing any values from the producer.
-OWN: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TRANSACTION_ID})
+BROKER_PROPERTIES: Final = frozenset({props.REAL_TOPIC, props.REAL_QUEUE_ID, props.TRANSACTION_ID})
 
 _IMMUNITY_DIGITS_MAX: Final = 9  # This allows about thirty years, and keeps parsing fast.
 
@@ -76,7 +76,9 @@ def immunity_ms(properties: Mapping[str, str], timeout_ms: int) -> int:
     return max(timeout_ms, int(text) * 1000)
 
 
-def read_half(log: ReadableLog, position: int, half: Half, *, nowait: bool = False) -> Record:
+def read_half(
+    log: ReadableLog, position: int, half: PendingHalfMessage, *, nowait: bool = False
+) -> Record:
     """Read the record of a pending half message.
 
     This function blocks unless `nowait` is set.
@@ -98,7 +100,9 @@ def real_queue(properties: Mapping[str, str]) -> tuple[str, int]:
     return properties[props.REAL_TOPIC], int(properties[props.REAL_QUEUE_ID])
 
 
-def expired_message(record: Record, half: Half, now_ms: int, store_host: bytes) -> Message:
+def expired_message(
+    record: Record, half: PendingHalfMessage, now_ms: int, store_host: bytes
+) -> Message:
     """Return the copy to store for an expired half message."""
     tag = record.property(props.TAGS)
     properties = with_checks(record.properties, half)
@@ -108,7 +112,7 @@ def expired_message(record: Record, half: Half, now_ms: int, store_host: bytes) 
     return EXPIRED_TOPIC.name, 0, records.tags_code(tag) if tag else 0, copy
 
 
-def with_checks(text: str, half: Half) -> str:
+def with_checks(text: str, half: PendingHalfMessage) -> str:
     """Return a half message's properties with the check count added, if it has been checked."""
     if not half.checks:
         return text
@@ -116,7 +120,7 @@ def with_checks(text: str, half: Half) -> str:
     return extended if len(extended.encode()) <= props.PROPERTIES_SIZE_MAX else text
 
 
-def check_body(record: Record, position: int, half: Half) -> bytes:
+def check_body(record: Record, position: int, half: PendingHalfMessage) -> bytes:
     """Encode the body of a check request: the half message with its destination topic and queue."""
     topic, queue_id = real_queue(props.decode(record.properties))
     rewritten = evolve(

@@ -25,7 +25,7 @@ from dledger_py.broker.delay.waiting_records import DESTINATION, Content, waitin
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
-from dledger_py.broker.produce.message_types import check_type, takes_all
+from dledger_py.broker.produce.message_types import accepts_any_type, check_type
 from dledger_py.broker.produce.topic_checks import SendTarget
 from dledger_py.broker.produce.unsupported_properties import check_supported
 from dledger_py.broker.record_copies import fit_properties
@@ -57,7 +57,7 @@ DELAY_BYTES_MAX: Final = 64
 """
 
 
-def properties_of_broker(cluster_name: str) -> str:
+def encode_broker_properties(cluster_name: str) -> str:
     """Return the encoded properties that the broker adds to every message."""
     return props.encode(
         {
@@ -91,7 +91,7 @@ class MessageEncoder:
         broker = self.broker
         address, _port = records.unpack_host(broker.store_host)
         self.new_unique_id = UniqueIds(address, broker.environment.client).make
-        self._added_properties = properties_of_broker(broker.config.cluster_name)
+        self._added_properties = encode_broker_properties(broker.config.cluster_name)
 
     def encode(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
@@ -140,7 +140,7 @@ class MessageEncoder:
         if half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.
                 delay, spare_bytes = None, DELAY_BYTES_MAX
-            text = _without(text, half_records.OWN)
+            text = _without(text, half_records.BROKER_PROPERTIES)
         if delay is not None:
             text = _without(text, DESTINATION | delay.added.keys())
         unique_id = parsed.get(props.UNIQ_KEY)
@@ -274,7 +274,7 @@ class MessageEncoder:
         name, store_host = topic.name.encode(), broker.store_host
         if (
             topic.filter_type != "SINGLE_TAG"
-            or (broker.config.check_message_types and not takes_all(topic))
+            or (broker.config.check_message_types and not accepts_any_type(topic))
             or len(born_host) != 8
             or len(store_host) != 8
             or len(name) > records.TOPIC_SIZE_V1_MAX

@@ -31,7 +31,7 @@ _NAME_BYTES: Final = len(_UNIQUE_ID)
 
 _body_crc: Final[Callable[[bytes | bytearray, int], tuple[int]]] = Struct(">8xI").unpack_from
 
-STORED_FOR_ANOTHER: Final = frozenset({*WAITING_TOPICS, names.HALF_TOPIC})
+STAGING_TOPICS: Final = frozenset({*WAITING_TOPICS, names.HALF_TOPIC})
 """The topics whose messages are destined for another topic, which is named in their properties."""
 
 _Bytes = TypeVar("_Bytes", bytes, bytearray)
@@ -56,7 +56,7 @@ def unique_id_in(data: _Bytes, at: int, end: int) -> _Bytes:
 
 def intended_topic(data: bytes, at: int, end: int, topic: str) -> str | None:
     """Return the destination of a record stored in `topic`, or None for a retry or dead letter."""
-    if topic in STORED_FOR_ANOTHER:
+    if topic in STAGING_TOPICS:
         start = data.rfind(_REAL_TOPIC, at, end)
         if start < 0:
             return None
@@ -109,7 +109,7 @@ class IdentityReader:
         `places` contains the log position and size of each record. `position` is the log position
         of the payload.
         """
-        if topic in STORED_FOR_ANOTHER or topic.startswith("%"):
+        if topic in STAGING_TOPICS or topic.startswith("%"):
             return _identities_by_destination(topic, places, payload, position)
         id_bytes, shift = self._id_bytes, position + self._id_to_end
         ids = [payload[(begin := at + size - shift) : begin + id_bytes] for at, size in places]
@@ -187,7 +187,7 @@ def _hash_of_id(unique_id: bytes | bytearray) -> int:
 def _hash_of_topic(topic: bytes) -> int | None:
     """Return the topic's hash, or None if each record must be read to find its destination."""
     name = topic.decode()
-    return None if name in STORED_FOR_ANOTHER or name.startswith("%") else hash(name)
+    return None if name in STAGING_TOPICS or name.startswith("%") else hash(name)
 
 
 def _combine(topic: str, joined: bytes, crcs: bytes, id_bytes: int) -> list[int]:

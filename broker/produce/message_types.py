@@ -45,7 +45,7 @@ def type_of(properties: Mapping[str, str]) -> str:
     return FIFO if props.SHARDING_KEY in properties else NORMAL
 
 
-def takes_all(topic: TopicConfig) -> bool:
+def accepts_any_type(topic: TopicConfig) -> bool:
     """Check whether the topic accepts messages of any type.
 
     Retry and dead-letter topics do, because consumers send back messages of all types.
@@ -62,7 +62,7 @@ def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
 
     **Raises** `IllegalMessage` if the topic does not accept that type.
     """
-    if takes_all(topic):
+    if accepts_any_type(topic):
         return
     expected = dict(topic.attributes).get(ATTRIBUTE, NORMAL)
     actual = type_of(properties)

@@ -76,7 +76,7 @@ class PutBatch:
     def __attrs_post_init__(self) -> None:
         self._pipeline = Pipeline(self._proposer)
 
-    def answer_fast_sends_by(self, responder: FastResponder) -> None:
+    def set_fast_responder(self, responder: FastResponder) -> None:
         """Set the responder for the messages that are added with `add_fast`."""
         self._fast_responder = responder
 

@@ -48,7 +48,7 @@ down closes its idle connections within half a second, and the requester then re
 stable address.
 """
 
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 
 
 @define(eq=False)
@@ -68,10 +68,10 @@ class ReplyHandler:
                 f"the reply cannot be delivered because it has no {props.REPLY_TO_CLIENT} "
                 "property to identify the requester"
             )
-        with self.calls.holding(context.frame.size):
+        with self.calls.track_in_flight(context.frame.size):
             client = await self._requester(client_id)
             if client is None:
-                answer: Answer[Any] | None = await self.calls.elsewhere(context)
+                answer: Answer[Any] | None = await self.calls.forward_to_members(context)
                 if answer is None:
                     raise ClientUnknown(
                         f"push reply message fail, channel of <{client_id}> not found."
@@ -105,11 +105,11 @@ class ReplyHandler:
     async def _requester(self, client_id: str) -> ConnectedClient | None:
         """Return the producer with this id, waiting for a reconnect if its member has stopped."""
         table = self.broker.client_table
-        for _ in range(round(RECONNECT_S / LOOK_S)):
+        for _ in range(round(RECONNECT_S / POLL_S)):
             client = table.producer(client_id)
             if client is None or not client.connection.closed:
                 return client
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
         return table.producer(client_id)
 
     def _admit(self, request: SendReplyMessage, context: RequestContext) -> None:

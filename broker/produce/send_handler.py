@@ -21,7 +21,7 @@ from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup, Original
 from dledger_py.broker.produce.message_encoding import REGION, EncodedMessages, MessageEncoder
 from dledger_py.broker.produce.put_batch import Completed, Failed
-from dledger_py.broker.produce.topic_checks import SendTarget, TopicChecks, error_of_refused_put
+from dledger_py.broker.produce.topic_checks import SendTarget, TopicChecks, rejected_put_error
 from dledger_py.broker.request_checks import client_host
 from dledger_py.broker.settings.rules import MESSAGE_BYTES_LIMIT
 from dledger_py.broker.state import names
@@ -137,7 +137,7 @@ class _Send:
             completed, failed = broker.half_messages.counted(completed, failed)
         others: Sequence[int] = ()
         if identity and self.is_batch and handler.duplicates is not None:
-            others = handler.duplicates.identities_behind(messages)
+            others = handler.duplicates.remaining_identities(messages)
         broker.put_batch.add(messages, completed, failed, identity=identity, others=others)
 
     def stored(self, replies: Sequence[MessageReply]) -> None:
@@ -148,7 +148,7 @@ class _Send:
         """
         broker, target, encoded = self.handler.broker, self.target, self.encoded
         if isinstance(replies[0], Reason):
-            self.failed(error_of_refused_put(replies[0], target.topic, target.queue_id))
+            self.failed(rejected_put_error(replies[0], target.topic, target.queue_id))
             return
         rates = broker.rates
         rates.put.total += len(replies)
@@ -161,7 +161,7 @@ class _Send:
             replies, broker.store_host, target.queue_id, encoded.unique_id, encoded.recall_handle
         )
         if self.topic_is_new:
-            broker.registrar.once_known(lambda: self.deferred.answer(answer))
+            broker.registrar.when_registered(lambda: self.deferred.answer(answer))
         else:
             self.deferred.answer(answer)
 
@@ -169,7 +169,7 @@ class _Send:
         """Send the same response as for the original message."""
         target, unique_id = self.target, self.encoded.unique_id
         if isinstance(replies[0], Reason):
-            self.failed(error_of_refused_put(replies[0], target.topic, target.queue_id))
+            self.failed(rejected_put_error(replies[0], target.topic, target.queue_id))
             return
         handle = None
         if original.deliver_ms is not None:

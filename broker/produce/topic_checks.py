@@ -176,7 +176,7 @@ def max_retries(group: GroupConfig, requested: int | None, context: RequestConte
     return group.retry_max_times
 
 
-def error_of_refused_put(reason: Reason, topic: TopicConfig, queue_id: int) -> Refused:
+def rejected_put_error(reason: Reason, topic: TopicConfig, queue_id: int) -> Refused:
     """Return the error for a message whose topic or queue was removed before it could be stored."""
     if reason is Reason.UNKNOWN_QUEUE:
         return QueueNotFound(topic.name, queue_id, topic.queues)

@@ -98,7 +98,7 @@ class Proposer:
             if isinstance(reply, Declined):
                 failed(_declined(reply))
             elif isinstance(command, CREATING):
-                self._registrar.once_known(lambda: applied(reply))
+                self._registrar.when_registered(lambda: applied(reply))
             else:
                 applied(reply)
 

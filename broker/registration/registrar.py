@@ -40,7 +40,7 @@ from dledger_py.broker.state.topics import Topics
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.access import RegisterUsers
-from dledger_py.remoting.commands.registrations import crc_of, encode_registration
+from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
 from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
@@ -49,8 +49,8 @@ log = structlog.get_logger()
 
 LEADER_ID: Final = 0
 REDIAL_S: Final = 0.2  # Five connection attempts per second while a name server is down.
-ASK_TIMEOUT_S: Final = 1.0  # The consumer that needs the result waits three seconds.
-KNOWN_S: Final = 1.0
+REQUEST_TIMEOUT_S: Final = 1.0  # The consumer that needs the result waits three seconds.
+PROPAGATION_TIMEOUT_S: Final = 1.0
 """How long the response to a topic creation waits for the name servers to learn the topic.
 
 Clients time out after three seconds.
@@ -114,8 +114,9 @@ class Registrar:
         self._changed.set()
         self._changed = trio.Event()
 
-    def once_known(self, then: Callable[[], None]) -> None:
-        """Call `then` once the name servers know all topics, or after `KNOWN_S` at the latest.
+    def when_registered(self, then: Callable[[], None]) -> None:
+        """Call `then` once the name servers know all topics, or after `PROPAGATION_TIMEOUT_S` at
+        the latest.
 
         If they already do, it is called immediately. Name servers are not waited for if they are
         unreachable, reject this member, or timed out the last time a client waited for them.
@@ -123,7 +124,9 @@ class Registrar:
         if self._known_change() >= self._changes:
             then()
             return
-        self._waiting.append(_Waiter(self._changes, trio.current_time() + KNOWN_S, then))
+        self._waiting.append(
+            _Waiter(self._changes, trio.current_time() + PROPAGATION_TIMEOUT_S, then)
+        )
         self._waits.set()
 
     @property
@@ -144,7 +147,7 @@ class Registrar:
         failure: ClientError = Unreachable("name servers", "none of them is connected")
         for connection in tuple(self._connections.values()):
             try:
-                return (await connection.call(request, timeout_s=ASK_TIMEOUT_S)).body
+                return (await connection.call(request, timeout_s=REQUEST_TIMEOUT_S)).body
             except ResponseError:
                 raise
             except ClientError as error:
@@ -353,7 +356,7 @@ class Registrar:
             broker_id=LEADER_ID if leads else self.config.broker_id,
             ha_server_addr=self.config.advertised,
             heartbeat_timeout_millis=int(self.config.register_period_s * 1000) * EXPIRY_PERIODS,
-            body_crc32=crc_of(body),
+            body_crc32=registration_crc(body),
             ledger_cluster=self.config.cluster_id,
             ledger_stable_address=self.config.stable_address or None,
             ledger_folders=",".join(

@@ -34,13 +34,13 @@ from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.state.commands.log import QueueStart, TrimLog
-from dledger_py.broker.store.entry_times import EntrySource, stamp_behind
+from dledger_py.broker.store.entry_times import EntrySource, timestamp_after
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.storage.formats import End
 
 log = structlog.get_logger()
 
-LOOK_S: Final = 10.0
+CHECK_INTERVAL_S: Final = 10.0
 """The interval between checks, as in RocketMQ."""
 
 HELD_BYTES_MAX: Final = 1 << 30
@@ -96,7 +96,7 @@ def choose(
     return chosen
 
 
-def held_back(boundaries: tuple[End, ...], chosen: End, needed_index: int) -> End | None:
+def last_safe_boundary(boundaries: tuple[End, ...], chosen: End, needed_index: int) -> End | None:
     """Return the latest boundary up to `chosen` that keeps the entries all members need, if any.
 
     `needed_index` is the last entry of the member that is furthest behind.
@@ -120,24 +120,24 @@ class Retention(SupervisedTask):
 
     async def work(self) -> None:
         while True:
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(CHECK_INTERVAL_S):
                 await self._check_requested.wait()
             self._check_requested = trio.Event()
             if self.broker.leadership.leads:
-                await self.look()
+                await self.check()
 
-    def look_soon(self) -> None:
+    def check_soon(self) -> None:
         """Run the next check immediately instead of waiting for the interval."""
         self._check_requested.set()
 
-    async def look(self) -> End | None:
+    async def check(self) -> End | None:
         """Apply the retention limits, and return the position up to which the log was trimmed."""
         entry_log = self.broker.ledger.log
         boundaries = entry_log.boundaries
-        await self._read_stamps(entry_log, boundaries)
-        return await self._trim_at_best(boundaries, self._stamps)
+        await self._read_timestamps(entry_log, boundaries)
+        return await self._trim_within_limits(boundaries, self._stamps)
 
-    async def _trim_at_best(
+    async def _trim_within_limits(
         self, boundaries: tuple[End, ...], timestamps: Mapping[int, int]
     ) -> End | None:
         """Trim the log at the latest boundary that the limits allow, if there is one."""
@@ -158,7 +158,7 @@ class Retention(SupervisedTask):
         log.info("retention.trimmed", index=chosen.index, position=chosen.position)
         return chosen
 
-    async def _read_stamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
+    async def _read_timestamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:
             return
         known = self._stamps
@@ -166,7 +166,9 @@ class Retention(SupervisedTask):
         for boundary in boundaries:
             if boundary.index in known:
                 continue
-            timestamp_ms = await self.broker.run_in_thread(stamp_behind, entry_log, boundary.index)
+            timestamp_ms = await self.broker.run_in_thread(
+                timestamp_after, entry_log, boundary.index
+            )
             if timestamp_ms is None:
                 return  # The log ends here, so there are no older entries to find.
             self._stamps[boundary.index] = timestamp_ms
@@ -213,7 +215,7 @@ class Retention(SupervisedTask):
             log.warning("retention.passed_a_member", member=name, needs_from=needed_index + 1)
             return chosen
         log.info("retention.waits_for_a_member", member=name, needs_from=needed_index + 1)
-        return held_back(boundaries, chosen, needed_index)
+        return last_safe_boundary(boundaries, chosen, needed_index)
 
     async def _trim(self, chosen: End) -> None:
         """Commit the new first offsets of the queues. The last command also drops the entries."""

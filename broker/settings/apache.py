@@ -24,7 +24,7 @@ from dledger_py.broker.settings.rules import RANGES
 from dledger_py.runtime.addresses import is_ip
 from dledger_py.runtime.interfaces import any_address, own_address
 from dledger_py.runtime.property_settings import (
-    Meaning,
+    KeyMapping,
     Properties,
     PropertyFormat,
     flag,
@@ -60,26 +60,26 @@ def _register_period(text: str) -> int:
     return min(max(number(text) // 1000, 10), RANGES["register_period_s"][1])
 
 
-MEANINGS: Final[Mapping[str, Meaning]] = {
-    "brokerClusterName": Meaning("cluster_name"),
-    "flushDiskType": Meaning("flush", _flush),
-    "autoCreateTopicEnable": Meaning("auto_create_topics", flag),
-    "autoCreateSubscriptionGroup": Meaning("auto_create_groups", flag),
-    "messageDelayLevel": Meaning("delay_levels"),
-    "defaultTopicQueueNums": Meaning("default_topic_queues", number),
-    "traceTopicEnable": Meaning("trace_topic", flag),
-    "enableTopicMessageTypeCheck": Meaning("check_message_types", flag),
-    "enableMixedMessageType": Meaning("mixed_topics", flag),
-    "useServerSideResetOffset": Meaning("server_side_reset", flag),
-    "maxMessageSize": Meaning("max_message_bytes", number),
-    "fileReservedTime": Meaning("retention_hours", number),
-    "transactionTimeOut": Meaning("transaction_timeout_ms", number),
-    "transactionCheckInterval": Meaning("transaction_check_interval_ms", number),
-    "transactionCheckMax": Meaning("transaction_check_max", number),
-    "registerNameServerPeriod": Meaning("register_period_s", _register_period),
-    "preferredLeaderId": Meaning("preferred_leader"),
-    "mappedFileSizeCommitLog": Meaning("ledger.segment_size_bytes", number),
-    "mapedFileSizeCommitLog": Meaning("ledger.segment_size_bytes", number),  # Before 4.8.
+MEANINGS: Final[Mapping[str, KeyMapping]] = {
+    "brokerClusterName": KeyMapping("cluster_name"),
+    "flushDiskType": KeyMapping("flush", _flush),
+    "autoCreateTopicEnable": KeyMapping("auto_create_topics", flag),
+    "autoCreateSubscriptionGroup": KeyMapping("auto_create_groups", flag),
+    "messageDelayLevel": KeyMapping("delay_levels"),
+    "defaultTopicQueueNums": KeyMapping("default_topic_queues", number),
+    "traceTopicEnable": KeyMapping("trace_topic", flag),
+    "enableTopicMessageTypeCheck": KeyMapping("check_message_types", flag),
+    "enableMixedMessageType": KeyMapping("mixed_topics", flag),
+    "useServerSideResetOffset": KeyMapping("server_side_reset", flag),
+    "maxMessageSize": KeyMapping("max_message_bytes", number),
+    "fileReservedTime": KeyMapping("retention_hours", number),
+    "transactionTimeOut": KeyMapping("transaction_timeout_ms", number),
+    "transactionCheckInterval": KeyMapping("transaction_check_interval_ms", number),
+    "transactionCheckMax": KeyMapping("transaction_check_max", number),
+    "registerNameServerPeriod": KeyMapping("register_period_s", _register_period),
+    "preferredLeaderId": KeyMapping("preferred_leader"),
+    "mappedFileSizeCommitLog": KeyMapping("ledger.segment_size_bytes", number),
+    "mapedFileSizeCommitLog": KeyMapping("ledger.segment_size_bytes", number),  # Before 4.8.
 }
 
 COMBINED: Final[Mapping[str, str]] = {

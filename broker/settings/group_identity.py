@@ -25,7 +25,7 @@ from dledger_py.storage.hard_state import read_hard_state
 from dledger_py.storage.inspection import NoLog, dump
 from dledger_py.storage.start_configuration import configuration_index, read_start_configuration
 
-NOTE_NAME: Final = "founders.json"
+FILE_NAME: Final = "founders.json"
 
 
 class WrongSettings(FailStop):
@@ -58,7 +58,7 @@ def check_founders(config: BrokerConfig) -> None:
     )
 
 
-def note_founders(config: BrokerConfig) -> None:
+def record_founders(config: BrokerConfig) -> None:
     """Write `founders.json`. Call this after `check_founders` and before the group is created.
 
     **Durability**: the file is durable on return. **Raises** OSError if it cannot be written.
@@ -66,13 +66,13 @@ def note_founders(config: BrokerConfig) -> None:
     members = tuple(sorted(config.ledger.peers or {config.node}))
     if not config.ledger.join and _read_founders(config.data_dir) != members:
         content = json.dumps({"founders": members}).encode()
-        replace_file(RealFiles(), str(config.data_dir), NOTE_NAME, content)
+        replace_file(RealFiles(), str(config.data_dir), FILE_NAME, content)
 
 
 def _read_founders(directory: Path) -> tuple[str, ...]:
     """Return the members listed in `founders.json`, or an empty tuple if it cannot be read."""
     try:
-        return tuple(json.loads((directory / NOTE_NAME).read_bytes())["founders"])
+        return tuple(json.loads((directory / FILE_NAME).read_bytes())["founders"])
     except (OSError, ValueError, KeyError, TypeError):
         return ()
 

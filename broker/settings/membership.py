@@ -139,13 +139,13 @@ def parse_address(address: str, *, of: str) -> tuple[str, int]:
     return host, port
 
 
-def same_place(address: str) -> tuple[str, int]:
+def normalise_address(address: str) -> tuple[str, int]:
     """Normalise an address so that different spellings compare equal, without resolving names."""
     host, port = split_address(address, of=address)
-    return same_host(host), port
+    return normalise_host(host), port
 
 
-def same_host(host: str) -> str:
+def normalise_host(host: str) -> str:
     """Normalise a host so that different spellings compare equal, without resolving names."""
     host = host.lower().removesuffix(".")
     if _is_ip(host):
@@ -184,7 +184,11 @@ def _peer_listen(node: str, own: Sequence[GroupAddresses], listen: Mapping[str, 
     """Return the peer listener's address if `listen` differs from the entry in `members`."""
     first = min(own, key=lambda group: _port(group.members[node]))
     address = listen[first.name]
-    return "" if same_place(address) == same_place(first.members[node]) else _port_after(address)
+    return (
+        ""
+        if normalise_address(address) == normalise_address(first.members[node])
+        else _port_after(address)
+    )
 
 
 def _port_after(address: str) -> str:
@@ -315,7 +319,11 @@ def _claims(
         own = group.members.get(node)
         below = vip_port(_port(own)) if own is not None and vip else None
         # Behind a NAT, port - 2 belongs to another machine.
-        if own is not None and below and same_place(found.listen[group.name]) == same_place(own):
+        if (
+            own is not None
+            and below
+            and normalise_address(found.listen[group.name]) == normalise_address(own)
+        ):
             yield _Claim(
                 setting=f"{group.place}the vip port of members.{node} (port - 2)",
                 address=f"{own.rpartition(':')[0]}:{below}",
@@ -328,7 +336,7 @@ def _claims(
 def _check_distinct(claims: Iterator[_Claim]) -> None:
     taken: dict[tuple[str, int], _Claim] = {}
     for claim in claims:
-        endpoint = same_place(claim.address)
+        endpoint = normalise_address(claim.address)
         other = taken.setdefault(endpoint, claim)
         if other is not claim and endpoint[1]:  # With port 0, the system chooses a free port.
             raise ValueError(
@@ -347,7 +355,7 @@ def _group_errors(group: GroupAddresses) -> Iterator[None]:
 
 
 def _overlap(host: str, other: str) -> bool:
-    return same_host(host) == same_host(other) or bool(ANY_ADDRESS & {host, other})
+    return normalise_host(host) == normalise_host(other) or bool(ANY_ADDRESS & {host, other})
 
 
 def _table(addresses: Mapping[str, str]) -> str:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from dledger_py.broker.settings.membership import ANY_ADDRESS, parse_address, same_place
+from dledger_py.broker.settings.membership import ANY_ADDRESS, normalise_address, parse_address
 
 
 def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
@@ -18,8 +18,8 @@ def check_stable_address(address: str, member_addresses: Iterable[str]) -> None:
             f"stable_address = {address!r}: clients cannot connect to that address; set the host"
             " and port of the load balancer, such as 10.0.0.100:10901"
         )
-    members = [same_place(member) for member in member_addresses]
-    if len(members) > 1 and same_place(address) in members:
+    members = [normalise_address(member) for member in member_addresses]
+    if len(members) > 1 and normalise_address(address) in members:
         raise ValueError(
             f"stable_address = {address!r} is the address of a member, so it would fail with that"
             " member; set the address of a load balancer in front of all members"
@@ -33,7 +33,7 @@ def check_distinct(addresses_by_group: Mapping[str, str]) -> None:
         if not address:
             continue
         parse_address(address, of=f"stable_address of {group}")
-        if (owner := owners.setdefault(same_place(address), group)) != group:
+        if (owner := owners.setdefault(normalise_address(address), group)) != group:
             raise ValueError(
                 f"groups {owner!r} and {group!r} both have the stable_address {address!r}; clients"
                 " tell groups apart by their addresses, so give each group its own port"

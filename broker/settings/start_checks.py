@@ -21,7 +21,7 @@ import trio
 from dledger_py.actors import FailStop
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_identity import WrongSettings, check_founders
-from dledger_py.broker.settings.membership import same_host
+from dledger_py.broker.settings.membership import normalise_host
 from dledger_py.ledger.config import split_address
 from dledger_py.monitoring.endpoint import open_name_waiter
 from dledger_py.proxy.config import DEFAULT_PORT
@@ -32,7 +32,7 @@ from dledger_py.runtime.port_checks import (
     CannotListen,
     ListenAddress,
     check_listening,
-    is_here,
+    is_local_host,
     is_loopback,
 )
 from dledger_py.storage import DirectoryInUse, RealFiles
@@ -183,11 +183,11 @@ def _check_node(config: BrokerConfig) -> None:
 def _other_node_here(config: BrokerConfig) -> str | None:
     """Return the other member whose address belongs to this machine, if this node's does not."""
     own = _advertised(config).host
-    if is_here(own):
+    if is_local_host(own):
         return None
     for node, address in config.members.items():
         host, _ = split_address(address, of=node)
-        if same_host(host) != same_host(own) and is_here(host):
+        if normalise_host(host) != normalise_host(own) and is_local_host(host):
             return node
     return None
 
@@ -195,7 +195,7 @@ def _other_node_here(config: BrokerConfig) -> str | None:
 def _report_families(config: BrokerConfig) -> None:
     """Warn if the broker advertises an IPv6 address but listens only on IPv4."""
     host, (listen_host, port) = _advertised(config).host, config.listen_addresses()[0]
-    if listen_host != "0.0.0.0" or not is_here(host):
+    if listen_host != "0.0.0.0" or not is_local_host(host):
         return
     if advertised_address_of(host).family == socket.AF_INET6:
         log.warning(
@@ -254,7 +254,7 @@ def _report_certificate(config: BrokerConfig) -> None:
 
 def _is_this_machine(address: str) -> bool:
     host, _ = split_address(address, of=address)
-    return is_here(host)
+    return is_local_host(host)
 
 
 # --- directories ---------------------------------------------------------------------------------

@@ -2,7 +2,8 @@
 
 A change is written as `+key=value` to add or modify an attribute, or as `-key` to remove it.
 Several changes are separated by commas. Handlers parse the changes with `parse_changes`. When the
-command is applied, `altered` checks them against the attributes that the topic has at that point.
+command is applied, `apply_changes` checks them against the attributes that the topic has at that
+point.
 
 **Source**: RocketMQ's `TopicAttributes.java` and `AttributeUtil.java`.
 """
@@ -74,7 +75,7 @@ def parse_changes(text: str) -> tuple[Change, ...]:
     return tuple(changes.items())
 
 
-def altered(current: Attributes | None, changes: Sequence[Change]) -> Attributes:
+def apply_changes(current: Attributes | None, changes: Sequence[Change]) -> Attributes:
     """Return the attributes with the changes applied. `current` is None for a new topic.
 
     **Raises** `InvalidAttributes` if a key is unknown, if a value is illegal, or if a change would

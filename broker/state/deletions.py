@@ -47,7 +47,7 @@ class Deletions:
     """The deletions by topic name, oldest first."""
     _rows: int = 0
 
-    def is_void(self, topic: str, position: int) -> bool:
+    def deleted_after(self, topic: str, position: int) -> bool:
         """Check whether the topic was deleted after the message at this log position was stored."""
         deletion = self._topics.get(topic)
         return deletion is not None and position < deletion.position

@@ -160,7 +160,7 @@ class Checkpoint:
 
 
 @define
-class Held:
+class OrderedMessage:
     """An in-flight message that is consumed in order."""
 
     pop_ms: int
@@ -181,7 +181,7 @@ class Order:
 
     attempt_id: str = ""
     """The id of the latest pop. A pop with the same id is a retry after a lost response."""
-    held: dict[int, Held] = field(factory=dict)
+    held: dict[int, OrderedMessage] = field(factory=dict)
     """The messages, keyed by offset in ascending order."""
 
     def blocked_until_ms(self) -> int:
@@ -397,7 +397,7 @@ class Pops:
             counts = (0,) * len(offsets)
         queue.order.attempt_id = attempt_id
         for offset, failures in zip(offsets, counts, strict=True):
-            held[offset] = Held(stamped_ms, stamped_ms + invisible_ms, failures)
+            held[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, failures)
         return counts
 
     def ack(self, key: PopKey, handle: Handle, offset: int) -> bool:

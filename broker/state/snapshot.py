@@ -53,7 +53,7 @@ _CRC: Final = struct.Struct(">I")
 
 
 @frozen(kw_only=True)
-class Place:
+class SnapshotPoint:
     """A point in the log. All entries up to and including this one have been applied."""
 
     index: int
@@ -63,10 +63,10 @@ class Place:
 
 
 @frozen(kw_only=True)
-class Captured:
+class CapturedState:
     """An immutable copy of the state, which any thread may encode."""
 
-    at: Place
+    at: SnapshotPoint
     version: int
     parts: Sequence[tuple[SectionKind, Any]]
 
@@ -90,13 +90,13 @@ class Captured:
         )
 
 
-def capture(machine: ReplicatedState, at: Place) -> Captured:
+def capture(machine: ReplicatedState, at: SnapshotPoint) -> CapturedState:
     """Copy the state, which must reflect the log up to `at`.
 
     Call this on the event loop between two entries, and then encode the copy one chunk at a time.
     """
     version, last_kind = _BY_FEATURE_LEVEL[machine.feature_level.number]
-    return Captured(
+    return CapturedState(
         at=at,
         version=version,
         parts=[
@@ -107,15 +107,15 @@ def capture(machine: ReplicatedState, at: Place) -> Captured:
     )
 
 
-def encode_snapshot(machine: ReplicatedState, at: Place) -> bytes:
+def encode_snapshot(machine: ReplicatedState, at: SnapshotPoint) -> bytes:
     """Encode a snapshot in one step. For a large state, use `capture` and `chunks` instead."""
     return b"".join(capture(machine, at).chunks())
 
 
-def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, Place]:
+def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedState, SnapshotPoint]:
     """Restore a snapshot, and return the state and the point in the log that it represents.
 
-    **Raises** `SnapshotRefused` if `Captured.chunks` could not have produced the data.
+    **Raises** `SnapshotRefused` if `CapturedState.chunks` could not have produced the data.
     """
     view = memoryview(data)
     at, crc = _read_header(view)
@@ -139,7 +139,7 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
         offset += SECTION.size + len(body)
 
 
-def _read_header(view: memoryview) -> tuple[Place, int]:
+def _read_header(view: memoryview) -> tuple[SnapshotPoint, int]:
     if len(view) < HEADER.size:
         raise SnapshotRefused(
             f"the snapshot is truncated: it has {len(view)} bytes, but the header alone needs "
@@ -160,7 +160,7 @@ def _read_header(view: memoryview) -> tuple[Place, int]:
             f"the snapshot has version {version} and flags {flags}, but this build supports only "
             f"versions up to {VERSION} with flags 0"
         )
-    return Place(index=index, term=term, position=position), crc
+    return SnapshotPoint(index=index, term=term, position=position), crc
 
 
 def _read_section(

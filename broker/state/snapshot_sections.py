@@ -29,8 +29,8 @@ from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Checkpoint,
-    Held,
     Order,
+    OrderedMessage,
     PopQueue,
     Run,
     Suspension,
@@ -42,7 +42,7 @@ from dledger_py.broker.state.recalls import parts_of
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.state.transactions import Half
+from dledger_py.broker.state.transactions import PendingHalfMessage
 
 # This is the limit per section. Encoding this many rows holds the GIL for about a millisecond.
 ROWS_MAX: Final = 1000
@@ -126,7 +126,7 @@ class LockRow(NamedTuple):
 
 
 class HalfMessageRow(NamedTuple):
-    """A pending half message. See `Half` for the meaning of the fields."""
+    """A pending half message. See `PendingHalfMessage` for the meaning of the fields."""
 
     position: int
     """The log position of the record."""
@@ -236,7 +236,9 @@ def _restore_recall(tables: Tables, row: tuple[int, str, str, int]) -> None:
 
 
 def _restore_half(tables: Tables, row: HalfMessageRow) -> None:
-    half = Half(row.queue_offset, row.size, row.stamped_ms, row.checks, row.checked_ms)
+    half = PendingHalfMessage(
+        row.queue_offset, row.size, row.stamped_ms, row.checks, row.checked_ms
+    )
     if min(row) < 0:
         raise MalformedCommand(
             f"the half message at log position {row.position} has a negative field: {half}"
@@ -262,7 +264,9 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
     queue = PopQueue(row.next_offset)
     for checkpoint in row.checkpoints:
         _restore_checkpoint(queue, checkpoint)
-    queue.order = Order(row.attempt_id, {offset: Held(*fields) for offset, *fields in row.held})
+    queue.order = Order(
+        row.attempt_id, {offset: OrderedMessage(*fields) for offset, *fields in row.held}
+    )
     queue.in_flight += len(queue.order.held)
     if not queue.in_flight or list(queue.order.held) != sorted(queue.order.held):
         raise MalformedCommand(

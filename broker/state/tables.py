@@ -63,7 +63,7 @@ class Tables:
                 self.transactions.begin(effect.first_offset, effect.units, command.stamped_ms)
         return applied
 
-    def become(self, other: "Tables") -> None:
+    def replace_with(self, other: "Tables") -> None:
         """Replace the contents of these tables with those of `other`, which must not be used again.
 
         Each table keeps its identity, so a handler that references a table sees the new contents.

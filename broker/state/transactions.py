@@ -7,8 +7,8 @@ twice.
 
 Invariants: A half message is identified by the log position of its record. The log retains the
 record while the half message is pending, because retention respects `lowest_position`. The leader
-enforces `HALVES_MAX` before it accepts a half message. The limit is not checked when the entry is
-applied.
+enforces `HALF_MESSAGES_MAX` before it accepts a half message. The limit is not checked when the
+entry is applied.
 
 See also: `transaction.half_messages` builds and converts half messages, and
 `transaction.check_back` decides when to query their producers.
@@ -25,14 +25,14 @@ from attrs import define, field
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
 
-HALVES_MAX: Final = 100_000
+HALF_MESSAGES_MAX: Final = 100_000
 """The maximum number of pending half messages in a broker group. RocketMQ has no limit. This one
 prevents a producer that never ends its transactions from exhausting the memory of all members.
 """
 
 
 @define
-class Half:
+class PendingHalfMessage:
     """One pending half message."""
 
     queue_offset: int
@@ -51,13 +51,13 @@ class Half:
 class Transactions:
     """The pending half messages."""
 
-    _pending: dict[int, Half] = field(factory=dict)
+    _pending: dict[int, PendingHalfMessage] = field(factory=dict)
     """The half messages in log order, keyed by log position."""
 
     def __len__(self) -> int:
         return len(self._pending)
 
-    def get(self, position: int) -> Half | None:
+    def get(self, position: int) -> PendingHalfMessage | None:
         """Return the pending half message at this log position, or None."""
         return self._pending.get(position)
 
@@ -65,7 +65,7 @@ class Transactions:
         """Return the log position of the oldest pending half message, or None if there is none."""
         return next(iter(self._pending), None)
 
-    def newest_first(self) -> Iterator[tuple[int, Half]]:
+    def newest_first(self) -> Iterator[tuple[int, PendingHalfMessage]]:
         """Iterate over (log position, half message) pairs, newest first.
 
         Do not keep the iterator across an await.
@@ -75,7 +75,7 @@ class Transactions:
     def begin(self, first_offset: int, units: bytes, stamped_ms: int) -> None:
         """Add a half message for each consume queue unit, with consecutive offsets."""
         for number, (position, size, _code) in enumerate(UNIT.iter_unpack(units)):
-            self._pending[position] = Half(first_offset + number, size, stamped_ms)
+            self._pending[position] = PendingHalfMessage(first_offset + number, size, stamped_ms)
 
     def checked(self, position: int, stamped_ms: int) -> bool:
         """Record a transaction check. Return False if the half message is not pending."""
@@ -101,6 +101,6 @@ class Transactions:
             for position, half in self._pending.items()
         ]
 
-    def restore(self, position: int, half: Half) -> None:
+    def restore(self, position: int, half: PendingHalfMessage) -> None:
         """Restore one half message from a snapshot."""
         self._pending[position] = half

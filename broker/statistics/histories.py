@@ -15,7 +15,7 @@ from dledger_py.broker.indexed_dict import IndexedDict
 SLOTS: Final = ((10, 6), (600, 6), (3600, 24))
 """The (slot length in seconds, number of slots) for the minute, the hour and the day."""
 
-NOTED_EVERY_S: Final = SLOTS[0][0]
+HISTORY_UPDATE_S: Final = SLOTS[0][0]
 
 HISTORIES_MAX: Final = 100_000
 """The maximum number of topics, or (topic, group) pairs, that are tracked. Further keys are not
@@ -50,7 +50,7 @@ class TrafficHistory:
                     del counts[old]
             counts[current_slot] = counts.get(current_slot, 0) + count
 
-    def passed(self, now_s: int) -> TrafficWindows:
+    def recent(self, now_s: int) -> TrafficWindows:
         """Return the traffic in the minute, hour and day up to `now_s`."""
         minute, hour, day = (
             sum(count for slot, count in counts.items() if slot > now_s // slot_s - slots)
@@ -75,18 +75,18 @@ class TrafficHistories(Generic[KeyT]):
             history = self._by_key[key] = TrafficHistory()
         history.add(count, now_s)
 
-    def passed(self, key: KeyT, now_s: int) -> TrafficWindows | None:
+    def recent(self, key: KeyT, now_s: int) -> TrafficWindows | None:
         """Return the recent traffic of a key, or None if it had no traffic for a day."""
         history = self._by_key.get(key)
-        return history.passed(now_s) if history else None
+        return history.recent(now_s) if history else None
 
-    def sweeping(self, now_s: int) -> Iterator[None]:
+    def sweep_steps(self, now_s: int) -> Iterator[None]:
         """Once per hour, remove the keys that had no traffic for a day. Yield after each key."""
         hour = now_s // 3600
         if hour != self._swept:
             self._swept = hour
             for key, history in tuple(self._by_key.items()):
-                if not history.passed(now_s).day:
+                if not history.recent(now_s).day:
                     self._by_key.pop(key, None)
                 yield
 

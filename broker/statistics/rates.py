@@ -14,7 +14,11 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.names import HALF_TOPIC
-from dledger_py.broker.statistics.histories import NOTED_EVERY_S, TrafficHistories, TrafficWindows
+from dledger_py.broker.statistics.histories import (
+    HISTORY_UPDATE_S,
+    TrafficHistories,
+    TrafficWindows,
+)
 from dledger_py.broker.statistics.totals import Totals
 from dledger_py.runtime.histogram import Histogram
 
@@ -31,9 +35,9 @@ class Meter:
 
     total: int = 0
     window_s: int = WINDOWS_S[-1]
-    noted: int = 0
+    added_to_history: int = 0
     """The part of the total that has been added to a history."""
-    totalled: int = 0
+    added_to_totals: int = 0
     """The part of the total that has been added to the `Totals`."""
     _samples: deque[tuple[int, int]] = field(init=False)
 
@@ -81,7 +85,7 @@ class Tally(Generic[KeyT]):
 
     meters: _Meters[KeyT] = field(factory=_Meters)
     totals: Totals[KeyT] = field(factory=Totals)
-    """The totals since startup. Call `add_up` to bring them up to date."""
+    """The totals since startup. Call `update_totals` to bring them up to date."""
     _histories: TrafficHistories[KeyT] = field(factory=TrafficHistories)
     _now_s: int = 0
 
@@ -89,33 +93,33 @@ class Tally(Generic[KeyT]):
         """Return the meter for a key, creating it if necessary."""
         return self.meters[key]
 
-    def passed(self, key: KeyT) -> TrafficWindows | None:
+    def recent(self, key: KeyT) -> TrafficWindows | None:
         """Return the recent traffic of a key, or None if it had no traffic for a day."""
-        return self._histories.passed(key, self._now_s)
+        return self._histories.recent(key, self._now_s)
 
-    def add_up(self, keys: Iterable[KeyT]) -> None:
+    def update_totals(self, keys: Iterable[KeyT]) -> None:
         """Add the new traffic of these keys to the totals."""
         for key in keys:
             meter = self.meters.get(key)
-            if meter is not None and meter.total != meter.totalled:
-                self.totals.add(key, meter.total - meter.totalled)
-                meter.totalled = meter.total
+            if meter is not None and meter.total != meter.added_to_totals:
+                self.totals.add(key, meter.total - meter.added_to_totals)
+                meter.added_to_totals = meter.total
 
     def sampling(self, now_s: int) -> Iterator[None]:
         """Sample every meter, and update the histories once per slot. See `Rates.sampling`."""
-        new_slot = now_s // NOTED_EVERY_S != self._now_s // NOTED_EVERY_S
+        new_slot = now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S
         self._now_s = now_s
         for key in tuple(self.meters):
             if (meter := self.meters.get(key)) is None:
                 continue  # The key was deleted between two steps.
             if new_slot:
                 _update_history(self._histories, key, meter, now_s)
-                self.add_up((key,))
+                self.update_totals((key,))
             meter.sample(now_s)
             if meter.idle:  # It was idle for a full slot, so the history has all its traffic.
                 del self.meters[key]
             yield
-        yield from self._histories.sweeping(now_s)
+        yield from self._histories.sweep_steps(now_s)
 
     def forget(self, position: int, name: str) -> None:
         """Remove all counts whose key contains `name` at index `position`."""
@@ -161,8 +165,8 @@ class Rates:
     rolled_back_by_topic: Tally[str] = field(factory=Tally)
     sizes: Histogram = field(factory=lambda: Histogram(SIZES_BYTES))
     """The body sizes. Messages stored together in a topic are counted with their mean size."""
-    put_mornings: DailyBaselines = field(factory=DailyBaselines)
-    got_mornings: DailyBaselines = field(factory=DailyBaselines)
+    stored_baselines: DailyBaselines = field(factory=DailyBaselines)
+    delivered_baselines: DailyBaselines = field(factory=DailyBaselines)
     expired_unread_by_group: Tally[tuple[str, str]] = field(factory=Tally)
     """Messages that retention deleted before the group had consumed them."""
     longest_read_ms: int = 0
@@ -183,7 +187,7 @@ class Rates:
         if messages and topic != HALF_TOPIC:
             self.sizes.add(size / messages, messages)
 
-    def handed_out(self, topic: str, group: str, messages: int, size: int) -> None:
+    def count_delivered(self, topic: str, group: str, messages: int, size: int) -> None:
         """Count messages that were delivered to a group. `size` is the size of the response."""
         self.got.total += messages
         self.got_bytes.total += size
@@ -211,30 +215,33 @@ class Rates:
             self.transaction_checks,
         ):
             meter.sample(now_s)
-        if now_s // NOTED_EVERY_S != self._now_s // NOTED_EVERY_S:
+        if now_s // HISTORY_UPDATE_S != self._now_s // HISTORY_UPDATE_S:
             for name, meter in (("put", self.put), ("got", self.got)):
                 _update_history(self._histories, name, meter, now_s)
         self._now_s = now_s
         for tally in self._tallies():
             yield from tally.sampling(now_s)
 
-    def day_is(self, day: tuple[int, ...]) -> None:
+    def set_date(self, day: tuple[int, ...]) -> None:
         """Set the broker's local date, and record the current totals if the date has changed.
 
         Tools use these baselines to show the traffic of today and yesterday.
         """
         if self._day and day != self._day:
-            for baselines, meter in ((self.put_mornings, self.put), (self.got_mornings, self.got)):
+            for baselines, meter in (
+                (self.stored_baselines, self.put),
+                (self.delivered_baselines, self.got),
+            ):
                 baselines.yesterday, baselines.today = baselines.today, meter.total
         self._day = day
 
-    def put_passed(self) -> TrafficWindows:
+    def recent_stored(self) -> TrafficWindows:
         """Return the messages stored for this member's clients in the last minute, hour and day."""
-        return self._histories.passed("put", self._now_s) or TrafficWindows()
+        return self._histories.recent("put", self._now_s) or TrafficWindows()
 
-    def got_passed(self) -> TrafficWindows:
+    def recent_delivered(self) -> TrafficWindows:
         """Return the messages delivered in the last minute, hour and day."""
-        return self._histories.passed("got", self._now_s) or TrafficWindows()
+        return self._histories.recent("got", self._now_s) or TrafficWindows()
 
     def forget_topic(self, name: str) -> None:
         """Remove the counts of a deleted topic."""
@@ -268,6 +275,6 @@ class Rates:
 
 
 def _update_history(histories: TrafficHistories[KeyT], key: KeyT, meter: Meter, now_s: int) -> None:
-    if meter.total != meter.noted:
-        histories.add(key, meter.total - meter.noted, now_s)
-        meter.noted = meter.total
+    if meter.total != meter.added_to_history:
+        histories.add(key, meter.total - meter.added_to_history, now_s)
+        meter.added_to_history = meter.total

@@ -30,8 +30,8 @@ from attrs import define, field, frozen
 
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
-from dledger_py.broker.formats import UNIT, UNIT_PLACE, place_in_file, queue_file_name
-from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, folder_name, remove
+from dledger_py.broker.formats import UNIT, UNIT_PLACE, position_in_file, queue_file_name
+from dledger_py.broker.store.queue_files import ASIDE, Key, QueueFiles, directory_name, remove
 from dledger_py.runtime import system
 
 # A tail takes 0.1 to 0.4 ms if its directory is new, and far less otherwise.
@@ -45,7 +45,7 @@ class CannotResume(Exception):
 
 
 @frozen(kw_only=True)
-class Reached:
+class OffsetRange:
     """The offset range of a queue at the start of the checkpoint."""
 
     min_offset: int
@@ -96,7 +96,7 @@ class QueueCheckpoint:
             self._written = True
             self._files.prepare_aside()
             # These files belong to topics that were set aside during the checkpoint.
-            self._files.give_back_unsynced(self._unsynced)
+            self._files.mark_unsynced(self._unsynced)
             self._unsynced = self._files.take_unsynced()
         return bool(self._tails)
 
@@ -151,20 +151,20 @@ class QueueCheckpoint:
         if not self._written:
             self._unsynced.update(unsynced)
 
-    def give_up_unless_synced(self) -> None:
+    def requeue_if_unsynced(self) -> None:
         """Pass any unsynced files on to the next checkpoint.
 
         Call this only on the event loop, and only while `sync` is not running.
         """
         if self._synced:
             return
-        self._files.give_back_unsynced(
+        self._files.mark_unsynced(
             {
                 (topic, queue_id, name): new
                 for (topic, queue_id, name), new in self._unsynced.items()
                 # If a topic was set aside, only files created afterwards need a sync.
                 if topic not in self._moved
-                or os.path.exists(f"{self._files.folder(topic, queue_id)}/{name}")
+                or os.path.exists(f"{self._files.queue_directory(topic, queue_id)}/{name}")
             }
         )
 
@@ -180,7 +180,7 @@ class QueueCheckpoint:
 
     def _sync(self, topic: str, relative_path: str, sync: Callable[[Path], bool]) -> None:
         """Sync a file or directory of a topic, even if the topic has been set aside."""
-        live = self._files.topic_folder(topic) / relative_path
+        live = self._files.topic_directory(topic) / relative_path
         found = sync(live)
         # Read `_moved` after the first attempt. A topic is added to it before its directory is
         # moved.
@@ -190,7 +190,7 @@ class QueueCheckpoint:
             raise FailStop(f"cannot sync consume queue {live}: it does not exist")
 
 
-def resume(files: QueueFiles, reached: Mapping[tuple[str, int], Reached], below: int) -> None:
+def resume(files: QueueFiles, reached: Mapping[tuple[str, int], OffsetRange], below: int) -> None:
     """Restore the files to the state of a checkpoint.
 
     This function first checks all files. It then restores the topics that were deleted after the
@@ -199,7 +199,7 @@ def resume(files: QueueFiles, reached: Mapping[tuple[str, int], Reached], below:
 
     **Raises** `CannotResume` if the files do not match the checkpoint.
     """
-    topics: dict[str, dict[int, Reached]] = {}
+    topics: dict[str, dict[int, OffsetRange]] = {}
     for (topic, queue_id), offsets in reached.items():
         topics.setdefault(topic, {})[queue_id] = offsets
     asides = [
@@ -207,7 +207,7 @@ def resume(files: QueueFiles, reached: Mapping[tuple[str, int], Reached], below:
     ]
     to_restore: list[tuple[Path, Path]] = []
     for topic, queues in topics.items():
-        live = files.topic_folder(topic)
+        live = files.topic_directory(topic)
         error = _topic_error(live, queues, below)
         if error is None:
             continue
@@ -230,7 +230,7 @@ def resume(files: QueueFiles, reached: Mapping[tuple[str, int], Reached], below:
             ) from error
     # The directory entries of all remaining files are durable, so later checkpoints need to sync
     # only those of new files.
-    known = {folder_name(topic): topic for topic in topics}
+    known = {directory_name(topic): topic for topic in topics}
     for folder in _list_directory(files.directory):
         if folder.name in known:
             _remove_unneeded_files(folder, topics[known[folder.name]])
@@ -238,7 +238,7 @@ def resume(files: QueueFiles, reached: Mapping[tuple[str, int], Reached], below:
             remove(folder)
 
 
-def _remove_unneeded_files(directory: Path, queues: Mapping[int, Reached]) -> None:
+def _remove_unneeded_files(directory: Path, queues: Mapping[int, OffsetRange]) -> None:
     """Remove a topic's files that are past the checkpoint or before the start of their queue."""
     known = {str(queue_id): offsets for queue_id, offsets in queues.items()}
     for queue in _list_directory(directory):
@@ -254,7 +254,7 @@ def _remove_unneeded_files(directory: Path, queues: Mapping[int, Reached]) -> No
             raise FailStop(f"cannot remove files from consume queue {queue}: {error}") from error
 
 
-def _topic_error(directory: Path, queues: Mapping[int, Reached], below: int) -> str | None:
+def _topic_error(directory: Path, queues: Mapping[int, OffsetRange], below: int) -> str | None:
     errors = (
         _queue_error(f"{directory}/{queue_id}", offsets, below)
         for queue_id, offsets in queues.items()
@@ -263,7 +263,7 @@ def _topic_error(directory: Path, queues: Mapping[int, Reached], below: int) -> 
     return next((error for error in errors if error is not None), None)
 
 
-def _queue_error(directory: str, reached: Reached, below: int) -> str | None:
+def _queue_error(directory: str, reached: OffsetRange, below: int) -> str | None:
     """Return the reason why a queue's files do not match the checkpoint, or None.
 
     Log positions increase with offsets, so only the last position needs to be compared with the
@@ -279,7 +279,7 @@ def _queue_error(directory: str, reached: Reached, below: int) -> str | None:
                     f"checkpoint requires {size}"
                 )
         with open(f"{directory}/{queue_file_name(last)}", "rb", buffering=0) as file:
-            unit = os.pread(file.fileno(), UNIT.size, place_in_file(last))
+            unit = os.pread(file.fileno(), UNIT.size, position_in_file(last))
     except FileNotFoundError as error:
         return f"consume queue file {error.filename} is missing, but the checkpoint requires it"
     except OSError as error:
@@ -295,13 +295,13 @@ def _queue_error(directory: str, reached: Reached, below: int) -> str | None:
     return None
 
 
-def _expected_files(reached: Reached) -> Iterator[tuple[str, int]]:
+def _expected_files(reached: OffsetRange) -> Iterator[tuple[str, int]]:
     """Yield the name and the minimum size, in bytes, of each file that a queue requires."""
     per_file = formats.UNITS_PER_FILE
     first = reached.min_offset // per_file * per_file
     for begin in range(first, reached.next_offset, per_file):
         last = min(begin + per_file, reached.next_offset) - 1
-        yield queue_file_name(begin), place_in_file(last) + UNIT.size
+        yield queue_file_name(begin), position_in_file(last) + UNIT.size
 
 
 def _sync_file(path: Path) -> bool:

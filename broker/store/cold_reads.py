@@ -19,9 +19,9 @@ from dledger_py.runtime.host import Host
 THREADS = 4  # More concurrent reads would not make the disk any faster.
 WAITING_MAX = 10_000  # Further reads are rejected, and their consumers retry.
 
-Found = Callable[[Any], None]
-Failed = Callable[[Exception], None]
-Job = tuple[Callable[[], Any], Found, Failed]
+ResultCallback = Callable[[Any], None]
+ErrorCallback = Callable[[Exception], None]
+Job = tuple[Callable[[], Any], ResultCallback, ErrorCallback]
 
 
 class Read(Protocol):
@@ -41,7 +41,7 @@ class ColdReads:
         factory=lambda: trio.open_memory_channel[Job](WAITING_MAX)
     )
 
-    def read(self, read: Read, found: Found, failed: Failed) -> None:
+    def read(self, read: Read, found: ResultCallback, failed: ErrorCallback) -> None:
         """Read from the page cache if possible, and in a worker thread otherwise.
 
         Then call `found` with the result on the event loop. If the read or `found` raises
@@ -63,7 +63,7 @@ class ColdReads:
         else:
             deliver(result)
 
-    def submit(self, read: Callable[[], Any], found: Found, failed: Failed) -> None:
+    def submit(self, read: Callable[[], Any], found: ResultCallback, failed: ErrorCallback) -> None:
         """Run `read` in a worker thread, and then call `found` with its result on the event loop.
 
         If too many reads are queued, call `failed` immediately instead. If the read raises

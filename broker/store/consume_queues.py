@@ -27,7 +27,7 @@ from attrs import define, field, frozen
 from dledger_py import native
 from dledger_py.broker.formats import UNIT, UNIT_PLACE, UNITS_PER_FILE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.store.checkpoints import QueueCheckpoint, Reached, resume
+from dledger_py.broker.store.checkpoints import OffsetRange, QueueCheckpoint, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 
 TAIL_UNITS_MAX: Final = 512  # A full tail is one 10 KiB write, or a few ns per message.
@@ -112,14 +112,14 @@ class ConsumeQueues:
 
     @classmethod
     def open(
-        cls, directory: Path, reached: Mapping[tuple[str, int], Reached], *, below: int
+        cls, directory: Path, reached: Mapping[tuple[str, int], OffsetRange], *, below: int
     ) -> "ConsumeQueues":
         """Open the queues in the state of a checkpoint. See `resume` for details."""
         queues = cls(QueueFiles(directory))
         queues.resume(reached, below=below)
         return queues
 
-    def resume(self, reached: Mapping[tuple[str, int], Reached], *, below: int) -> None:
+    def resume(self, reached: Mapping[tuple[str, int], OffsetRange], *, below: int) -> None:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
         `reached` contains the offset range of each queue at the start of the checkpoint, and
@@ -173,7 +173,7 @@ class ConsumeQueues:
         **Raises** `FailStop` if a file cannot be removed.
         """
         assert self._checkpoint is not None
-        self._checkpoint.give_up_unless_synced()
+        self._checkpoint.requeue_if_unsynced()
         if self._checkpoint.released:
             for (topic, queue_id), first in self._outgrown.items():
                 self._files.remove_below(topic, queue_id, first)

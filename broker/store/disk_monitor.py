@@ -24,7 +24,7 @@ from dledger_py.storage import FileSystem
 log = structlog.get_logger()
 
 # Sends resume at this percentage of the floor, which prevents flapping.
-RELIEF_PERCENT: Final = 110
+RECOVERY_PERCENT: Final = 110
 
 
 @frozen(kw_only=True)
@@ -66,14 +66,14 @@ class DiskMonitor:
             electable=self._electable,
         )
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Check the free space and update the state. Call this about once per second.
 
         **Raises** `OSError` if the free space cannot be determined.
         """
         free = self._seen_bytes = self.files.free_bytes(str(self.settings.config.data_dir))
         floor_bytes = self.floor_bytes
-        percent = RELIEF_PERCENT if self.refusing else 100
+        percent = RECOVERY_PERCENT if self.refusing else 100
         refusing = free * 100 < floor_bytes * percent
         if refusing != self.refusing:
             self.refusing = refusing

@@ -22,7 +22,7 @@ class EntrySource(Protocol):
     def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]: ...
 
 
-def stamp_behind(log: EntrySource, index: int) -> int | None:
+def timestamp_after(log: EntrySource, index: int) -> int | None:
     """Return the timestamp of the first command after `index`, or None if none is nearby.
 
     This function blocks. **Raises** `FailStop` if the log cannot be read.

@@ -33,7 +33,7 @@ from typing import Final
 from attrs import frozen
 from crc32c import crc32c
 
-from dledger_py.broker.store.key_ranges import KeyRange, places, within
+from dledger_py.broker.store.key_ranges import KeyRange, find_hash, may_overlap
 from dledger_py.runtime import system
 
 MAGIC: Final = b"DLEDGKI\0"
@@ -135,21 +135,23 @@ def remove(file: KeyFile) -> None:
     file.path.unlink(missing_ok=True)
 
 
-def likely(file: KeyFile, key_hash: bytes, begin_ms: int, end_ms: int) -> list[tuple[int, int]]:
+def candidate_ranges_in_file(
+    file: KeyFile, key_hash: bytes, begin_ms: int, end_ms: int
+) -> list[tuple[int, int]]:
     """Return the ranges that may contain the key within the time interval, newest first.
 
     Each range is a pair of (first entry index, last entry index). This function blocks.
 
     **Raises** `DamagedFile` if the file is corrupt, and `OSError` if it cannot be read.
     """
-    if not within(file.first_ms, file.last_ms, begin_ms, end_ms):
+    if not may_overlap(file.first_ms, file.last_ms, begin_ms, end_ms):
         return []
     raw = file.path.read_bytes()
     body = memoryview(raw)[HEADER_BYTES:]
     if len(raw) != file.size_bytes or crc32c(body) != file.body_crc:
         raise DamagedFile(f"key index file {file.path} is corrupt")
     hashes_at = HEADER_BYTES + file.ranges * RANGE.size
-    numbers = places(raw, key_hash, start=hashes_at)
+    numbers = find_hash(raw, key_hash, start=hashes_at)
     if not numbers:
         return []
     rows = list(RANGE.iter_unpack(raw[HEADER_BYTES:hashes_at]))
@@ -159,7 +161,7 @@ def likely(file: KeyFile, key_hash: bytes, begin_ms: int, end_ms: int) -> list[t
             while numbers and numbers[0] < end:
                 numbers.pop(0)
             last_index, first_ms, last_ms, _count = rows[number]
-            if within(first_ms, last_ms, begin_ms, end_ms):
+            if may_overlap(first_ms, last_ms, begin_ms, end_ms):
                 first_index = rows[number - 1][0] + 1 if number else file.first_index
                 candidates.append((first_index, last_index))
     return candidates[::-1]

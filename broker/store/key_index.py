@@ -65,7 +65,7 @@ FILE_HASHES: Final = 512 * 1024
 is full, and a search reads the entire file.
 """
 
-PUT_OFF_S: Final = 60.0
+ERROR_PAUSE_S: Final = 60.0
 """The pause after an error."""
 
 
@@ -108,7 +108,7 @@ class KeyIndex(SupervisedTask):
                 await self._keep_up()
             except (OSError, Corrupt) as error:
                 log.warning("key_index.put_off", reason=str(error))
-            await trio.sleep(PUT_OFF_S)
+            await trio.sleep(ERROR_PAUSE_S)
 
     async def catch_up(self) -> None:
         """Index all complete ranges.
@@ -124,7 +124,7 @@ class KeyIndex(SupervisedTask):
         **Raises** `OSError` if a file operation fails, and `Corrupt` if the log is corrupt.
         """
         files = await self._in_thread(key_files, self.directory)
-        last_index = self.broker.applied_place()[0]
+        last_index = self.broker.applied_index_and_position()[0]
         kept, end = await self._in_thread(
             _matching_files, self.broker.ledger.log, files, last_index
         )
@@ -154,11 +154,14 @@ class KeyIndex(SupervisedTask):
     # --- pieces ----------------------------------------------------------------------------------
 
     async def _keep_up(self) -> None:
-        previous_position, previous_s = self.broker.applied_place()[1], trio.current_time()
+        previous_position, previous_s = (
+            self.broker.applied_index_and_position()[1],
+            trio.current_time(),
+        )
         pause_s = ROUND_S
         while True:
             await trio.sleep(pause_s)
-            applied, now_s = self.broker.applied_place()[1], trio.current_time()
+            applied, now_s = self.broker.applied_index_and_position()[1], trio.current_time()
             bytes_per_s = (applied - previous_position) / max(now_s - previous_s, 1e-3)
             previous_position, previous_s = applied, now_s
             await self._drop_trimmed_files()
@@ -172,7 +175,7 @@ class KeyIndex(SupervisedTask):
     async def _advance(self) -> None:
         """Index the next range, and write a file if enough ranges have accumulated."""
         changes, first_index = self._changes, self.next_index
-        last_index, _end = self.broker.applied_place()
+        last_index, _end = self.broker.applied_index_and_position()
         try:
             entries = self.broker.ledger.log
             key_range = await self._in_thread(read_range, entries, first_index, last_index)
@@ -197,7 +200,7 @@ class KeyIndex(SupervisedTask):
         return await self.broker.run_in_thread(fn, *arguments, abandon_on_cancel=True)
 
     def _behind_bytes(self) -> int:
-        return self.broker.applied_place()[1] - self.next_position
+        return self.broker.applied_index_and_position()[1] - self.next_position
 
     async def _drop_trimmed_files(self) -> None:
         """Remove the files whose entries were trimmed. **Raises** `OSError` if a removal fails."""

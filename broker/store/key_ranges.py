@@ -116,7 +116,7 @@ def hashes_in(raw: bytes) -> bytes:
     return hashes.tobytes()
 
 
-def likely_ranges(
+def candidate_ranges(
     ranges: Sequence[KeyRange], key_hash: bytes, begin_ms: int, end_ms: int
 ) -> list[tuple[int, int]]:
     """Return the ranges that may contain the key within the time interval, newest first.
@@ -126,17 +126,17 @@ def likely_ranges(
     return [
         (key_range.first_index, key_range.last_index)
         for key_range in reversed(ranges)
-        if within(key_range.first_ms, key_range.last_ms, begin_ms, end_ms)
-        and places(key_range.hashes, key_hash)
+        if may_overlap(key_range.first_ms, key_range.last_ms, begin_ms, end_ms)
+        and find_hash(key_range.hashes, key_hash)
     ]
 
 
-def within(first_ms: int, last_ms: int, begin_ms: int, end_ms: int) -> bool:
+def may_overlap(first_ms: int, last_ms: int, begin_ms: int, end_ms: int) -> bool:
     """Check whether puts with these timestamps may contain records from the time interval."""
     return first_ms - STAMP_SLACK_MS <= end_ms and begin_ms <= last_ms + STAMP_SLACK_MS
 
 
-def places(hashes: bytes, key_hash: bytes, *, start: int = 0) -> list[int]:
+def find_hash(hashes: bytes, key_hash: bytes, *, start: int = 0) -> list[int]:
     """Return the indexes at which `key_hash` occurs in the array that begins at byte `start`."""
     indexes = []
     offset = hashes.find(key_hash, start)

@@ -22,9 +22,9 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import LogUnreadable, TooManyQueries
-from dledger_py.broker.store.key_files import DamagedFile, KeyFile, likely
+from dledger_py.broker.store.key_files import DamagedFile, KeyFile, candidate_ranges_in_file
 from dledger_py.broker.store.key_index import IndexedLog, KeyIndex
-from dledger_py.broker.store.key_ranges import KeyRange, hash_of, likely_ranges, within
+from dledger_py.broker.store.key_ranges import KeyRange, candidate_ranges, hash_of, may_overlap
 from dledger_py.broker.store.message_lookup import record_at
 from dledger_py.broker.store.stored_records import KeyQuery, matches
 from dledger_py.storage import Corrupt
@@ -60,7 +60,7 @@ put may have been declined or its topic may have been deleted.
 
 
 @frozen(kw_only=True)
-class Found:
+class SearchResult:
     """The records that a search found, newest first."""
 
     records: tuple[bytes, ...]
@@ -78,7 +78,7 @@ class KeySearch:
 
     async def find(
         self, query: KeyQuery, messages_max: int, *, accepts: Callable[[bytes], bool] | None = None
-    ) -> Found:
+    ) -> SearchResult:
         """Find up to `messages_max` records that match the query, newest first.
 
         Records that `accepts` rejects are omitted, and do not count towards the limit.
@@ -93,7 +93,7 @@ class KeySearch:
                 query, _ResultCollector(min(messages_max, MESSAGES_MAX), accepts)
             )
 
-    async def _find(self, query: KeyQuery, results: "_ResultCollector") -> Found:
+    async def _find(self, query: KeyQuery, results: "_ResultCollector") -> SearchResult:
         # Copy both lists together, because indexing continues while the search awaits.
         files, ranges = self.index.files[:], self.index.ranges[:]
         newest_index, end = await self._search_end(query)
@@ -107,18 +107,18 @@ class KeySearch:
                 continue
             for first_index, last_index in candidates:
                 if results.full:
-                    return Found(records=tuple(results.records), complete=True)
+                    return SearchResult(records=tuple(results.records), complete=True)
                 if budget <= 0:
-                    return Found(records=tuple(results.records), complete=False)
+                    return SearchResult(records=tuple(results.records), complete=False)
                 last_index = min(last_index, newest_index)
                 positions, searched_bytes = await self._search(first_index, last_index, query)
                 budget -= searched_bytes
                 await self._collect(reversed(positions), results)
-        return Found(records=tuple(results.records), complete=complete or results.full)
+        return SearchResult(records=tuple(results.records), complete=complete or results.full)
 
     async def _search_end(self, query: KeyQuery) -> tuple[int, int]:
         """Return the last entry index and the log position at which the search ends."""
-        last_index, end = self.broker.applied_place()
+        last_index, end = self.broker.applied_index_and_position()
         if query.before >= end:
             return last_index, end
         first_index = self.broker.ledger.log.first_index
@@ -163,11 +163,11 @@ class KeySearch:
         """
         criteria = (hash_of(query.key), query.begin_ms, query.end_ms)
         if isinstance(source, list):
-            return await self._in_thread(likely_ranges, source, *criteria)
-        if not within(source.first_ms, source.last_ms, query.begin_ms, query.end_ms):
+            return await self._in_thread(candidate_ranges, source, *criteria)
+        if not may_overlap(source.first_ms, source.last_ms, query.begin_ms, query.end_ms):
             return []
         try:
-            return await self._in_thread(likely, source, *criteria)
+            return await self._in_thread(candidate_ranges_in_file, source, *criteria)
         except (DamagedFile, OSError):
             if source not in self.index.files:
                 return []  # The file was removed because its entries were trimmed.

@@ -61,7 +61,7 @@ class ReadableLog(Protocol):
 
 
 @frozen(kw_only=True)
-class Fetched:
+class FetchedRecords:
     """The result of a read: records, concatenated in offset order."""
 
     body: bytes
@@ -85,7 +85,7 @@ class MessageReader:
         messages_max: int = MESSAGES_MAX,
         bytes_max: int = BYTES_MAX,
         nowait: bool = False,
-    ) -> Fetched:
+    ) -> FetchedRecords:
         """Read the records of the chosen units, up to the limits.
 
         `chosen` contains indexes into `units`.
@@ -104,7 +104,7 @@ class MessageReader:
             parts.append(buffer)
             messages += len(numbers)
         next_unit = chosen[messages] if messages < len(chosen) else len(units) // UNIT.size
-        return Fetched(
+        return FetchedRecords(
             body=b"".join(parts), messages=messages, next_offset=first_offset + next_unit
         )
 
@@ -118,7 +118,7 @@ class MessageReader:
         bytes_max: int = BYTES_MAX,
         is_enough: Callable[[], bool] = lambda: False,
         nowait: bool = False,
-    ) -> Fetched:
+    ) -> FetchedRecords:
         """Read the records of these units whose properties match, up to the limits.
 
         This method examines at most `SELECT_BYTES_MAX` of records and stops when `is_enough`
@@ -165,7 +165,7 @@ def matching(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
     ]
 
 
-class Cold(Exception):
+class RecordNotCached(Exception):
     """The store time of the record at this position is not in the page cache."""
 
     def __init__(self, position: int) -> None:
@@ -202,7 +202,7 @@ class StoredTimes:
         while True:
             try:
                 return self.search_nowait(topic, queue_id, time_ms, boundary, known)
-            except Cold as cold:
+            except RecordNotCached as cold:
                 known[cold.position] = await self._stored_ms(cold.position)
 
     def search_nowait(
@@ -210,8 +210,8 @@ class StoredTimes:
     ) -> int:
         """Search like `search`, but without waiting. The times that are read are added to `known`.
 
-        **Raises** `Cold` if a record is not in the page cache. The caller must add its time to
-        `known` before trying again.
+        **Raises** `RecordNotCached` if a record is not in the page cache. The caller must add its
+        time to `known` before trying again.
         """
 
         def stored_ms(position: int) -> int:
@@ -219,7 +219,7 @@ class StoredTimes:
                 try:
                     known[position] = self.reader.stored_ms(position, nowait=True)
                 except BlockingIOError:
-                    raise Cold(position) from None
+                    raise RecordNotCached(position) from None
             return known[position]
 
         return self.queues.offset_by_time(stored_ms, topic, queue_id, time_ms, boundary)
@@ -281,8 +281,8 @@ class IndexedReader:
             ) from error
 
 
-def _fetched(parts: Sequence[memoryview], next_offset: int) -> Fetched:
-    return Fetched(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
+def _fetched(parts: Sequence[memoryview], next_offset: int) -> FetchedRecords:
+    return FetchedRecords(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
 
 
 Run = tuple[int, int, Sequence[int]]

@@ -24,7 +24,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, place_in_file, queue_file_name
+from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, position_in_file, queue_file_name
 from dledger_py.broker.indexed_dict import IndexedDict
 
 OPEN_FILES_MAX: Final = 256
@@ -91,10 +91,10 @@ class QueueFiles:
                 key = (topic, queue_id, name)
                 descriptor = self._descriptor(key)
                 self._unsynced.setdefault(key, False)
-                _write_all(descriptor, part, place_in_file(offset))
+                _write_all(descriptor, part, position_in_file(offset))
             except OSError as error:
                 raise FailStop(
-                    f"cannot write consume queue {self.folder(topic, queue_id)}: {error}"
+                    f"cannot write consume queue {self.queue_directory(topic, queue_id)}: {error}"
                 ) from error
 
     def read(self, topic: str, queue_id: int, offset: int, count: int) -> bytes:
@@ -104,14 +104,14 @@ class QueueFiles:
             file_units = min(count, UNITS_PER_FILE - offset % UNITS_PER_FILE)
             try:
                 descriptor = self._descriptor((topic, queue_id, queue_file_name(offset)))
-                part = os.pread(descriptor, file_units * UNIT.size, place_in_file(offset))
+                part = os.pread(descriptor, file_units * UNIT.size, position_in_file(offset))
             except OSError as error:
                 raise FailStop(
-                    f"cannot read consume queue {self.folder(topic, queue_id)}: {error}"
+                    f"cannot read consume queue {self.queue_directory(topic, queue_id)}: {error}"
                 ) from error
             if len(part) != file_units * UNIT.size:
                 raise FailStop(
-                    f"consume queue {self.folder(topic, queue_id)} is truncated: read "
+                    f"consume queue {self.queue_directory(topic, queue_id)} is truncated: read "
                     f"{len(part)} bytes at offset {offset}, expected {file_units * UNIT.size}"
                 )
             parts.append(part)
@@ -124,7 +124,7 @@ class QueueFiles:
 
         **Raises** `FailStop` if a file cannot be removed.
         """
-        directory = self.folder(topic, queue_id)
+        directory = self.queue_directory(topic, queue_id)
         keep = queue_file_name(first_offset)
         try:
             trimmed = [name for name in os.listdir(directory) if name < keep]
@@ -145,7 +145,7 @@ class QueueFiles:
         """Remove a topic's files. **Raises** `FailStop` if the removal fails."""
         self.take_unsynced(topic)
         self._close_files(topic)
-        remove(self.topic_folder(topic))
+        remove(self.topic_directory(topic))
 
     def prepare_aside(self) -> None:
         """Create the directory for set-aside topics. **Raises** `FailStop` if that fails."""
@@ -156,7 +156,7 @@ class QueueFiles:
 
     def next_aside(self, topic: str) -> Path:
         """Return the path to which the next call of `set_aside` would move a topic."""
-        return self.directory / ASIDE / f"{self._aside_number:020d}" / folder_name(topic)
+        return self.directory / ASIDE / f"{self._aside_number:020d}" / directory_name(topic)
 
     def set_aside(self, topic: str) -> None:
         """Move a topic's files to the directory for deleted topics.
@@ -168,7 +168,7 @@ class QueueFiles:
         self._aside_number += 1
         try:
             aside_path.parent.mkdir(parents=True, exist_ok=True)
-            self.topic_folder(topic).rename(aside_path)
+            self.topic_directory(topic).rename(aside_path)
         except FileNotFoundError:
             pass  # The topic never had any files.
         except OSError as error:
@@ -184,21 +184,21 @@ class QueueFiles:
             return taken
         return {key: self._unsynced.pop(key) for key in self._unsynced.keys_with(0, topic)}
 
-    def give_back_unsynced(self, files: Mapping[Key, bool]) -> None:
+    def mark_unsynced(self, files: Mapping[Key, bool]) -> None:
         """Mark these files as unsynced again, so that `take_unsynced` returns them."""
         for key, new in files.items():
             self._unsynced[key] = new or self._unsynced.get(key, False)
 
-    def topic_folder(self, topic: str) -> Path:
+    def topic_directory(self, topic: str) -> Path:
         """Return the directory of a topic."""
-        return self.directory / folder_name(topic)
+        return self.directory / directory_name(topic)
 
-    def folder(self, topic: str, queue_id: int) -> str:
+    def queue_directory(self, topic: str, queue_id: int) -> str:
         """Return the directory of a queue.
 
         The result is a string, because constructing a `Path` takes longer than opening a file.
         """
-        return f"{self.directory}/{folder_name(topic)}/{queue_id}"
+        return f"{self.directory}/{directory_name(topic)}/{queue_id}"
 
     def close(self) -> None:
         """Close all files."""
@@ -219,7 +219,7 @@ class QueueFiles:
         return descriptor
 
     def _open_or_create(self, topic: str, queue_id: int, name: str) -> int:
-        directory = self.folder(topic, queue_id)
+        directory = self.queue_directory(topic, queue_id)
         try:
             return os.open(f"{directory}/{name}", os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -241,7 +241,7 @@ def remove(directory: Path) -> None:
         raise FailStop(f"cannot remove the consume queues in {directory}: {error}") from error
 
 
-def folder_name(topic: str) -> str:
+def directory_name(topic: str) -> str:
     """Return the name of a topic's directory.
 
     It has the same length as the topic name, so every valid topic name fits.

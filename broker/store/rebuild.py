@@ -29,7 +29,7 @@ from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.ledger.machine import Committed
 
 
-def index_again(
+def rebuild_queues(
     queues: ConsumeQueues, state: ReplicatedState, commands: Callable[[], Iterable[Committed]]
 ) -> None:
     """Index the messages of `commands` in the consume queues, which must be empty.

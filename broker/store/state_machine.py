@@ -15,10 +15,10 @@ from attrs import define, field
 from dledger_py.actors import FailStop
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
-from dledger_py.broker.store.checkpoints import CannotResume, QueueCheckpoint, Reached
+from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
+from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.rebuild import index_again
+from dledger_py.broker.store.rebuild import rebuild_queues
 from dledger_py.ledger.machine import Applied, Committed, StatePlace
 
 log = structlog.get_logger()
@@ -40,17 +40,17 @@ class BrokerStateMachine:
     def __attrs_post_init__(self) -> None:
         self.apply = self._apply_first
 
-    def capture(self, place: StatePlace) -> "WrittenState":
+    def capture(self, place: StatePlace) -> "PendingSnapshot":
         self._ensure_started()  # A member may be stopped before it has applied any entry.
-        captured_at = Place(index=place.index, term=place.term, position=place.position)
-        return WrittenState(
+        captured_at = SnapshotPoint(index=place.index, term=place.term, position=place.position)
+        return PendingSnapshot(
             capture(self.machine, captured_at).chunks(), self.queues.checkpoint(), self.queues
         )
 
     def restore(self, body: bytes) -> bool:
         restored, place = self._read(body)
         reached = {
-            (topic, queue_id): Reached(
+            (topic, queue_id): OffsetRange(
                 min_offset=restored.queues.min_offset(topic, queue_id),
                 next_offset=restored.queues.next_offset(topic, queue_id),
             )
@@ -63,15 +63,15 @@ class BrokerStateMachine:
             log.warning("snapshot.not_used", index=place.index, reason=str(error))
             return False
         self._started = True
-        self.machine.become(restored)
+        self.machine.replace_with(restored)
         return True
 
     def rebuild(self, body: bytes, commands: Callable[[], Iterator[Committed]]) -> None:
         restored, place = self._read(body)
         self.queues.clear()
-        index_again(self.queues, restored, commands)
+        rebuild_queues(self.queues, restored, commands)
         self._started = True
-        self.machine.become(restored)
+        self.machine.replace_with(restored)
         log.info("broker.queues_rebuilt", index=place.index)
 
     def _apply_first(self, committed: Committed) -> Applied:
@@ -89,7 +89,7 @@ class BrokerStateMachine:
             self._started = True
             self.queues.clear()
 
-    def _read(self, body: bytes) -> tuple[ReplicatedState, Place]:
+    def _read(self, body: bytes) -> tuple[ReplicatedState, SnapshotPoint]:
         assert not self._started, "an entry has already been applied"
         try:
             return restore_snapshot(body)
@@ -98,7 +98,7 @@ class BrokerStateMachine:
 
 
 @define(eq=False)
-class WrittenState:
+class PendingSnapshot:
     """A snapshot in progress: a copy of the tables, and the matching consume queue checkpoint."""
 
     unencoded: Iterator[bytes]

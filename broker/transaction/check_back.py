@@ -49,7 +49,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.commands.transactions import CheckedTransactions, Verdict
-from dledger_py.broker.state.transactions import Half
+from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.transactions import CheckTransactionState
 from dledger_py.remoting.wire import properties as props
@@ -57,12 +57,12 @@ from dledger_py.remoting.wire.message import Record, offset_message_id
 
 log = structlog.get_logger()
 
-LOOK_S: Final = 1.0
-LOOKED_AT_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
+SCAN_INTERVAL_S: Final = 1.0
+SCANNED_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
 FOUND_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
 
-EVEN_PAUSES: Final = 5
+CHECKS_BEFORE_BACKOFF: Final = 5
 """The number of checks that are followed by the base interval. After that, the interval doubles
 with each check.
 """
@@ -90,17 +90,17 @@ class CheckTimes:
 
     def pause_ms(self, checks: int) -> int:
         """Return how long to wait for a response after this many checks."""
-        growth: int = 2 ** max(0, checks - EVEN_PAUSES)
+        growth: int = 2 ** max(0, checks - CHECKS_BEFORE_BACKOFF)
         return self.interval_ms * min(growth, PAUSE_GROWTH_MAX)
 
-    def due_ms(self, half: Half, immunity_ms: int) -> int:
+    def due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
         """Return when the half message is next due, on the clock that timestamped it."""
         due_ms = half.stamped_ms + immunity_ms
         if half.checks:
             due_ms = half.checked_ms + self.pause_ms(half.checks)
         return min(due_ms, half.stamped_ms + self.age_max_ms)
 
-    def is_over(self, half: Half, now_ms: int) -> bool:
+    def is_over(self, half: PendingHalfMessage, now_ms: int) -> bool:
         """Check whether the half message should expire instead of being checked again."""
         return half.checks >= self.checks_max or now_ms - half.stamped_ms >= self.age_max_ms
 
@@ -123,7 +123,7 @@ class CheckBack(SupervisedTask):
     """The log positions of the pending half messages seen so far, by due time."""
     _newest_seen: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
-    _known: dict[int, _HalfDetails] = field(factory=dict, init=False)
+    _details: dict[int, _HalfDetails] = field(factory=dict, init=False)
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _checks_sent: int = field(default=0, init=False)
 
@@ -139,9 +139,9 @@ class CheckBack(SupervisedTask):
         """Recompute all due times in the next scan."""
         self._newest_seen = -1
 
-    def _due_ms(self, half: Half, immunity_ms: int) -> int:
-        not_in_future = self.broker.clock.not_in_future
-        stamped_ms, checked_ms = not_in_future(half.stamped_ms), not_in_future(half.checked_ms)
+    def _due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
+        clamp_timestamp = self.broker.clock.clamp_timestamp
+        stamped_ms, checked_ms = clamp_timestamp(half.stamped_ms), clamp_timestamp(half.checked_ms)
         corrected = evolve(half, stamped_ms=stamped_ms, checked_ms=checked_ms)
         return self.times.due_ms(corrected, immunity_ms)
 
@@ -152,29 +152,29 @@ class CheckBack(SupervisedTask):
         """
         self._forget()  # After a crash, half messages may be missing from the list.
         while True:
-            await trio.sleep(LOOK_S)
-            await self.look_if_leading()
+            await trio.sleep(SCAN_INTERVAL_S)
+            await self.scan_if_leader()
 
-    async def look_if_leading(self) -> None:
+    async def scan_if_leader(self) -> None:
         """Wait for any scan in progress, and then scan if this member is the leader."""
         async with self._scan_lock:
             if not self.broker.leadership.leads:
                 self._forget()
             elif not self.broker.disk.refusing:
-                await self.look()
+                await self.check()
 
     def _forget(self) -> None:
         self._due.clear()
-        self._known.clear()
+        self._details.clear()
         self._newest_seen = -1
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Check the half messages that are due, up to the limits for one scan."""
         self._schedule_new()
         now_ms = self.broker.now_ms()
         to_check: list[tuple[int, Record]] = []
         found = read_bytes = 0
-        for _ in range(LOOKED_AT_MAX):
+        for _ in range(SCANNED_MAX):
             if found >= FOUND_MAX or read_bytes >= READ_BYTES_MAX:
                 break
             position = self._due.pop_due(now_ms)
@@ -182,10 +182,10 @@ class CheckBack(SupervisedTask):
                 break
             half = self.broker.state.transactions.get(position)
             if half is None:
-                self._known.pop(position, None)
+                self._details.pop(position, None)
                 continue
             record = None
-            details = self._known.get(position)
+            details = self._details.get(position)
             if details is None:
                 record = await self._read(position, half)
                 details = self._cache_details(position, record)
@@ -217,7 +217,7 @@ class CheckBack(SupervisedTask):
             self._due.add(position, self._due_ms(half, self.times.timeout_ms))
         self._newest_seen = newest
 
-    async def _read(self, position: int, half: Half) -> Record:
+    async def _read(self, position: int, half: PendingHalfMessage) -> Record:
         try:
             return read_half(self.broker.indexed_reader, position, half, nowait=True)
         except BlockingIOError:
@@ -228,7 +228,7 @@ class CheckBack(SupervisedTask):
 
     def _cache_details(self, position: int, record: Record) -> _HalfDetails:
         properties = props.decode(record.properties)
-        details = self._known[position] = _HalfDetails(
+        details = self._details[position] = _HalfDetails(
             group=properties.get(props.PRODUCER_GROUP, ""),
             topic=real_queue(properties)[0],
             immunity_ms=immunity_ms(properties, self.times.timeout_ms),
@@ -253,9 +253,9 @@ class CheckBack(SupervisedTask):
             return
         for position, record in to_check:
             half = broker.state.transactions.get(position)
-            details = self._known.get(position)
+            details = self._details.get(position)
             if half is None or details is None:  # It just ended, or this member stepped down.
-                self._known.pop(position, None)
+                self._details.pop(position, None)
                 continue
             self._due.add(position, self._due_ms(half, details.immunity_ms))
             client = self._next_client(self._producers(details))
@@ -285,7 +285,9 @@ class CheckBack(SupervisedTask):
         self._checks_sent += 1
         return clients[self._checks_sent % len(clients)] if clients else None
 
-    def _check(self, position: int, half: Half, record: Record) -> CheckTransactionState:
+    def _check(
+        self, position: int, half: PendingHalfMessage, record: Record
+    ) -> CheckTransactionState:
         properties = props.decode(record.properties)
         unique_id = properties.get(props.UNIQ_KEY)
         return CheckTransactionState(
@@ -303,13 +305,13 @@ class CheckBack(SupervisedTask):
     def _topic_was_deleted(self, position: int, record: Record) -> bool:
         """Check whether the message's destination topic was deleted."""
         topic, _queue_id = real_queue(props.decode(record.properties))
-        return self.broker.state.deletions.is_void(topic, position)
+        return self.broker.state.deletions.deleted_after(topic, position)
 
     def _roll_back(self, position: int) -> None:
         """Roll back a half message whose topic was deleted."""
         broker = self.broker
         if broker.state.transactions.get(position) is None:
-            self._known.pop(position, None)
+            self._details.pop(position, None)
         elif broker.half_messages.ending(position) is not None:
             self._due.add(position, broker.now_ms() + self.times.interval_ms)
         else:
@@ -324,7 +326,7 @@ class CheckBack(SupervisedTask):
         now_ms = broker.now_ms()
         half = broker.state.transactions.get(position)
         if half is None:  # The transaction ended while its record was being read.
-            self._known.pop(position, None)
+            self._details.pop(position, None)
             return
         if broker.half_messages.ending(position) is not None:
             self._due.add(position, now_ms + self.times.interval_ms)
@@ -338,7 +340,7 @@ class CheckBack(SupervisedTask):
             if error is not None:
                 self._due.add(position, now_ms + self.times.interval_ms)
                 return
-            self._known.pop(position, None)
+            self._details.pop(position, None)
             properties = props.decode(record.properties)
             log.warning(
                 "transactions.expired",

@@ -28,7 +28,7 @@ from dledger_py.broker.record_copies import copy_record, fit_properties
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.put_messages import Message
-from dledger_py.broker.state.transactions import Half
+from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
     NOT_PENDING,
@@ -89,7 +89,7 @@ class EndTransactionHandler:
         broker.cold_reads.read(read, found, deferred.refuse)
         return deferred
 
-    def _pending(self, request: EndTransaction) -> Half | None:
+    def _pending(self, request: EndTransaction) -> PendingHalfMessage | None:
         half = self.broker.state.transactions.get(request.commit_log_offset)
         if half is not None and half.queue_offset != request.tran_state_table_offset:
             raise Refused(
@@ -176,7 +176,7 @@ class EndTransactionHandler:
             )
 
     def _committed_message(
-        self, record: Record, half: Half, position: int, properties: Mapping[str, str]
+        self, record: Record, half: PendingHalfMessage, position: int, properties: Mapping[str, str]
     ) -> Message:
         """Return the committed message, addressed to its topic or, if delayed, to a waiting queue.
 
@@ -185,7 +185,7 @@ class EndTransactionHandler:
         broker = self.broker
         name, queue_id = real_queue(properties)
         topic = broker.state.topics.get(name)
-        if topic is None or broker.state.deletions.is_void(name, position):
+        if topic is None or broker.state.deletions.deleted_after(name, position):
             raise TopicNotFound(name)
         if queue_id >= topic.queues:  # The topic's queue count has been reduced.
             if not topic.write_queues:

@@ -4,7 +4,7 @@ Invariants:
 
 - A verdict is proposed only for a pending half message, and only one is in flight at a time. A
   verdict that arrives in the meantime either shares the response or is rejected.
-- At most `HALVES_MAX` half messages are pending or about to be stored.
+- At most `HALF_MESSAGES_MAX` half messages are pending or about to be stored.
 
 This state is not needed after a leader change, because a new leader has applied all earlier
 entries.
@@ -24,7 +24,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import Declined, MessageReply
-from dledger_py.broker.state.transactions import HALVES_MAX, Transactions
+from dledger_py.broker.state.transactions import HALF_MESSAGES_MAX, Transactions
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import decode_record
@@ -45,8 +45,8 @@ class HalfMessages:
     proposer: Proposer
     rates: Rates
     now_ms: Callable[[], int]
-    halves_max: int = HALVES_MAX
-    _beginning: int = 0
+    halves_max: int = HALF_MESSAGES_MAX
+    _being_stored: int = 0
     _ending: dict[int, tuple[Verdict, list[Done]]] = field(factory=dict, init=False)
     _ended: dict[int, Verdict] = field(factory=dict, init=False)
     """The verdicts of ended transactions, keyed by log position, oldest first."""
@@ -58,7 +58,7 @@ class HalfMessages:
 
         **Raises** `TooManyHalfMessages` if the limit has been reached.
         """
-        if len(self.pending) + self._beginning >= self.halves_max:
+        if len(self.pending) + self._being_stored >= self.halves_max:
             raise TooManyHalfMessages(self.halves_max)
 
     def counted(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
@@ -66,14 +66,14 @@ class HalfMessages:
 
         The returned callbacks wrap `completed` and `failed`.
         """
-        self._beginning += 1
+        self._being_stored += 1
 
         def count_and_complete(replies: Sequence[MessageReply]) -> None:
-            self._beginning -= 1
+            self._being_stored -= 1
             completed(replies)
 
         def count_and_fail(error: Exception) -> None:
-            self._beginning -= 1
+            self._being_stored -= 1
             failed(error)
 
         return count_and_complete, count_and_fail

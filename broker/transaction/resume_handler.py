@@ -17,7 +17,7 @@ from dledger_py.access.permissions import UPDATE, on_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader
 from dledger_py.broker.produce.half_records import EXPIRED_TOPIC, HALF_TOPIC, claims_half
-from dledger_py.broker.produce.topic_checks import error_of_refused_put
+from dledger_py.broker.produce.topic_checks import rejected_put_error
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state.put_messages import Message
@@ -81,7 +81,7 @@ class ResumeHandler:
 
         def completed(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):
-                deferred.refuse(error_of_refused_put(replies[0], HALF_TOPIC, 0))
+                deferred.refuse(rejected_put_error(replies[0], HALF_TOPIC, 0))
             else:
                 deferred.answer(Answer())
 

@@ -12,7 +12,7 @@ from dledger_py.access.permissions import Need
 from dledger_py.access.policies import Policies
 from dledger_py.access.users import User, Users
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.remoting.wire.signatures import SIGNATURE, signature_of
+from dledger_py.remoting.wire.signatures import SIGNATURE, compute_signature
 
 DECISIONS_CACHED_MAX: Final = 256  # per user
 RESOURCE_CHARS_MAX: Final = 270  # No topic or group has a longer name.
@@ -48,7 +48,7 @@ def is_signed_with(secret: bytes, frame: Frame) -> bool:
     """Check the request's signature, using a constant-time comparison."""
     given = frame.fields.get(SIGNATURE, "").encode()
     for unsigned in _unsigned_fields(frame):
-        expected = signature_of(secret, frame.fields, frame.body, unsigned)
+        expected = compute_signature(secret, frame.fields, frame.body, unsigned)
         if hmac.compare_digest(expected.encode(), given):
             return True
     return False

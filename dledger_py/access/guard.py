@@ -177,7 +177,7 @@ class Guard:
         user = context.frame.fields.get(ACCESS_KEY, "")
         return user if self.enforces and user != SERVER_USER else ""
 
-    def note_producer(self, connection: Connection, client_id: str, user: str) -> None:
+    def record_producer(self, connection: Connection, client_id: str, user: str) -> None:
         """Record the `producer_user` of a heartbeat."""
         if user:
             self._client_ids.announce(client_id, connection, user)

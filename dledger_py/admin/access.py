@@ -14,7 +14,7 @@ from attrs import frozen
 
 from dledger_py.access.users import check_secret
 from dledger_py.admin.all_groups import GroupEndpoint, all_groups, change_all
-from dledger_py.admin.requester import Requester, decoded, side_by_side
+from dledger_py.admin.requester import Requester, decode_response, map_concurrently
 from dledger_py.remoting.commands.access import (
     AclInfo,
     CreateAcl,
@@ -300,7 +300,7 @@ def _user_body(
 async def _compare_groups(
     groups: Sequence[GroupEndpoint], read: Callable[[GroupEndpoint], Awaitable[set[RecordT]]]
 ) -> dict[RecordT, tuple[str, ...]]:
-    found = await side_by_side(groups, read)
+    found = await map_concurrently(groups, read)
     return {
         record: tuple(
             group.name
@@ -319,7 +319,7 @@ async def _users_of(group: GroupEndpoint) -> set[User]:
             super_user=user.user_type == "Super",
             enabled=user.user_status != "disable",
         )
-        for user in decoded(tuple[UserInfo, ...], body, group.name)
+        for user in decode_response(tuple[UserInfo, ...], body, group.name)
     }
 
 
@@ -334,7 +334,7 @@ async def _entries_of(group: GroupEndpoint) -> set[PolicyEntry]:
             allows=entry.decision == "Allow",
             source_ips=entry.source_ips,
         )
-        for acl in decoded(tuple[AclInfo, ...], body, group.name)
+        for acl in decode_response(tuple[AclInfo, ...], body, group.name)
         for policy in acl.policies
         for entry in policy.entries
     }

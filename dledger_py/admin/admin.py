@@ -34,10 +34,10 @@ from dledger_py.admin.records import (
     UnknownName,
 )
 from dledger_py.admin.requester import (
-    decoded,
+    decode_response,
     groups_of,
-    side_by_side,
-    speaker_of,
+    map_concurrently,
+    preferred_address,
 )
 from dledger_py.client.errors import (
     NoRoute,
@@ -113,14 +113,14 @@ class Admin(MemberAdmin):
             groups_of(await self.cluster_routes(), cluster)
             request = GetTopicsOfCluster(cluster=cluster)
         reply = await self.ask_name_server(request)
-        return decoded(TopicList, reply.body, self.name_servers[0]).topic_list
+        return decode_response(TopicList, reply.body, self.name_servers[0]).topic_list
 
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
         """Return a (cluster, topic, consumer groups) tuple for every topic in every cluster."""
         found = []
         for cluster in sorted((await self.cluster_routes()).cluster_addr_table):
             topics = sorted(await self.topic_list(cluster=cluster))
-            groups = await side_by_side(topics, self._groups_of_topic)
+            groups = await map_concurrently(topics, self._groups_of_topic)
             found += [(cluster, *pair) for pair in zip(topics, groups, strict=True)]
         return tuple(found)
 
@@ -137,7 +137,7 @@ class Admin(MemberAdmin):
             if error.code == ResponseCode.TOPIC_NOT_EXIST:
                 raise NoRoute(topic, "it does not exist") from error
             raise
-        return decoded(TopicRoute, reply.body, self.name_servers[0])
+        return decode_response(TopicRoute, reply.body, self.name_servers[0])
 
     async def topic_status(self, topic: str) -> tuple[QueueState, ...]:
         """Return the offsets of every queue of a topic, ordered by broker group and queue id.
@@ -150,13 +150,13 @@ class Admin(MemberAdmin):
     async def topic_status_and_rate(self, topic: str) -> tuple[tuple[QueueState, ...], float]:
         """Return the result of `topic_status` and the number of messages stored per second."""
         route = await self.topic_route(topic)
-        addresses = [speaker_of(group) for group in route.broker_datas]
+        addresses = [preferred_address(group) for group in route.broker_datas]
 
         async def ask(address: str) -> TopicStats:
             reply = await self.ask(address, GetTopicStats(topic=topic))
-            return decoded(TopicStats, reply.body, address)
+            return decode_response(TopicStats, reply.body, address)
 
-        found = await side_by_side(addresses, ask)
+        found = await map_concurrently(addresses, ask)
         queues = tuple(
             QueueState(
                 broker_name=queue.broker_name,
@@ -209,7 +209,7 @@ class Admin(MemberAdmin):
             )
             await self.ask(address, request)
 
-        await side_by_side(addresses, change)
+        await map_concurrently(addresses, change)
         return addresses
 
     async def update_topic_perm(
@@ -231,7 +231,7 @@ class Admin(MemberAdmin):
 
         async def change(address: str) -> None:
             reply = await self.ask(address, GetTopic(topic=topic))
-            config = decoded(TopicConfig, reply.body, address)
+            config = decode_response(TopicConfig, reply.body, address)
             request = CreateTopic(
                 topic=topic,
                 read_queue_nums=config.read_queue_nums,
@@ -243,7 +243,7 @@ class Admin(MemberAdmin):
             )
             await self.ask(address, request)
 
-        await side_by_side(addresses, change)
+        await map_concurrently(addresses, change)
         return addresses
 
     async def delete_topic(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
@@ -254,7 +254,7 @@ class Admin(MemberAdmin):
         """
         cluster = cluster or await self.only_cluster()
         addresses = await self.masters(cluster, None)
-        known = await side_by_side(addresses, lambda address: self.topic_config(address, topic))
+        known = await map_concurrently(addresses, lambda address: self.topic_config(address, topic))
         await self.tell_masters(DeleteTopic(topic=topic), cluster, None)
         await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
         return tuple(broker for broker, config in zip(addresses, known, strict=True) if config)
@@ -301,14 +301,14 @@ class Admin(MemberAdmin):
         **Raises** UnknownName if the group has neither offsets nor connected consumers.
         """
         groups = groups_of(await self.cluster_routes(), cluster)
-        addresses = [speaker_of(brokers) for brokers in groups]
+        addresses = [preferred_address(brokers) for brokers in groups]
 
         async def ask(address: str) -> ConsumeStats:
             request = GetConsumeStats(consumer_group=group, topic=topic)
-            return decoded(ConsumeStats, (await self.ask(address, request)).body, address)
+            return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
 
-        found = await side_by_side(addresses, ask)
-        connections = await side_by_side(addresses, lambda a: self._consumers(a, group))
+        found = await map_concurrently(addresses, ask)
+        connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
         queues = [item for stats in found for item in stats.offset_table.items()]
         online = {client.client_id for result in connections for client in result.connection_set}
         if not queues and not online:
@@ -337,10 +337,12 @@ class Admin(MemberAdmin):
 
     async def _groups_of_brokers(self) -> set[str]:
         async def ask(address: str) -> GroupTable:
-            return decoded(GroupTable, (await self.ask(address, GetAllGroups())).body, address)
+            return decode_response(
+                GroupTable, (await self.ask(address, GetAllGroups())).body, address
+            )
 
         groups = groups_of(await self.cluster_routes(), None)
-        found = await side_by_side([speaker_of(group) for group in groups], ask)
+        found = await map_concurrently([preferred_address(group) for group in groups], ask)
         return {name for table in found for name in table.subscription_group_table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
@@ -351,7 +353,7 @@ class Admin(MemberAdmin):
             if error.code == ResponseCode.TOPIC_NOT_EXIST:
                 return None
             raise
-        return decoded(TopicConfig, reply.body, address)
+        return decode_response(TopicConfig, reply.body, address)
 
     async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
         try:
@@ -360,8 +362,10 @@ class Admin(MemberAdmin):
             return ()
         names: set[str] = set()
         for group in route.broker_datas:
-            reply = await self.ask(speaker_of(group), QueryTopicGroups(topic=topic))
-            names.update(decoded(GroupList, reply.body, speaker_of(group)).group_list)
+            reply = await self.ask(preferred_address(group), QueryTopicGroups(topic=topic))
+            names.update(
+                decode_response(GroupList, reply.body, preferred_address(group)).group_list
+            )
         return tuple(sorted(names))
 
     async def _consumers(self, address: str, group: str) -> ConsumerConnections:
@@ -371,7 +375,7 @@ class Admin(MemberAdmin):
             if error.code == ResponseCode.CONSUMER_NOT_ONLINE:
                 return ConsumerConnections()
             raise
-        return decoded(ConsumerConnections, reply.body, address)
+        return decode_response(ConsumerConnections, reply.body, address)
 
 
 def _or_current(given: ValueT | None, current: ValueT) -> ValueT:

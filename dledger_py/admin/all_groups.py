@@ -18,7 +18,7 @@ from attrs import frozen
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.membership import merged
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import Requester, decoded, side_by_side
+from dledger_py.admin.requester import Requester, decode_response, map_concurrently
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.routes import ClusterInfo
@@ -124,13 +124,13 @@ async def _registered(requester: Requester) -> ClusterInfo:
     async def ask(address: str) -> ClusterInfo | None:
         try:
             reply = await requester.ask(address, GetClusterInfo())
-            return decoded(ClusterInfo, reply.body, address)
+            return decode_response(ClusterInfo, reply.body, address)
         except ClientError as error:
             failures.append(error)
             return None
 
     addresses = await expand_names(requester.name_servers)
-    responses = [info for info in await side_by_side(addresses, ask) if info]
+    responses = [info for info in await map_concurrently(addresses, ask) if info]
     if not responses:
         raise min(failures, key=_is_temporary)
     return merged(responses)
@@ -152,7 +152,7 @@ async def change_all(
         except ClientError as error:
             failures[group.name] = error
 
-    await side_by_side(groups, attempt)
+    await map_concurrently(groups, attempt)
     if not failures:
         return dict(sorted(results.items()))
     if not results:

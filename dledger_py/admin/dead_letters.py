@@ -63,7 +63,9 @@ async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
                 yield message
 
 
-async def send_again(client: Client, dead_letter: Message, group: str, to: str | None) -> Receipt:
+async def resend_dead_letter(
+    client: Client, dead_letter: Message, group: str, to: str | None
+) -> Receipt:
     """Send a copy of a dead letter to the topic `to`, or to the group's retry topic.
 
     The durability guarantee and the errors are the same as for `Client.send`.

@@ -25,7 +25,7 @@ from dledger_py.admin.definition_files import (
     DefinitionsError,
     Settings,
 )
-from dledger_py.admin.requester import decoded, side_by_side
+from dledger_py.admin.requester import decode_response, map_concurrently
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroups,
@@ -46,7 +46,7 @@ from dledger_py.remoting.commands.topics import (
 )
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
-EVERY_BROKERS_GROUPS: Final = frozenset(
+BUILT_IN_GROUPS: Final = frozenset(
     {
         *("DEFAULT_PRODUCER", "DEFAULT_CONSUMER", "TOOLS_CONSUMER", "SCHEDULE_CONSUMER"),
         *("FILTERSRV_CONSUMER", "__MONITOR_CONSUMER", "CLIENT_INNER_PRODUCER"),
@@ -106,11 +106,11 @@ class _Tables:
 
     def is_left_out(self, kind: DefinitionKind, name: str) -> bool:
         if kind is GROUP:
-            return name in EVERY_BROKERS_GROUPS
+            return name in BUILT_IN_GROUPS
         return name in self.system_topics or name.startswith(LEFT_OUT_PREFIXES)
 
 
-async def of_cluster(
+async def read_cluster(
     admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
 ) -> Definitions:
     """Return the topics and consumer groups that users have created in a cluster.
@@ -205,18 +205,24 @@ async def _read_tables(
     progress.begin("reading", 2 * len(addresses), "tables")
 
     async def read(address: str) -> _Tables:
-        topics = decoded(TopicTable, (await admin.ask(address, GetAllTopics())).body, address)
+        topics = decode_response(
+            TopicTable, (await admin.ask(address, GetAllTopics())).body, address
+        )
         progress.advance(1)
-        groups = decoded(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
+        groups = decode_response(
+            GroupTable, (await admin.ask(address, GetAllGroups())).body, address
+        )
         progress.advance(1)
-        system = decoded(TopicList, (await admin.ask(address, GetSystemTopics())).body, address)
+        system = decode_response(
+            TopicList, (await admin.ask(address, GetSystemTopics())).body, address
+        )
         return _Tables(
             topics=plain(topics.topic_config_table),
             groups=plain(groups.subscription_group_table),
             system_topics=SYSTEM_TOPICS.union(system.topic_list),
         )
 
-    return dict(zip(addresses, await side_by_side(addresses, read), strict=True))
+    return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
 
 
 def _checks(changes: Sequence[Change]) -> Iterator[tuple[CreateTopics | CreateGroups, object]]:

@@ -12,7 +12,13 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import decoded, groups_of, leader_of, side_by_side, speaker_of
+from dledger_py.admin.requester import (
+    decode_response,
+    groups_of,
+    leader_of,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client.errors import NoRoute, ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
@@ -79,12 +85,12 @@ async def settings(
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
     async def ask(broker: BrokerData) -> GroupSettings | None:
-        config = await _settings_at(admin, speaker_of(broker), group)
+        config = await _settings_at(admin, preferred_address(broker), group)
         if config is None:
             return None
         return GroupSettings(broker_name=broker.broker_name, config=config)
 
-    found = tuple(result for result in await side_by_side(brokers, ask) if result is not None)
+    found = tuple(result for result in await map_concurrently(brokers, ask) if result is not None)
     if not found:
         raise UnknownName(f"no broker knows consumer group {group!r}")
     return found
@@ -128,7 +134,7 @@ async def create_or_update(
         await admin.ask(address, CreateGroup(), encode_body(evolve(config, **changes)))
         return existing is None
 
-    return dict(zip(addresses, await side_by_side(addresses, update_at), strict=True))
+    return dict(zip(addresses, await map_concurrently(addresses, update_at), strict=True))
 
 
 async def delete(
@@ -152,7 +158,7 @@ async def delete(
             return True
         return clean and await _has_leftovers(admin, address, group)
 
-    known = await side_by_side(addresses, knows)
+    known = await map_concurrently(addresses, knows)
     await admin.tell_masters(request, cluster, broker_address)
     for prefix in ("%RETRY%", "%DLQ%") if clean else ():
         if broker_address is None:
@@ -172,16 +178,16 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
     brokers = groups_of(await admin.cluster_routes(), cluster)
 
     async def ask(broker: BrokerData) -> ConsumerConnections | None:
-        address = speaker_of(broker)
+        address = preferred_address(broker)
         try:
             reply = await admin.ask(address, GetConsumerConnections(consumer_group=group))
         except ResponseError as error:
             if error.code == ResponseCode.CONSUMER_NOT_ONLINE:
                 return None
             raise
-        return decoded(ConsumerConnections, reply.body, address)
+        return decode_response(ConsumerConnections, reply.body, address)
 
-    found = [result for result in await side_by_side(brokers, ask) if result is not None]
+    found = [result for result in await map_concurrently(brokers, ask) if result is not None]
     if not found:
         raise UnknownName(f"no consumer of group {group!r} is online")
     clients = {
@@ -221,7 +227,7 @@ async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = Fa
     )
     for broker in groups_of(await admin.cluster_routes(), None):
         try:
-            reply = await slow_admin.ask(speaker_of(broker), request)
+            reply = await slow_admin.ask(preferred_address(broker), request)
         except ResponseError as error:
             # The consumer is not connected to this broker.
             if error.code == ResponseCode.SYSTEM_ERROR:
@@ -236,7 +242,9 @@ async def running(admin: Admin, group: str, client_id: str, *, stacks: bool = Fa
 
 async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
     """Return the producers of a group that are connected to a broker of the topic."""
-    addresses = [speaker_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]
+    addresses = [
+        preferred_address(broker) for broker in (await admin.topic_route(topic)).broker_datas
+    ]
 
     async def ask(address: str) -> ProducerConnections:
         try:
@@ -245,9 +253,9 @@ async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConn
             if error.code == ResponseCode.SYSTEM_ERROR:
                 return ProducerConnections()
             raise
-        return decoded(ProducerConnections, reply.body, address)
+        return decode_response(ProducerConnections, reply.body, address)
 
-    found = await side_by_side(addresses, ask)
+    found = await map_concurrently(addresses, ask)
     return tuple(
         {c.client_id: c for connections in found for c in connections.connection_set}.values()
     )
@@ -256,7 +264,7 @@ async def producers_of(admin: Admin, group: str, topic: str) -> tuple[ClientConn
 async def producers(admin: Admin, address: str) -> Mapping[str, Sequence[ProducerInfo]]:
     """Return the producers that are connected to a broker, keyed by producer group."""
     reply = await admin.ask(address, GetAllProducers())
-    return decoded(ProducerTable, reply.body, address).data
+    return decode_response(ProducerTable, reply.body, address).data
 
 
 async def reset(
@@ -295,9 +303,9 @@ async def reset(
 
     async def reset_at(broker: BrokerData) -> OffsetsByQueue:
         address = leader_of(broker)
-        return decoded(OffsetsByQueue, (await admin.ask(address, request)).body, address)
+        return decode_response(OffsetsByQueue, (await admin.ask(address, request)).body, address)
 
-    found = await side_by_side(brokers, reset_at)
+    found = await map_concurrently(brokers, reset_at)
     return tuple(
         ResetTo(broker_name=queue.broker_name, queue_id=queue.queue_id, offset=new_offset)
         for offsets in found
@@ -313,7 +321,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
     """
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]
-    await side_by_side(addresses, lambda address: admin.ask(address, request))
+    await map_concurrently(addresses, lambda address: admin.ask(address, request))
 
 
 async def names(admin: Admin) -> tuple[str, ...]:
@@ -321,31 +329,33 @@ async def names(admin: Admin) -> tuple[str, ...]:
     brokers = groups_of(await admin.cluster_routes(), None)
 
     async def ask(broker: BrokerData) -> GroupTable:
-        address = speaker_of(broker)
-        return decoded(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
+        address = preferred_address(broker)
+        return decode_response(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
 
     found = set(await admin.consumer_groups())
-    for table in await side_by_side(brokers, ask):
+    for table in await map_concurrently(brokers, ask):
         found.update(table.subscription_group_table)
     return tuple(sorted(found))
 
 
 async def is_known(admin: Admin, group: str) -> bool:
     """Check whether any broker has settings, offsets or a retry topic for this consumer group."""
-    addresses = [speaker_of(broker) for broker in groups_of(await admin.cluster_routes(), None)]
+    addresses = [
+        preferred_address(broker) for broker in groups_of(await admin.cluster_routes(), None)
+    ]
 
     async def ask(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:
             return True
         return await _has_leftovers(admin, address, group)
 
-    return any(await side_by_side(addresses, ask))
+    return any(await map_concurrently(addresses, ask))
 
 
 async def _has_leftovers(admin: Admin, address: str, group: str) -> bool:
     """Check whether a group without settings still has offsets, retries or dead letters."""
     reply = await admin.ask(address, QueryGroupTopics(group=group))
-    if decoded(TopicList, reply.body, address).topic_list:
+    if decode_response(TopicList, reply.body, address).topic_list:
         return True
     for prefix in ("%RETRY%", "%DLQ%"):
         if await admin.topic_config(address, prefix + group) is not None:
@@ -360,4 +370,4 @@ async def _settings_at(admin: Admin, address: str, group: str) -> GroupConfig | 
         if error.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
             return None
         raise
-    return decoded(GroupConfig, reply.body, address)
+    return decode_response(GroupConfig, reply.body, address)

@@ -13,17 +13,17 @@ from attrs import evolve, frozen
 from dledger_py.admin.membership import by_group, leader_among
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
 from dledger_py.admin.response_codes import with_code_names
-from dledger_py.admin.stable_addresses import judge_stable_address, out_of_reach
+from dledger_py.admin.stable_addresses import evaluate_stable_address, out_of_reach
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
     Finding,
     MemberReport,
     Severity,
-    judge_group,
+    evaluate_group,
     voters_among,
 )
 
-__all__ = ["LAG_ENTRIES_MAX", "Finding", "GroupHealth", "Health", "Severity", "judge"]
+__all__ = ["LAG_ENTRIES_MAX", "Finding", "GroupHealth", "Health", "Severity", "evaluate_health"]
 
 
 @frozen(kw_only=True)
@@ -86,7 +86,7 @@ class Health:
         return self.severity is not Severity.UNAVAILABLE
 
 
-def judge(
+def evaluate_health(
     name_servers: Sequence[NameServerState],
     members: Sequence[MemberState],
     *,
@@ -154,7 +154,7 @@ def _evaluate_group(
         term=None if leader is None else leader.term,
         voters=len(voters),
         voters_ready=len(ready),
-        findings=judge_group(views, routes),
+        findings=evaluate_group(views, routes),
     )
 
 
@@ -172,7 +172,7 @@ def _with_stable_address(
     shown = (name_server.stable_addresses.get(name) for name_server in name_servers)
     return evolve(
         group,
-        findings=(*group.findings, *judge_stable_address(members, name_servers, states)),
+        findings=(*group.findings, *evaluate_stable_address(members, name_servers, states)),
         stable_address=next(filter(None, shown), ""),
         reached_node="" if working is None else working.runtime.get("raftNode", ""),
     )

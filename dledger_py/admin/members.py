@@ -14,7 +14,7 @@ from dledger_py.admin import stable_addresses
 from dledger_py.admin.access import AccessAdmin
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.events import merged_events
-from dledger_py.admin.health import Health, judge
+from dledger_py.admin.health import Health, evaluate_health
 from dledger_py.admin.membership import by_group, identified, leader_among, merged, unregistered
 from dledger_py.admin.records import (
     NOT_REGISTERED_ID,
@@ -27,12 +27,12 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requester import (
-    decoded,
+    decode_response,
     groups_of,
     leader_of,
+    map_concurrently,
     masters_of,
-    side_by_side,
-    speaker_of,
+    preferred_address,
     stable_addresses_in,
     with_members,
 )
@@ -87,7 +87,9 @@ class MemberAdmin(AccessAdmin):
 
     async def name_server_states(self) -> tuple[NameServerState, ...]:
         """Return each name server's registrations, or the reason why it did not respond."""
-        return await side_by_side(await expand_names(self.name_servers), self._name_server_state)
+        return await map_concurrently(
+            await expand_names(self.name_servers), self._name_server_state
+        )
 
     async def health(
         self, *, groups: Sequence[str] = (), try_stable_addresses: bool = True
@@ -113,7 +115,7 @@ class MemberAdmin(AccessAdmin):
                     raise state.error
         tried = members if try_stable_addresses else ()
         stable = await self.stable_address_states(name_servers, tried)
-        return judge(name_servers, members, expected=groups, stable=stable)
+        return evaluate_health(name_servers, members, expected=groups, stable=stable)
 
     async def stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
@@ -131,7 +133,7 @@ class MemberAdmin(AccessAdmin):
             if leader_among(group) or all(member.failure for member in group)
             for address in stable_addresses.addresses_of(group, name_servers)
         ]
-        return await side_by_side(targets, lambda target: self._stable_address_state(*target))
+        return await map_concurrently(targets, lambda target: self._stable_address_state(*target))
 
     async def events(self, broker_name: str | None = None) -> tuple[Event, ...]:
         """Return the recent events of all broker groups, or of one group, oldest first.
@@ -145,11 +147,11 @@ class MemberAdmin(AccessAdmin):
         info = await self.cluster_routes()
         groups = groups_of(info, None) if broker_name is None else [_only_group(info, broker_name)]
         addresses = [address for group in groups for address in group.members.values()]
-        found = dict(zip(addresses, await side_by_side(addresses, self._events), strict=True))
+        found = dict(zip(addresses, await map_concurrently(addresses, self._events), strict=True))
         for group in groups:
             members = group.member_addrs or {}
             if members and all(found[address] is None for address in members.values()):
-                stable = speaker_of(group)
+                stable = preferred_address(group)
                 if await self._events(stable) is not None:
                     raise stable_addresses.out_of_reach(group.broker_name, stable, members.values())
         return merged_events(event for events in found.values() for event in events or ())
@@ -258,12 +260,12 @@ class MemberAdmin(AccessAdmin):
         async with self.reaching_members() as info:
             groups = groups_of(info, cluster)
             addresses = [address for group in groups for address in masters_of(group)]
-            return await side_by_side(addresses, self._broker_state)
+            return await map_concurrently(addresses, self._broker_state)
 
     async def _name_server_state(self, address: str) -> NameServerState:
         try:
             reply = await self.ask(address, GetClusterInfo())
-            info = decoded(ClusterInfo, reply.body, address)
+            info = decode_response(ClusterInfo, reply.body, address)
         except ClientError as error:
             return NameServerState(address=address, error=error)
         try:
@@ -308,8 +310,8 @@ class MemberAdmin(AccessAdmin):
             for group in (*groups, *lost)
             for broker_id, address in sorted(group.broker_addrs.items())
         ]
-        known = identified(await side_by_side(listed, self._query_member))
-        others = await side_by_side(unregistered(known), self._query_member)
+        known = identified(await map_concurrently(listed, self._query_member))
+        others = await map_concurrently(unregistered(known), self._query_member)
         return tuple(sorted((*known, *others), key=lambda member: member.broker_name))
 
     async def _query_member(self, member: MemberState) -> MemberState:
@@ -356,7 +358,9 @@ class MemberAdmin(AccessAdmin):
 
     async def _events(self, address: str) -> tuple[Event, ...] | None:
         try:
-            return decoded(EventList, (await self.ask(address, GetEvents())).body, address).events
+            return decode_response(
+                EventList, (await self.ask(address, GetEvents())).body, address
+            ).events
         except NOT_ADMITTED:
             raise
         except ClientError:  # The member is down, or runs a release that does not record events.
@@ -364,7 +368,7 @@ class MemberAdmin(AccessAdmin):
 
     async def _broker_state(self, address: str) -> BrokerState:
         reply = await self.ask(address, GetBrokerRuntime())
-        table = decoded(KeyValueTable, reply.body, address).table
+        table = decode_response(KeyValueTable, reply.body, address).table
         return BrokerState(address=address, table=table)
 
 

@@ -14,7 +14,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.addresses import is_at
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.requester import decoded, side_by_side, speaker_of
+from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.admin.response_codes import with_code_names
 from dledger_py.admin.traces import Trace, trace_of
 from dledger_py.client.errors import (
@@ -64,11 +64,11 @@ TRACES_MAX: Final = 1000
 Each trace message contains the records of one or a few clients.
 """
 
-FOR_EVER_MS: Final = 2**63 - 1
+TIMESTAMP_MS_MAX: Final = 2**63 - 1
 LOG_POSITION_MAX: Final = 2**63 - 1
 
 
-class Standing(Enum):
+class ConsumeStatus(Enum):
     """The status of a message in a consumer group. The names are the same as in mqadmin."""
 
     CONSUMED = "the group's offset is past the message"
@@ -85,7 +85,7 @@ class Track:
     """The status of one message in one consumer group."""
 
     group: str
-    standing: Standing
+    standing: ConsumeStatus
     detail: str = ""
 
 
@@ -107,7 +107,7 @@ async def search(
     *,
     unique: bool = False,
     begin_ms: int = 0,
-    end_ms: int = FOR_EVER_MS,
+    end_ms: int = TIMESTAMP_MS_MAX,
     most: int = MESSAGES_MAX,
 ) -> KeyedMessages:
     """Find the messages in *topic* that have this key, or this unique id if *unique* is true.
@@ -127,7 +127,7 @@ async def search(
     async def ask(group: BrokerData) -> KeyedMessages:
         return await _pages(admin, group, request, most + 1)
 
-    pages = await side_by_side(route.broker_datas, ask)
+    pages = await map_concurrently(route.broker_datas, ask)
     found = [message for page in pages for message in page.messages]
     found.sort(key=lambda message: message.stored_at, reverse=True)
     return KeyedMessages(
@@ -141,7 +141,7 @@ async def _pages(
     admin: Admin, group: BrokerData, request: QueryMessage, most: int
 ) -> KeyedMessages:
     """Return the newest matching messages of one broker group, using as many requests as needed."""
-    address = speaker_of(group)
+    address = preferred_address(group)
     found: dict[int, Message] = {}  # by log position
     given_up = False
     next_page: QueryMessage | None = request
@@ -192,7 +192,7 @@ async def by_id(admin: Admin, topic: str, message_id: str) -> tuple[Message, ...
     The result is empty if there is no match. It can contain several messages if a producer retried,
     or if several broker groups have the id.
     """
-    group, position = await place_of(admin, message_id)
+    group, position = await locate_message(admin, message_id)
     if group is None:
         return (await search(admin, topic, message_id, unique=True)).messages
     failure: ClientError | None = None
@@ -221,17 +221,19 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
     found = [group for group in route.broker_datas if group.broker_name == broker]
     if not found:
         raise NoRoute(topic, f"it currently has no broker group {broker!r}")
-    address = speaker_of(found[0])
+    address = preferred_address(found[0])
     reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-    groups = decoded(GroupList, reply.body, address).group_list
+    groups = decode_response(GroupList, reply.body, address).group_list
 
     async def ask(group: str) -> Track:
         try:
             return await _track(admin, found[0], message, group)
         except ClientError as error:
-            return Track(group=group, standing=Standing.UNKNOWN, detail=with_code_names(str(error)))
+            return Track(
+                group=group, standing=ConsumeStatus.UNKNOWN, detail=with_code_names(str(error))
+            )
 
-    return await side_by_side(sorted(groups), ask)
+    return await map_concurrently(sorted(groups), ask)
 
 
 async def trace(
@@ -240,7 +242,7 @@ async def trace(
     *,
     topic: str = TRACE_TOPIC,
     begin_ms: int = 0,
-    end_ms: int = FOR_EVER_MS,
+    end_ms: int = TIMESTAMP_MS_MAX,
 ) -> Trace:
     """Return the trace that clients reported for the message with this unique id.
 
@@ -258,7 +260,7 @@ async def trace(
     return evolve(trace_of(message_id, bodies), more=found.more or found.given_up)
 
 
-async def place_of(admin: Admin, message_id: str) -> tuple[BrokerData | None, int]:
+async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | None, int]:
     """Return the broker group and log position that an offset message id refers to.
 
     The broker group is None for any other kind of id.
@@ -288,28 +290,28 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         broker_name=message.queue.broker,
         queue_id=message.queue.queue_id,
     )
-    address = speaker_of(broker)
+    address = preferred_address(broker)
     # With `topic_list`, the broker also responds for a topic that the group has unsubscribed from.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     reply = await admin.ask(address, request)
-    progress = decoded(ConsumeStats, reply.body, address).offset_table.get(queue)
+    progress = decode_response(ConsumeStats, reply.body, address).offset_table.get(queue)
     online = await _connected(admin, broker.broker_addrs.values(), group)
     subscription = online.subscription_table.get(queue.topic) if online else None
     if progress is not None and progress.consumer_offset > message.queue_offset:
         wanted = subscription is None or _matches_tags(subscription, message)
         return Track(
             group=group,
-            standing=Standing.CONSUMED if wanted else Standing.CONSUMED_BUT_FILTERED,
+            standing=ConsumeStatus.CONSUMED if wanted else ConsumeStatus.CONSUMED_BUT_FILTERED,
             detail=f"offset {progress.consumer_offset} in its queue",
         )
     if online is None:
-        standing = Standing.NOT_ONLINE
+        standing = ConsumeStatus.NOT_ONLINE
     elif online.message_model is MessageModel.BROADCASTING:
-        standing = Standing.CONSUME_BROADCASTING
+        standing = ConsumeStatus.CONSUME_BROADCASTING
     elif online.consume_type is ConsumeType.CONSUME_ACTIVELY:
-        standing = Standing.PULL
+        standing = ConsumeStatus.PULL
     else:
-        standing = Standing.NOT_CONSUME_YET
+        standing = ConsumeStatus.NOT_CONSUME_YET
     offset = progress.consumer_offset if progress is not None else 0
     behind = message.queue_offset - offset
     return Track(group=group, standing=standing, detail=f"{behind} messages before it in its queue")
@@ -328,7 +330,7 @@ async def _connected(
         except ClientError:
             continue
         else:
-            return decoded(ConsumerConnections, reply.body, address)
+            return decode_response(ConsumerConnections, reply.body, address)
     return None
 
 

@@ -12,7 +12,7 @@ from attrs import evolve, frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import LOG_POSITION_MAX, messages_in
 from dledger_py.admin.records import QueueState, UnknownName
-from dledger_py.admin.requester import decoded, side_by_side, speaker_of
+from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client import Message, Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.progress import QueryConsumeQueue, QueueEntries
@@ -25,7 +25,7 @@ LISTED_BYTES_MAX: Final = 256 * 1024
 
 
 @frozen(kw_only=True)
-class Listed:
+class ListedMessage:
     """One message in a list."""
 
     queue: Queue
@@ -39,7 +39,7 @@ class Listed:
     """
 
 
-async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[Listed, ...]:
+async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[ListedMessage, ...]:
     """Return up to *count* messages, starting at *offset*.
 
     **Raises** UnknownName if the broker group is not available.
@@ -52,15 +52,15 @@ async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[Lis
 
 async def newest(
     admin: Admin, topic: str, queues: Sequence[QueueState], count: int
-) -> list[Listed]:
+) -> list[ListedMessage]:
     """Return the last *count* messages in these queues, newest first."""
     filled = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
     recent = sorted(filled, key=lambda candidate: -candidate.last_update_ms)[:count]
-    timed: list[tuple[float, Listed]] = []
+    timed: list[tuple[float, ListedMessage]] = []
     for broker in dict.fromkeys(candidate.broker_name for candidate in recent):
         address = await address_of(admin, broker)
         broker_queues = [candidate for candidate in recent if candidate.broker_name == broker]
-        listed: list[Listed] = []
+        listed: list[ListedMessage] = []
         for state in broker_queues:
             first = max(state.min_offset, state.max_offset - count)
             queue = Queue(topic, broker, state.queue_id)
@@ -103,7 +103,7 @@ async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
         if f"{host}:{port}" in (*group.broker_addrs.values(), *group.members.values())
     ]
     for group in named or groups:
-        message = await _view(admin, speaker_of(group), group.broker_name, position)
+        message = await _view(admin, preferred_address(group), group.broker_name, position)
         if message is not None and (named or message.offset_message_id == message_id.upper()):
             return message
     return None
@@ -117,12 +117,12 @@ async def address_of(admin: Admin, broker_name: str) -> str:
     group = (await admin.cluster_routes()).broker_addr_table.get(broker_name)
     if group is None:
         raise UnknownName(f"no member of broker group {broker_name!r} is available")
-    return speaker_of(group)
+    return preferred_address(group)
 
 
 async def _list_entries(
     admin: Admin, address: str, queue: Queue, offset: int, count: int
-) -> list[Listed]:
+) -> list[ListedMessage]:
     request = QueryConsumeQueue(
         topic=queue.topic, queue_id=queue.queue_id, index=offset, count=count
     )
@@ -134,22 +134,22 @@ async def _list_entries(
             raise
         return []
     return [
-        Listed(
+        ListedMessage(
             queue=queue,
             offset=queue_offset,
             position=entry.physic_offset,
             size_bytes=entry.physic_size,
         )
         for queue_offset, entry in enumerate(
-            decoded(QueueEntries, reply.body, address).queue_data, offset
+            decode_response(QueueEntries, reply.body, address).queue_data, offset
         )
     ]
 
 
 async def _fetch_messages(
-    admin: Admin, address: str, listed: Sequence[Listed]
-) -> tuple[Listed, ...]:
-    async def fetch(entry: Listed) -> Listed:
+    admin: Admin, address: str, listed: Sequence[ListedMessage]
+) -> tuple[ListedMessage, ...]:
+    async def fetch(entry: ListedMessage) -> ListedMessage:
         if entry.size_bytes > LISTED_BYTES_MAX:
             return entry
         try:
@@ -158,7 +158,7 @@ async def _fetch_messages(
             return evolve(entry, withheld=True)
         return evolve(entry, message=message)
 
-    return await side_by_side(listed, fetch)
+    return await map_concurrently(listed, fetch)
 
 
 async def _view(admin: Admin, address: str, broker_name: str, position: int) -> Message | None:

@@ -42,7 +42,7 @@ ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 
 
-async def side_by_side(
+async def map_concurrently(
     items: Iterable[ItemT], ask: Callable[[ItemT], Awaitable[ResultT]]
 ) -> tuple[ResultT, ...]:
     """Call `ask(item)` for all items in parallel, and return the results in the same order.
@@ -92,7 +92,7 @@ def with_members(info: ClusterInfo) -> ClusterInfo:
 def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
     """Return the stable addresses in a name server's response, keyed by broker group."""
     return {
-        name: speaker_of(group)
+        name: preferred_address(group)
         for name, group in info.broker_addr_table.items()
         if group.member_addrs is not None
     }
@@ -111,7 +111,7 @@ def leader_of(group: BrokerData) -> str:
     return masters[0]
 
 
-def speaker_of(group: BrokerData) -> str:
+def preferred_address(group: BrokerData) -> str:
     """Return the address to query for a broker group.
 
     This is the address with the lowest broker id: the stable address if there is one, otherwise the
@@ -120,7 +120,7 @@ def speaker_of(group: BrokerData) -> str:
     return group.broker_addrs[min(group.broker_addrs)]
 
 
-def decoded(kind: type[BodyT], body: bytes, address: str) -> BodyT:
+def decode_response(kind: type[BodyT], body: bytes, address: str) -> BodyT:
     """Decode the body of a response. **Raises** MalformedAnswer if the body is invalid."""
     try:
         return decode_body(kind, body, dialect_bytes_max=len(body))
@@ -195,7 +195,7 @@ class Requester:
         request that any member can handle.
         """
         reply = await self.ask_name_server(GetClusterInfo())
-        return decoded(ClusterInfo, reply.body, self.name_servers[0])
+        return decode_response(ClusterInfo, reply.body, self.name_servers[0])
 
     @asynccontextmanager
     async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
@@ -225,7 +225,7 @@ class Requester:
         One member per broker group is sufficient, because the group replicates the change.
         """
         addresses = await self.masters(cluster, broker_address)
-        await side_by_side(addresses, lambda address: self.ask(address, request, body))
+        await map_concurrently(addresses, lambda address: self.ask(address, request, body))
         return addresses
 
     async def masters(self, cluster: str | None, broker_address: str | None) -> tuple[str, ...]:
@@ -239,7 +239,7 @@ class Requester:
         if broker_address is not None:
             return (broker_address,)
         groups = groups_of(await self.cluster_routes(), cluster or await self.only_cluster())
-        return tuple(speaker_of(group) for group in groups)
+        return tuple(preferred_address(group) for group in groups)
 
     async def only_cluster(self) -> str:
         """Return the name of the only cluster.
@@ -274,7 +274,7 @@ class Requester:
     async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
         """Send a request to all name servers, and return their responses."""
         addresses = await expand_names(self.name_servers)
-        return await side_by_side(addresses, lambda address: self.ask(address, request))
+        return await map_concurrently(addresses, lambda address: self.ask(address, request))
 
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes = b""

@@ -4,7 +4,7 @@ from attrs import frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.groups import THE_END_MS
-from dledger_py.admin.requester import decoded, side_by_side, speaker_of
+from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.remoting.commands.offsets import SearchOffset
 from dledger_py.remoting.commands.operations import GetConsumeStats
 from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, QueueProgress
@@ -36,14 +36,14 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
     **Raises** NoRoute if the topic does not exist.
     """
     route = await admin.topic_route(topic)
-    addresses = {broker.broker_name: speaker_of(broker) for broker in route.broker_datas}
+    addresses = {broker.broker_name: preferred_address(broker) for broker in route.broker_datas}
     readable = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
     # With `topic_list`, brokers also respond for a topic that the group has unsubscribed from.
     request = GetConsumeStats(consumer_group=group, topic=topic, topic_list=topic)
     progress: dict[MessageQueue, QueueProgress] = {}
     for address in addresses.values():
         reply = await admin.ask(address, request)
-        progress.update(decoded(ConsumeStats, reply.body, address).offset_table)
+        progress.update(decode_response(ConsumeStats, reply.body, address).offset_table)
 
     async def move(queue: MessageQueue) -> OffsetMove:
         after = progress[queue].broker_offset
@@ -62,4 +62,4 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
         for candidate in progress
         if candidate.queue_id < readable.get(candidate.broker_name, 0)
     ]
-    return await side_by_side(sorted(moved), move)
+    return await map_concurrently(sorted(moved), move)

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.messages import place_of
+from dledger_py.admin.messages import locate_message
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import groups_of, leader_of, side_by_side, speaker_of
+from dledger_py.admin.requester import groups_of, leader_of, map_concurrently, preferred_address
 from dledger_py.client.errors import MalformedAnswer
 from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
@@ -14,7 +14,7 @@ from dledger_py.remoting.commands.settings_text import decode_settings, encode_s
 from dledger_py.remoting.commands.transactions import ResumeCheck
 
 
-async def of_brokers(
+async def read_settings(
     admin: Admin, *, cluster: str | None = None, broker_address: str | None = None
 ) -> tuple[tuple[str, Mapping[str, str]], ...]:
     """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
@@ -27,7 +27,7 @@ async def of_brokers(
             raise MalformedAnswer(address, str(error)) from error
 
     async with _leaders(admin, cluster, broker_address) as addresses:
-        return await side_by_side(addresses, ask)
+        return await map_concurrently(addresses, ask)
 
 
 async def update(
@@ -45,7 +45,7 @@ async def update(
     """
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     async with _leaders(admin, cluster, broker_address) as addresses:
-        await side_by_side(addresses, lambda address: admin.ask(address, request, body))
+        await map_concurrently(addresses, lambda address: admin.ask(address, request, body))
         return tuple(addresses)
 
 
@@ -59,7 +59,7 @@ async def _leaders(
         return
     async with admin.reaching_members() as info:
         groups = groups_of(info, cluster or await admin.only_cluster())
-        yield [speaker_of(group) for group in groups]
+        yield [preferred_address(group) for group in groups]
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
@@ -69,7 +69,7 @@ async def resume_transaction(admin: Admin, message_id: str) -> str:
 
     **Raises** UnknownName if it is any other kind of id.
     """
-    group, _position = await place_of(admin, message_id)
+    group, _position = await locate_message(admin, message_id)
     if group is None:
         raise UnknownName(
             f"{message_id!r} is not the offset message id of a message on any registered broker"

@@ -51,7 +51,7 @@ def wrong_destination(runtime: Mapping[str, str], members: Sequence[MemberState]
     )
 
 
-def judge_stable_address(
+def evaluate_stable_address(
     members: Sequence[MemberState],
     name_servers: Sequence[NameServerState],
     states: Sequence[StableAddressState],

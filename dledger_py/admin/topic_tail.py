@@ -25,7 +25,7 @@ PAUSE_S: Final = 1.0
 
 
 @asynccontextmanager
-async def following(
+async def open_tail(
     client: Client,
     topic: str,
     *,

@@ -11,7 +11,7 @@ from attrs import frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.records import QueueLag
-from dledger_py.admin.requester import decoded, side_by_side, speaker_of
+from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.remoting.commands.operations import (
     GetConsumeStats,
     GetTopicStats,
@@ -54,30 +54,34 @@ async def unread_queues(admin: Admin, topic: str) -> tuple[UnreadQueues, ...]:
     brokers = (await admin.topic_route(topic)).broker_datas
 
     async def ask(broker: BrokerData) -> UnreadQueues:
-        address = speaker_of(broker)
+        address = preferred_address(broker)
         config = await _config(admin, address, topic)
         reply = await admin.ask(address, GetTopicStats(topic=topic))
         stored = {
             queue.queue_id: offsets
-            for queue, offsets in decoded(TopicStats, reply.body, address).offset_table.items()
+            for queue, offsets in decode_response(
+                TopicStats, reply.body, address
+            ).offset_table.items()
             if queue.queue_id >= config.read_queue_nums and offsets.max_offset > offsets.min_offset
         }
         reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        groups = decoded(GroupList, reply.body, address).group_list if stored else ()
+        groups = decode_response(GroupList, reply.body, address).group_list if stored else ()
         waiting = {
             queue_id: 0 if groups else offsets.max_offset - offsets.min_offset
             for queue_id, offsets in stored.items()
         }
         for group in groups:
             reply = await admin.ask(address, GetConsumeStats(consumer_group=group, topic=topic))
-            for queue, progress in decoded(ConsumeStats, reply.body, address).offset_table.items():
+            for queue, progress in decode_response(
+                ConsumeStats, reply.body, address
+            ).offset_table.items():
                 if queue.queue_id in stored:
                     first = max(progress.consumer_offset, stored[queue.queue_id].min_offset)
                     remaining = progress.broker_offset - first
                     waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
         return _unread(broker.broker_name, config, waiting)
 
-    found = await side_by_side(brokers, ask)
+    found = await map_concurrently(brokers, ask)
     return tuple(unread for unread in found if unread.messages or unread.are_written)
 
 
@@ -91,16 +95,16 @@ async def unread_by(admin: Admin, queues: Iterable[QueueLag]) -> tuple[UnreadQue
 
     async def ask(key: tuple[str, str]) -> UnreadQueues:
         topic, broker = key
-        config = await _config(admin, speaker_of(brokers[broker]), topic)
+        config = await _config(admin, preferred_address(brokers[broker]), topic)
         return _unread(broker, config, behind[key])
 
-    found = await side_by_side([key for key in behind if key[1] in brokers], ask)
+    found = await map_concurrently([key for key in behind if key[1] in brokers], ask)
     return tuple(unread for unread in found if unread.messages)
 
 
 async def _config(admin: Admin, address: str, topic: str) -> TopicConfig:
     reply = await admin.ask(address, GetTopic(topic=topic))
-    return decoded(TopicConfig, reply.body, address)
+    return decode_response(TopicConfig, reply.body, address)
 
 
 def _unread(broker: str, config: TopicConfig, waiting: Mapping[int, int]) -> UnreadQueues:

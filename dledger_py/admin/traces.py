@@ -66,7 +66,7 @@ class Sent:
 
 
 @frozen(kw_only=True)
-class TakenUp:
+class DeliveryStarted:
     """The start of a delivery."""
 
     at_ms: int
@@ -80,7 +80,7 @@ class TakenUp:
 
 
 @frozen(kw_only=True)
-class Finished:
+class DeliveryFinished:
     """The end of a delivery. The record of its start has the same request id."""
 
     request_id: str
@@ -121,7 +121,7 @@ class Recalled:
     success: bool
 
 
-Record = Sent | TakenUp | Finished | TransactionEnded | Recalled
+Record = Sent | DeliveryStarted | DeliveryFinished | TransactionEnded | Recalled
 
 TimedT = TypeVar("TimedT", Sent, TransactionEnded, Recalled)
 
@@ -200,8 +200,8 @@ def trace_of(message_id: str, bodies: Iterable[bytes]) -> Trace:
         records.update(
             (record, None) for record in parsed.records if record.message_id == message_id
         )
-    ends = {record.request_id: record for record in records if isinstance(record, Finished)}
-    begins = [record for record in records if isinstance(record, TakenUp)]
+    ends = {record.request_id: record for record in records if isinstance(record, DeliveryFinished)}
+    begins = [record for record in records if isinstance(record, DeliveryStarted)]
     consumed = [_consumed(begin, ends.pop(begin.request_id, None)) for begin in begins]
     consumed += [_consumed(None, end) for end in ends.values()]
     return Trace(
@@ -220,7 +220,7 @@ def _sorted_by_time(records: Iterable[TimedT]) -> tuple[TimedT, ...]:
     return tuple(sorted(records, key=lambda record: record.at_ms))
 
 
-def _consumed(begin: TakenUp | None, end: Finished | None) -> Consumed:
+def _consumed(begin: DeliveryStarted | None, end: DeliveryFinished | None) -> Consumed:
     group = begin.group if begin is not None else end.group if end is not None else ""
     return Consumed(
         group=group,
@@ -290,9 +290,9 @@ def _sent(fields: _Fields) -> Sent:
     )
 
 
-def _delivery_started(fields: _Fields) -> TakenUp:
+def _delivery_started(fields: _Fields) -> DeliveryStarted:
     fields.at_least(8)
-    return TakenUp(
+    return DeliveryStarted(
         at_ms=fields.number(1),
         region=fields.text(2),
         group=fields.text(3),
@@ -304,11 +304,11 @@ def _delivery_started(fields: _Fields) -> TakenUp:
     )
 
 
-def _delivery_finished(fields: _Fields) -> Finished:
+def _delivery_finished(fields: _Fields) -> DeliveryFinished:
     fields.at_least(6)
     success = fields.flag(4)
     has_outcome = len(fields.values) > 6  # Older clients write neither the outcome nor the time.
-    return Finished(
+    return DeliveryFinished(
         request_id=fields.text(1),
         message_id=fields.text(2),
         cost_ms=fields.number(3),

@@ -87,7 +87,7 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def say_done(change: str, groups: Sequence[str]) -> None:
+def report_change(change: str, groups: Sequence[str]) -> None:
     """Report a change and the broker groups that applied it."""
     say(printable(f"{change} (in {', '.join(groups)})"))
 

@@ -28,7 +28,7 @@ def admin() -> None:
     """Inspect and change a cluster with mqadmin-style commands."""
 
 
-def common(command: Callable[..., None]) -> Callable[..., None]:
+def common_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options -n and --json, which every admin command has."""
     command = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
         command
@@ -36,7 +36,7 @@ def common(command: Callable[..., None]) -> Callable[..., None]:
     return name_servers_option(command)
 
 
-def ask(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> T:
+def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> T:
     """Make a request through `Admin`, and return the result."""
     import trio
 
@@ -74,7 +74,7 @@ class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only 
 BROKER_ADDRESS = BrokerAddress()
 
 
-def where(command: Callable[..., None]) -> Callable[..., None]:
+def target_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options -b and -c. If neither is given, the command applies to the only cluster."""
     command = click.option(
         "-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster."
@@ -88,7 +88,7 @@ def where(command: Callable[..., None]) -> Callable[..., None]:
     )(command)
 
 
-def one_place(broker: str | None, cluster: str | None) -> None:
+def check_single_target(broker: str | None, cluster: str | None) -> None:
     """Check the options -b and -c. **Raises** UsageError if both are given."""
     if broker is not None and cluster is not None:
         raise click.UsageError("-b and -c cannot be used together")

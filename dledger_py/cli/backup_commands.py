@@ -19,10 +19,10 @@ import click
 from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, USAGE, fail
 from dledger_py.cli.output import columns, print_json, print_table, program, say
-from dledger_py.cli.progress import shown_progress
+from dledger_py.cli.progress import progress_reporter
 
 if TYPE_CHECKING:
-    from dledger_py.ledger.group_recovery import LogReach
+    from dledger_py.ledger.group_recovery import LogExtent
     from dledger_py.storage.manifest import BackupFile, Manifest
 
 PATIENCE_S = 5.0
@@ -31,7 +31,7 @@ PATIENCE_S = 5.0
 A member writes its commit index to disk once per second.
 """
 
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 _json = click.option(
     "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
@@ -67,7 +67,7 @@ def backup(directory: str, to: str, patience_s: float, whole: bool, as_json: boo
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import back_up
 
-    with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
+    with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         result = back_up(
             RealFiles(),
             _without_trailing_slash(directory),
@@ -96,7 +96,7 @@ def verify_backup(directory: str, *, as_json: bool) -> NoReturn:
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import check_backup
 
-    with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
+    with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         found = check_backup(RealFiles(), _without_trailing_slash(directory), progress=progress)
     if as_json:
         print_json(_as_document(directory, found.manifest, found.damage))
@@ -144,7 +144,7 @@ def restore(
     from dledger_py.storage import RealFiles
 
     names = [name.strip() for name in members.split(",")]
-    with _reported_errors(source), shown_progress(as_json=as_json) as progress:
+    with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
         restored = restore_member(
             RealFiles(),
             _without_trailing_slash(source),
@@ -197,7 +197,7 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
     member of the group. Without --accept-data-loss, the command only shows where the log of each
     DIR ends and which data would be lost.
     """
-    from dledger_py.ledger.group_recovery import reach
+    from dledger_py.ledger.group_recovery import log_extent
     from dledger_py.storage import RealFiles
 
     if accepted and len(directories) != 1:
@@ -207,8 +207,8 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
         )
     found = []
     for directory in directories:
-        with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
-            found.append(reach(RealFiles(), _without_trailing_slash(directory), progress))
+        with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
+            found.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
     found.sort(key=lambda log: (log.last_term, log.last_index), reverse=True)
     groups = {(log.identity.cluster, log.identity.group) for log in found}
     if len(groups) > 1:
@@ -222,7 +222,7 @@ def rescue(directories: tuple[str, ...], accepted: bool, as_json: bool) -> None:
     _rescue(found[0], as_json=as_json)
 
 
-def _show_reach(found: "list[LogReach]", *, as_json: bool) -> None:
+def _show_reach(found: "list[LogExtent]", *, as_json: bool) -> None:
     best = found[0]
     if as_json:
         print_json({"reach": [_reach_document(log) for log in found], "rescued": False})
@@ -247,7 +247,7 @@ def _show_reach(found: "list[LogReach]", *, as_json: bool) -> None:
     )
 
 
-def _warn(best: "LogReach") -> None:
+def _warn(best: "LogExtent") -> None:
     member = best.identity.member
     others = ", ".join(best.others) or "the other members"
     say(
@@ -262,13 +262,13 @@ def _warn(best: "LogReach") -> None:
     )
 
 
-def _rescue(found: "LogReach", *, as_json: bool) -> None:
+def _rescue(found: "LogExtent", *, as_json: bool) -> None:
     from dledger_py.ledger.group_recovery import rescue_member
     from dledger_py.storage import RealFiles
 
     if not as_json:
         _warn(found)
-    with _reported_errors(found.directory), shown_progress(as_json=as_json) as progress:
+    with _reported_errors(found.directory), progress_reporter(as_json=as_json) as progress:
         restored = rescue_member(RealFiles(), found.directory, randbits, progress)
     if as_json:
         print_json({"reach": [_reach_document(found)], "rescued": True, "term": restored.end.term})
@@ -318,7 +318,7 @@ def _waiter(seconds: float) -> Callable[[], bool]:
     def keep_waiting() -> bool:
         if time.monotonic() >= deadline:
             return False
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
         return True
 
     return keep_waiting
@@ -373,7 +373,7 @@ def _as_document(directory: str, manifest: "Manifest", damage: tuple[str, ...]) 
     }
 
 
-def _reach_document(found: "LogReach") -> dict[str, Any]:
+def _reach_document(found: "LogExtent") -> dict[str, Any]:
     return {
         "directory": found.directory,
         "member": found.identity.member,

@@ -5,18 +5,18 @@ import click
 from dledger_py.cli.admin_group import (
     TOPIC,
     admin,
-    ask,
-    common,
-    one_place,
-    where,
+    check_single_target,
+    common_options,
+    run_admin,
+    target_options,
 )
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import columns, print_json, print_table, say
 
 
 @admin.command("getBrokerConfig")
-@common
-@where
+@common_options
+@target_options
 def broker_config(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None
 ) -> None:
@@ -27,10 +27,10 @@ def broker_config(
     """
     from dledger_py.admin import settings
 
-    one_place(broker, cluster)
-    found = ask(
+    check_single_target(broker, cluster)
+    found = run_admin(
         name_servers,
-        lambda admin: settings.of_brokers(admin, cluster=cluster, broker_address=broker),
+        lambda admin: settings.read_settings(admin, cluster=cluster, broker_address=broker),
     )
     if as_json:
         print_json([{"address": address, "settings": dict(table)} for address, table in found])
@@ -41,8 +41,8 @@ def broker_config(
 
 
 @admin.command("updateBrokerConfig")
-@common
-@where
+@common_options
+@target_options
 @click.option("-k", "--key", required=True, help="Setting name, such as maxMessageSize.")
 @click.option(
     "-v",
@@ -58,7 +58,7 @@ def update_broker_config(
     The change applies to all members of a broker group. The command prints the reason and exits
     with code 1 if the setting cannot be changed at run time or a member could not be notified.
     """
-    one_place(broker, cluster)
+    check_single_target(broker, cluster)
     if "\n" in key + value or "=" in key:
         raise click.UsageError(
             "the key must not contain '=', and neither the key nor the value may contain a newline"
@@ -66,7 +66,7 @@ def update_broker_config(
 
     from dledger_py.admin import settings
 
-    addresses = ask(
+    addresses = run_admin(
         name_servers,
         lambda admin: settings.update(admin, {key: value}, cluster=cluster, broker_address=broker),
     )
@@ -78,8 +78,8 @@ def update_broker_config(
 
 
 @admin.command("updateTopicPerm")
-@common
-@where
+@common_options
+@target_options
 @TOPIC
 @click.option(
     "-p",
@@ -92,8 +92,8 @@ def update_topic_perm(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None, topic: str, perm: str
 ) -> None:
     """Change only the permission of a topic."""
-    one_place(broker, cluster)
-    addresses = ask(
+    check_single_target(broker, cluster)
+    addresses = run_admin(
         name_servers,
         lambda admin: admin.update_topic_perm(
             topic, int(perm), cluster=cluster, broker_address=broker
@@ -107,28 +107,28 @@ def update_topic_perm(
 
 
 @admin.command("wipeWritePerm")
-@common
+@common_options
 @click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
 def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     """Stop routing sends to a broker group.
 
     The name servers apply this until you run addWritePerm.
     """
-    count = ask(name_servers, lambda admin: admin.wipe_write_perm(broker))
+    count = run_admin(name_servers, lambda admin: admin.wipe_write_perm(broker))
     _report_routing_change(as_json, broker, count, "sends are no longer routed to")
 
 
 @admin.command("addWritePerm")
-@common
+@common_options
 @click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
 def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
     """Resume routing sends to a broker group."""
-    count = ask(name_servers, lambda admin: admin.add_write_perm(broker))
+    count = run_admin(name_servers, lambda admin: admin.add_write_perm(broker))
     _report_routing_change(as_json, broker, count, "sends are again routed to")
 
 
 @admin.command("resumeTransaction")
-@common
+@common_options
 @click.option(
     "-i",
     "--msgId",
@@ -145,7 +145,7 @@ def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> Non
     """
     from dledger_py.admin import settings
 
-    address = ask(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
+    address = run_admin(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
     if as_json:
         print_json({"messageId": message_id, "broker": address})
     else:

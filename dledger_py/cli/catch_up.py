@@ -9,7 +9,7 @@ from dledger_py.admin import Admin
 from dledger_py.admin.records import RaftState, raft_states
 from dledger_py.runtime.progress import ProgressReporter
 
-LOOK_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 
 
 async def wait_caught_up(
@@ -50,7 +50,7 @@ async def wait_caught_up(
             are_voters = not voting or all(state.membership == "voter" for state in wanted)
             if wanted and have_leaders and are_voters and not missing:
                 return True
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_INTERVAL_S)
     return False
 
 

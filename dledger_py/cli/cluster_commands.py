@@ -143,17 +143,17 @@ def status(directory: Path, as_json: bool) -> None:
         _show_status(attached, groups)
         for name, address in attached.state.stable_addresses.items():
             say(f"Clients connect to {name} at {address}.")
-        if not attached.keeper_alive:
+        if not attached.parent_alive:
             say(
                 f"the cluster is not running; to start it, run: {program()} cluster up --data "
                 f"{directory}"
             )
-        for group in groups if attached.keeper_alive else ():
+        for group in groups if attached.parent_alive else ():
             if group.leader is None:
                 suffix = "" if len(groups) == 1 else f": {group.name}"
                 say(f"no leader{suffix}", style="bold red")
     have_leaders = all(group.leader is not None for group in groups)
-    code = UNREACHABLE if not attached.keeper_alive else DONE if have_leaders else FAILED
+    code = UNREACHABLE if not attached.parent_alive else DONE if have_leaders else FAILED
     raise click.exceptions.Exit(code)
 
 
@@ -169,7 +169,7 @@ def _status_document(
     return {
         "cluster": attached.state.cluster_name,
         "group": first.name,
-        "running": attached.keeper_alive,
+        "running": attached.parent_alive,
         "leader": first.leader,
         "directory": str(attached.directory),
         "servers": [
@@ -360,7 +360,7 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
     from dledger_py.client.errors import ClientError
 
     members: Sequence[MemberState] = ()
-    if attached.keeper_alive:
+    if attached.parent_alive:
         admin = attached.state.security.admin(attached.state.namesrv.address, 1.0)
         with suppress(ClientError):  # Without a response, no leader is known.
             members = trio.run(admin.cluster_list)

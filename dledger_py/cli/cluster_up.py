@@ -32,7 +32,7 @@ The result is only printed for the user, so the interval can be long.
 
 FIRST_LEADER_WAIT_S = 30.0
 
-KEEPER_DESCRIPTORS = 384
+RESERVED_DESCRIPTORS = 384
 """The file descriptors reserved for the servers' processes, ports and connections.
 
 Browser connections to the console cannot use them.
@@ -203,7 +203,7 @@ async def _cancel_on_signal(signals: Signals, scope: trio.CancelScope) -> None:
 
 async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
     started_s = time.monotonic()
-    descriptors.reserve(KEEPER_DESCRIPTORS)
+    descriptors.reserve(RESERVED_DESCRIPTORS)
     async with cluster.running():
         await cluster.wait_leaders(timeout_s=FIRST_LEADER_WAIT_S)
         await cluster.wait_preferred(timeout_s=PREFERRED_WAIT_S)

@@ -25,7 +25,7 @@ VARIABLES: Final = ("DLEDGER_NAMESRV", "NAMESRV_ADDR")
 The second one is the variable that mqadmin reads.
 """
 
-ANSWER_S: Final = 3.0
+PROBE_TIMEOUT_S: Final = 3.0
 """How long `dledger use` waits for a response. The address is saved even if none arrives."""
 
 _SECURITY_OPTIONS: Final = {
@@ -108,7 +108,7 @@ def use(name_servers: str | None, forget: bool) -> None:
     from dledger_py.client.errors import NOT_ADMITTED, ClientError
 
     try:
-        admin = Admin(name_servers, timeout_s=ANSWER_S)
+        admin = Admin(name_servers, timeout_s=PROBE_TIMEOUT_S)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     path.parent.mkdir(parents=True, exist_ok=True)

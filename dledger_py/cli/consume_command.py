@@ -13,7 +13,7 @@ import click
 from dledger_py.cli.connection import name_servers_option, security_options
 from dledger_py.cli.message_commands import body_bytes, message_as_json
 from dledger_py.cli.output import printable
-from dledger_py.cli.timestamps import MOMENT
+from dledger_py.cli.timestamps import TIMESTAMP
 
 if TYPE_CHECKING:
     from dledger_py.client import ClientError, Message
@@ -81,7 +81,7 @@ def consume(
     """
     import trio
 
-    from dledger_py.admin.topic_tail import following
+    from dledger_py.admin.topic_tail import open_tail
     from dledger_py.client import Sql, connect
 
     if tag is not None and sql is not None:
@@ -97,7 +97,7 @@ def consume(
         remaining = count
         async with connect(name_servers, **security_options()) as client:
             if group is None:
-                opened: AbstractAsyncContextManager[AsyncIterable[Message]] = following(
+                opened: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
                     client,
                     topic,
                     start=start,
@@ -132,7 +132,7 @@ def _start(begin: str | None, *, stored: bool) -> datetime | None:
     if begin == "first":
         return datetime.fromtimestamp(0, UTC)
     try:
-        moment_ms: int = MOMENT.convert(begin, None, None)
+        moment_ms: int = TIMESTAMP.convert(begin, None, None)
     except click.BadParameter as error:
         raise click.BadParameter(
             f"{error.message} ('first' is also accepted)", param_hint="--from"

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dledger_py.cli.admin_group import GROUP, admin, ask, common
+from dledger_py.cli.admin_group import GROUP, admin, common_options, run_admin
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.message_commands import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.output import columns, print_json, print_table, say
-from dledger_py.cli.progress import shown_progress
-from dledger_py.cli.timestamps import when
+from dledger_py.cli.progress import progress_reporter
+from dledger_py.cli.timestamps import format_timestamp
 
 if TYPE_CHECKING:
     from dledger_py.client import Client, Message
 
 
 @admin.command("deadLetters")
-@common
+@common_options
 @GROUP
 @click.option("--body", is_flag=True, help="Print complete message bodies.")
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
@@ -45,7 +45,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
             (
                 letter.queue.broker,
                 letter.queue_offset,
-                when(round(letter.stored_at.timestamp() * 1000)),
+                format_timestamp(round(letter.stored_at.timestamp() * 1000)),
                 letter.topic,
                 letter.tag,
                 " ".join(letter.keys),
@@ -59,7 +59,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
 
 
 @admin.command("resendDeadLetters")
-@common
+@common_options
 @GROUP
 @click.option(
     "-o",
@@ -106,7 +106,7 @@ def resend_dead_letters(
             )
         progress.begin("sending", len(found), "messages")
         for letter in found:
-            receipt = await letters.send_again(client, letter, group, to)
+            receipt = await letters.resend_dead_letter(client, letter, group, to)
             progress.advance(1)
             sent.append(
                 {
@@ -118,7 +118,7 @@ def resend_dead_letters(
             if not as_json:
                 say(f"offset {letter.queue_offset} sent to {receipt.topic} as {receipt.message_id}")
 
-    with shown_progress(as_json=as_json) as progress:
+    with progress_reporter(as_json=as_json) as progress:
         run_client(name_servers, send)
     if as_json:
         print_json(sent)
@@ -135,7 +135,7 @@ def _warn_if_unknown(name_servers: str, group: str) -> None:
     """
     from dledger_py.admin import groups
 
-    if not ask(name_servers, lambda admin: groups.is_known(admin, group)):
+    if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
         click.echo(f"dledger: no broker knows consumer group {group!r}", err=True)
 
 

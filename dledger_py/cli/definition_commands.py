@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from dledger_py.cli.admin_group import ask
+from dledger_py.cli.admin_group import run_admin
 from dledger_py.cli.connection import name_servers_option
 from dledger_py.cli.output import columns, hint, print_table, say
-from dledger_py.cli.progress import shown_progress
+from dledger_py.cli.progress import progress_reporter
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
@@ -46,8 +46,10 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
     """
     from dledger_py.admin import definitions
 
-    with shown_progress() as progress:
-        found = ask(name_servers, lambda admin: definitions.of_cluster(admin, cluster, progress))
+    with progress_reporter() as progress:
+        found = run_admin(
+            name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
+        )
     if file is None or file == STANDARD:
         click.echo(found.as_text(), nl=False)
         return
@@ -92,8 +94,8 @@ def import_definitions(name_servers: str, cluster: str | None, dry_run: bool, fi
         is_piped, limit = file == STANDARD, definition_files.FILE_BYTES_MAX
         content = sys.stdin.buffer.read() if is_piped else read_file(file, limit)
         wanted = definition_files.from_text(decode_text(content))
-        with shown_progress() as progress:
-            planned = ask(name_servers, run)
+        with progress_reporter() as progress:
+            planned = run_admin(name_servers, run)
     except (NotText, definition_files.DefinitionsError) as error:
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
     for note in wanted.notes:

@@ -2,12 +2,12 @@
 
 import click
 
-from dledger_py.cli.admin_group import ask, common
+from dledger_py.cli.admin_group import common_options, run_admin
 from dledger_py.cli.output import Field, print_records
-from dledger_py.cli.timestamps import when
+from dledger_py.cli.timestamps import format_timestamp
 
 EVENT = (
-    Field("timestamp", "Time", "at_ms", lambda event: when(event.at_ms)),
+    Field("timestamp", "Time", "at_ms", lambda event: format_timestamp(event.at_ms)),
     Field("level", "Level", "level"),
     Field("key", "Event", "key"),
     Field("brokerName", "Broker Name", "broker_name"),
@@ -19,7 +19,7 @@ EVENT = (
 
 
 @click.command()
-@common
+@common_options
 def events(name_servers: str, as_json: bool) -> None:
     """List recent events of all running members, oldest first."""
-    print_records(ask(name_servers, lambda admin: admin.events()), EVENT, as_json=as_json)
+    print_records(run_admin(name_servers, lambda admin: admin.events()), EVENT, as_json=as_json)

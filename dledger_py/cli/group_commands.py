@@ -10,10 +10,10 @@ from dledger_py.cli.admin_group import (
     GROUP,
     TOPIC,
     admin,
-    ask,
-    common,
-    one_place,
-    where,
+    check_single_target,
+    common_options,
+    run_admin,
+    target_options,
 )
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import (
@@ -26,8 +26,8 @@ from dledger_py.cli.output import (
     print_table,
     say,
 )
-from dledger_py.cli.timestamps import MOMENT, when
-from dledger_py.cli.topic_commands import tell_unread
+from dledger_py.cli.timestamps import TIMESTAMP, format_timestamp
+from dledger_py.cli.topic_commands import warn_about_unread
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin, GroupProgress
@@ -53,8 +53,8 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
 
 
 @admin.command("updateSubGroup")
-@common
-@where
+@common_options
+@target_options
 @GROUP
 @click.option(
     "-s",
@@ -135,12 +135,12 @@ def update_group(
 
     Settings that you do not specify keep their current values.
     """
-    one_place(broker, cluster)
+    check_single_target(broker, cluster)
     changes = {name: value for name, value in given.items() if value is not None}
 
     from dledger_py.admin import groups
 
-    created_at = ask(
+    created_at = run_admin(
         name_servers,
         lambda admin: groups.create_or_update(
             admin, group, changes, cluster=cluster, broker_address=broker
@@ -155,8 +155,8 @@ def update_group(
 
 
 @admin.command("deleteSubGroup")
-@common
-@where
+@common_options
+@target_options
 @GROUP
 @click.option(
     "-r",
@@ -180,8 +180,8 @@ def delete_group(
     """
     from dledger_py.admin import groups
 
-    one_place(broker, cluster)
-    addresses = ask(
+    check_single_target(broker, cluster)
+    addresses = run_admin(
         name_servers,
         lambda admin: groups.delete(
             admin, group, clean=clean, cluster=cluster, broker_address=broker
@@ -198,7 +198,7 @@ def delete_group(
 
 
 @admin.command("getConsumerConfig")
-@common
+@common_options
 @GROUP
 @click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
 def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
@@ -209,7 +209,7 @@ def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | 
     from dledger_py.admin import groups
     from dledger_py.remoting.commands.json_bodies import plain
 
-    found = ask(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
+    found = run_admin(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
     if as_json:
         print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in found])
         return
@@ -232,12 +232,12 @@ QUEUE_LAG = (
     Field("consumerOffset", ">Consumer Offset", "consumer_offset"),
     Field("diff", ">Diff", "lag"),
     Field("inflight", ">Inflight", "inflight"),
-    Field("lastTimestamp", "LastTime", "last_ms", lambda queue: when(queue.last_ms)),
+    Field("lastTimestamp", "LastTime", "last_ms", lambda queue: format_timestamp(queue.last_ms)),
 )
 
 
 @admin.command("consumerProgress")
-@common
+@common_options
 @click.option(
     "-g", "--groupName", "group", help="Consumer group name. Defaults to all consumer groups."
 )
@@ -270,8 +270,8 @@ def consumer_progress(
         queues = [queue for progress in groups for queue in progress.queues]
         return groups, await unread_by(admin, queues)
 
-    groups, unread = ask(name_servers, request)
-    tell_unread(unread)
+    groups, unread = run_admin(name_servers, request)
+    warn_about_unread(unread)
     if as_json:
         print_json([_progress(entry) for entry in groups])
     elif group is None:
@@ -288,7 +288,7 @@ def consumer_progress(
 
 
 @admin.command("consumerConnection")
-@common
+@common_options
 @GROUP
 @click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
 def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
@@ -298,7 +298,7 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
     """
     from dledger_py.admin import groups
 
-    found = ask(name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster))
+    found = run_admin(name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster))
     _warn_about_differences(group, found)
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
@@ -320,7 +320,7 @@ def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: s
 
 
 @admin.command("consumerStatus")
-@common
+@common_options
 @GROUP
 @click.option(
     "-i",
@@ -357,7 +357,7 @@ def consumer_status(
         }
         return online, states
 
-    online, found = ask(name_servers, request)
+    online, found = run_admin(name_servers, request)
     _warn_about_differences(group, online)
     if as_json:
         print_json(found)
@@ -368,7 +368,7 @@ def consumer_status(
 
 
 @admin.command("producerConnection")
-@common
+@common_options
 @click.option("-g", "--producerGroup", "group", required=True, help="Producer group name.")
 @click.option("-t", "--topic", required=True, help="A topic that the producer group sends to.")
 def producer_connection(name_servers: str, as_json: bool, group: str, topic: str) -> None:
@@ -378,7 +378,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
     """
     from dledger_py.admin import groups
 
-    found = ask(name_servers, lambda admin: groups.producers_of(admin, group, topic))
+    found = run_admin(name_servers, lambda admin: groups.producers_of(admin, group, topic))
     if not found:
         fail(f"no producer of group {group} is connected to a broker of topic {topic}")
     if as_json:
@@ -390,7 +390,7 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 
 
 @admin.command("producer")
-@common
+@common_options
 @click.option(
     "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, required=True, help="Broker address."
 )
@@ -398,7 +398,7 @@ def every_producer(name_servers: str, as_json: bool, broker: str) -> None:
     """List all producers that are connected to a broker."""
     from dledger_py.admin import groups
 
-    found = ask(name_servers, lambda admin: groups.producers(admin, broker))
+    found = run_admin(name_servers, lambda admin: groups.producers(admin, broker))
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
@@ -422,14 +422,14 @@ RESET_TO = (
 
 
 @admin.command("resetOffsetByTime")
-@common
+@common_options
 @click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group name.")
 @TOPIC
 @click.option(
     "-s",
     "--timestamp",
     "at_ms",
-    type=MOMENT,
+    type=TIMESTAMP,
     help="Reset to this store time: 'now', milliseconds since 1970, or a time such as "
     "'2026-01-31 13:45:00'. Use -1 for the end of each queue.",
 )
@@ -460,7 +460,7 @@ def reset_offset(
 
 
 @admin.command("skipAccumulatedMessage")
-@common
+@common_options
 @click.option("-g", "--group", "--groupName", "group", required=True, help="Consumer group name.")
 @TOPIC
 def skip(name_servers: str, as_json: bool, group: str, topic: str) -> None:
@@ -480,7 +480,7 @@ def _reset(
 ) -> None:
     from dledger_py.admin import groups
 
-    found = ask(
+    found = run_admin(
         name_servers,
         lambda admin: groups.reset(
             admin,
@@ -496,7 +496,7 @@ def _reset(
 
 
 @admin.command("cloneGroupOffset")
-@common
+@common_options
 @click.option(
     "-s", "--srcGroup", "source", required=True, help="The consumer group to copy offsets from."
 )
@@ -527,7 +527,7 @@ def clone_offsets(
             )
         await groups.clone(admin, source, destination, topic, offline=offline)
 
-    ask(name_servers, request)
+    run_admin(name_servers, request)
     if as_json:
         print_json({"srcGroup": source, "destGroup": destination, "topic": topic})
     else:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from dledger_py.cli.admin_group import common
+from dledger_py.cli.admin_group import common_options
 from dledger_py.cli.connection import security_options
 from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED
@@ -24,7 +24,7 @@ POLL_S = 0.5
 
 
 @click.command()
-@common
+@common_options
 @click.option(
     "--wait",
     "wait_s",

@@ -15,7 +15,7 @@ import click
 from dledger_py.cli.backup_commands import verify_backup
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.output import columns, print_json, print_table, say
-from dledger_py.cli.progress import shown_progress
+from dledger_py.cli.progress import progress_reporter
 
 if TYPE_CHECKING:
     from dledger_py.storage.inspection import DumpedEntry, Finding, Inspection, SegmentSummary
@@ -59,7 +59,7 @@ def verify(directory: str, as_json: bool) -> None:
 
     if is_backup(RealFiles(), directory):
         verify_backup(directory, as_json=as_json)
-    with _reported_errors(directory), shown_progress(as_json=as_json) as progress:
+    with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         found = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
     if as_json:
         print_json(_as_document(found))

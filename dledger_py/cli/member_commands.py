@@ -5,11 +5,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.admin_group import BROKER_ADDRESS, admin, ask, common, one_place
+from dledger_py.cli.admin_group import (
+    BROKER_ADDRESS,
+    admin,
+    check_single_target,
+    common_options,
+    run_admin,
+)
 from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import FAILED, UNCERTAIN, fail
 from dledger_py.cli.output import Field, columns, print_json, print_records, print_table, say
-from dledger_py.cli.progress import shown_progress
+from dledger_py.cli.progress import progress_reporter
 
 if TYPE_CHECKING:
     from dledger_py.admin import MemberState
@@ -62,7 +68,7 @@ _wait = click.option(
 
 
 @admin.command("clusterList")
-@common
+@common_options
 @click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
 @click.option(
     "-m",
@@ -77,7 +83,7 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bo
     The exit code is 1 if a group has no leader or no majority, or if a registered member does not
     respond.
     """
-    members = ask(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
     if as_json or not more:
         print_records(members, MEMBER, as_json=as_json)
     else:
@@ -94,7 +100,7 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, more: bo
 
 
 @admin.command("raftStatus")
-@common
+@common_options
 @click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
 @_wait
 def raft_status(
@@ -108,13 +114,13 @@ def raft_status(
     from dledger_py.admin.records import raft_states
 
     _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
-    found = ask(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    found = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
     print_records(raft_states(found), RAFT_MEMBER, as_json=as_json)
     _exit_if_unavailable(found, name_servers)
 
 
 @admin.command("transferLeader")
-@common
+@common_options
 @click.option(
     "-t",
     "--to",
@@ -130,7 +136,9 @@ def raft_status(
 )
 def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
     """Transfer leadership to a member (not in mqadmin)."""
-    group = ask(name_servers, lambda admin: admin.transfer_leader(node, broker_name=broker_name))
+    group = run_admin(
+        name_servers, lambda admin: admin.transfer_leader(node, broker_name=broker_name)
+    )
     if as_json:
         print_json({"brokerName": group, "leader": node})
     else:
@@ -146,7 +154,7 @@ _group_option = click.option(
 
 
 @admin.command("addMember")
-@common
+@common_options
 @click.option("-m", "--member", "node", required=True, help="The new member, such as n3.")
 @click.option(
     "-a",
@@ -176,7 +184,7 @@ def add_member(
     as a learner and becomes a voter automatically once it has caught up. Use raftStatus to follow
     its progress.
     """
-    group = ask(
+    group = run_admin(
         name_servers,
         lambda admin: admin.add_member(
             node, address, broker_name=broker_name, stays_learner=learner
@@ -187,17 +195,19 @@ def add_member(
 
 
 @admin.command("removeMember")
-@common
+@common_options
 @click.option("-m", "--member", "node", required=True, help="The member to remove, such as n3.")
 @_group_option
 def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
     """Remove a member permanently (not in mqadmin)."""
-    group = ask(name_servers, lambda admin: admin.remove_member(node, broker_name=broker_name))
+    group = run_admin(
+        name_servers, lambda admin: admin.remove_member(node, broker_name=broker_name)
+    )
     _report_change(as_json, group, node, "removed", f"{node} was removed from {group}")
 
 
 @admin.command("replaceMember")
-@common
+@common_options
 @click.option("-m", "--member", "node", required=True, help="The member to replace, such as n3.")
 @click.option(
     "-a",
@@ -229,7 +239,7 @@ def replace_member(
     Without --force, a member that still has its data is not replaced, because it could not vote
     until it had received the log again.
     """
-    group = ask(
+    group = run_admin(
         name_servers,
         lambda admin: admin.replace_member(
             node, address=address, broker_name=broker_name, force=force
@@ -246,8 +256,8 @@ def _wait_for_catch_up(
         return
     from dledger_py.cli.catch_up import wait_caught_up
 
-    with shown_progress(as_json=as_json) as progress:
-        if not ask(
+    with progress_reporter(as_json=as_json) as progress:
+        if not run_admin(
             name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **selection)
         ):
             fail(
@@ -265,7 +275,7 @@ def _report_change(as_json: bool, group: str, node: str, change: str, text: str)
 
 
 @admin.command("brokerStatus")
-@common
+@common_options
 @click.option(
     "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="Show the broker at this address."
 )
@@ -274,8 +284,8 @@ def broker_status(
     name_servers: str, as_json: bool, broker: str | None, cluster: str | None
 ) -> None:
     """Show the runtime statistics of brokers."""
-    one_place(broker, cluster)
-    states = ask(
+    check_single_target(broker, cluster)
+    states = run_admin(
         name_servers,
         lambda admin: admin.broker_status(broker_address=broker, cluster=cluster),
     )
@@ -293,11 +303,11 @@ def _exit_if_unavailable(members: "Sequence[MemberState]", name_servers: str) ->
     **Raises** Exit if a broker group is unavailable, or if clients are routed to a member that does
     not respond.
     """
-    from dledger_py.admin.health import Severity, judge
+    from dledger_py.admin.health import Severity, evaluate_health
 
     if not members:
         fail(f"no broker is registered with {name_servers}")
-    found = [item for item in judge((), members).findings if item.about != "disk"]
+    found = [item for item in evaluate_health((), members).findings if item.about != "disk"]
     for finding in found:
         click.echo(f"dledger: {finding.text}", err=True)
     if any(problem.severity is Severity.UNAVAILABLE for problem in found) or any(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.admin_group import TOPIC, admin, ask, common
+from dledger_py.cli.admin_group import TOPIC, admin, common_options, run_admin
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.exits import FAILED
 from dledger_py.cli.output import (
@@ -22,7 +22,7 @@ from dledger_py.cli.output import (
     say,
 )
 from dledger_py.cli.send_command import run_sender
-from dledger_py.cli.timestamps import MOMENT, MOMENT_MS_MAX, when
+from dledger_py.cli.timestamps import TIMESTAMP, TIMESTAMP_MS_MAX, format_timestamp
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
@@ -36,21 +36,21 @@ PRINTED_MESSAGES_MAX = 1000
 """The default maximum number of messages to print."""
 
 
-def between(command: Callable[..., None]) -> Callable[..., None]:
+def time_range_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options -b and -e, which select a range of store times."""
     command = click.option(
         "-e",
         "--endTimestamp",
         "end_ms",
-        type=MOMENT,
-        default=MOMENT_MS_MAX,
+        type=TIMESTAMP,
+        default=TIMESTAMP_MS_MAX,
         help="Latest store time, in the same formats as -b.",
     )(command)
     return click.option(
         "-b",
         "--beginTimestamp",
         "begin_ms",
-        type=MOMENT,
+        type=TIMESTAMP,
         default=0,
         help="Earliest store time: milliseconds since 1970, 'now', or a time such as "
         "'2026-01-31 13:45:00'.",
@@ -58,10 +58,10 @@ def between(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @admin.command("queryMsgByKey")
-@common
+@common_options
 @TOPIC
 @click.option("-k", "--msgKey", "key", required=True, help="One of the message's keys.")
-@between
+@time_range_options
 @click.option(
     "-c",
     "--maxNum",
@@ -80,7 +80,7 @@ def query_by_key(
     """
     from dledger_py.admin import messages
 
-    found = ask(
+    found = run_admin(
         name_servers,
         lambda admin: messages.search(
             admin, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
@@ -88,7 +88,7 @@ def query_by_key(
     )
     _print(found.messages, as_json, f"no message in topic {topic} has key {key}")
     if found.more:
-        oldest = when(_ms(found.messages[-1].stored_at))
+        oldest = format_timestamp(_ms(found.messages[-1].stored_at))
         hint(
             f"more than {limit} messages match; use -c {10 * limit} to show more, or -e '{oldest}' "
             "to show older ones"
@@ -116,7 +116,7 @@ def _query_by_id(
             found = await messages.by_id(admin, topic, message_id)
         return found, await messages.tracks(admin, found[0]) if found else ()
 
-    found, tracks = ask(name_servers, request)
+    found, tracks = run_admin(name_servers, request)
     if as_json:
         listed = [_track_as_json(track) for track in tracks]
         print_json([message_as_json(match) | {"tracks": listed} for match in found])
@@ -136,7 +136,7 @@ def _query_by_id(
 
 
 @admin.command("queryMsgById")
-@common
+@common_options
 @TOPIC
 @click.option(
     "-i", "--msgId", "message_id", required=True, help="The offset message id or the unique id."
@@ -151,7 +151,7 @@ def query_by_id(name_servers: str, as_json: bool, topic: str, message_id: str) -
 
 
 @admin.command("queryMsgByUniqueKey")
-@common
+@common_options
 @TOPIC
 @click.option(
     "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
@@ -162,7 +162,7 @@ def query_by_unique_key(name_servers: str, as_json: bool, topic: str, message_id
 
 
 @admin.command("queryMsgByOffset")
-@common
+@common_options
 @TOPIC
 @click.option(
     "-b", "--brokerName", "broker", help="Broker group name. Required if there are several groups."
@@ -202,7 +202,7 @@ RECEIPT = (
 
 
 @admin.command("sendMessage")
-@common
+@common_options
 @TOPIC
 @click.option("-p", "--body", help="Message body. Defaults to standard input.")
 @click.option(
@@ -245,12 +245,12 @@ def send_message(
 
 
 @admin.command("printMsg")
-@common
+@common_options
 @TOPIC
 @click.option(
     "-s", "--subExpression", "tags", default="*", show_default=True, help="Tag expression."
 )
-@between
+@time_range_options
 @click.option(
     "-c",
     "--maxNum",
@@ -291,7 +291,7 @@ def print_messages(
 
 
 @click.command("queryTrace")
-@common
+@common_options
 @click.option(
     "-i", "--msgId", "message_id", required=True, help="The unique id that the producer assigned."
 )
@@ -303,7 +303,7 @@ def print_messages(
     show_default=True,
     help="The topic to which clients send their traces.",
 )
-@between
+@time_range_options
 def query_trace(
     name_servers: str, as_json: bool, message_id: str, topic: str, begin_ms: int, end_ms: int
 ) -> None:
@@ -316,7 +316,7 @@ def query_trace(
     """
     from dledger_py.admin import messages
 
-    found = ask(
+    found = run_admin(
         name_servers,
         lambda admin: messages.trace(
             admin, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms
@@ -364,7 +364,7 @@ def _print_table(found: "list[Message] | tuple[Message, ...]") -> None:
         [
             (
                 *(message.queue.broker, message.queue.queue_id, message.queue_offset),
-                when(_ms(message.stored_at)),
+                format_timestamp(_ms(message.stored_at)),
                 *(message.tag, " ".join(message.keys), message.message_id),
                 body_text(message, BODY_SHOWN_CHARACTERS),
             )
@@ -381,8 +381,8 @@ def _print_details(message: "Message") -> None:
         ("Broker Name", message.queue.broker),
         ("Queue Id", message.queue.queue_id),
         ("Queue Offset", message.queue_offset),
-        ("Born", f"{when(_ms(message.born_at))} at {message.born_host}"),
-        ("Stored", when(_ms(message.stored_at))),
+        ("Born", f"{format_timestamp(_ms(message.born_at))} at {message.born_host}"),
+        ("Stored", format_timestamp(_ms(message.stored_at))),
         ("Reconsume Times", message.reconsume_times),
         *((f"Property {name}", value) for name, value in sorted(message.properties.items())),
         ("Body", body_text(message, PRINTED_MAX)),
@@ -439,7 +439,7 @@ def _track_as_json(track: "Track") -> dict[str, str]:
 
 
 SENT = (
-    Field("timestamp", "Time", "at_ms", lambda sent: when(sent.at_ms)),
+    Field("timestamp", "Time", "at_ms", lambda sent: format_timestamp(sent.at_ms)),
     Field("group", "Group", "group"),
     Field("clientHost", "Client", "client_host"),
     Field("topic", "Topic", "topic"),
@@ -487,10 +487,10 @@ def _print_trace(found: "Trace") -> None:
     for ended in found.transactions:
         cause = " after a check-back" if ended.after_check else ""
         text = printable(f"transaction ended by {ended.group}{cause}: {ended.state}")
-        say(f"{when(ended.at_ms)}  {text}")
+        say(f"{format_timestamp(ended.at_ms)}  {text}")
     for recalled in found.recalled:
         text = printable(f"recalled by {recalled.group}: {_status(recalled.success)}")
-        say(f"{when(recalled.at_ms)}  {text}")
+        say(f"{format_timestamp(recalled.at_ms)}  {text}")
     if found.consumed:
         say("\nConsumed", style="bold")
         print_table(
@@ -499,7 +499,7 @@ def _print_trace(found: "Trace") -> None:
                 (
                     *(
                         delivery.group,
-                        when(delivery.begun_ms),
+                        format_timestamp(delivery.begun_ms),
                         delivery.client_host,
                         delivery.retry_times + 1,
                     ),

@@ -12,7 +12,7 @@ from dledger_py.cli.access_group import (
     access,
     json_option,
     print_compared,
-    say_done,
+    report_change,
     with_target,
 )
 from dledger_py.cli.exits import UNCERTAIN, fail
@@ -103,7 +103,7 @@ def revoke(target: AccessTarget, user: str, resources: Sequence[str], default: b
         fail("nothing was revoked; run `dledger access policies` to list the entries")
     groups = target.run(target.admin.revoke, user, resources, default=default)
     for entry in found:
-        say_done(f"removed: {_describe_entry(entry)}", groups)
+        report_change(f"removed: {_describe_entry(entry)}", groups)
 
 
 @access.command()
@@ -198,7 +198,7 @@ def _set_entries(
     before = _current_entries(target, user, resources, default=default)
     groups = target.run(target.admin.set_entries, entries)
     for entry in entries:
-        say_done(_describe_entry(entry), groups)
+        report_change(_describe_entry(entry), groups)
     for entry in before:
         if entry not in entries:
             hint(

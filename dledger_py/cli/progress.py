@@ -24,7 +24,7 @@ LINE_EVERY_S: Final = 10.0
 
 
 @contextmanager
-def shown_progress(*, as_json: bool = False) -> Iterator[ProgressReporter]:
+def progress_reporter(*, as_json: bool = False) -> Iterator[ProgressReporter]:
     """Provide a progress reporter for the `with` block. It is silent if *as_json* is true."""
     if as_json:
         yield SILENT

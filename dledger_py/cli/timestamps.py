@@ -16,7 +16,7 @@ FORMATS = (
     "%Y-%m-%d",
 )
 
-MOMENT_MS_MAX = 2**63 - 1
+TIMESTAMP_MS_MAX = 2**63 - 1
 
 
 class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
@@ -31,7 +31,7 @@ class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic only from
         if text == "now":
             return round(time.time() * 1000)
         number = text.removeprefix("-")
-        if number.isdecimal() and int(number) <= MOMENT_MS_MAX:
+        if number.isdecimal() and int(number) <= TIMESTAMP_MS_MAX:
             return int(text)
         for pattern in FORMATS:
             try:
@@ -46,10 +46,10 @@ class Timestamp(click.ParamType):  # type: ignore[type-arg]  # generic only from
         )
 
 
-MOMENT = Timestamp()
+TIMESTAMP = Timestamp()
 
 
-def when(timestamp_ms: int) -> str:
+def format_timestamp(timestamp_ms: int) -> str:
     """Format a timestamp in the local time zone, or return an empty string if it is not set."""
     if timestamp_ms <= 0:
         return ""

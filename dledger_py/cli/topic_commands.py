@@ -9,13 +9,13 @@ from dledger_py.cli.admin_group import (
     BROKER_ADDRESS,
     TOPIC,
     admin,
-    ask,
-    common,
-    one_place,
+    check_single_target,
+    common_options,
+    run_admin,
 )
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import Field, columns, hint, print_json, print_records, print_table, say
-from dledger_py.cli.timestamps import when
+from dledger_py.cli.timestamps import format_timestamp
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin, QueueState
@@ -26,7 +26,7 @@ QUEUES: Final = click.IntRange(0, 65_536)
 
 
 @admin.command("topicList")
-@common
+@common_options
 @click.option(
     "-c",
     "--clusterModel",
@@ -40,7 +40,7 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
     The list includes system topics and the retry and dead-letter topics of consumer groups.
     """
     if by_cluster:
-        found = ask(name_servers, lambda admin: admin.topic_groups())
+        found = run_admin(name_servers, lambda admin: admin.topic_groups())
         if as_json:
             print_json(
                 [{"cluster": c, "topic": t, "groups": list(groups)} for c, t, groups in found]
@@ -49,7 +49,7 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
         rows = [(c, t, group) for c, t, groups in found for group in groups or ("",)]
         print_table(columns("Cluster Name", "Topic", "Consumer Group"), rows)
         return
-    topics = ask(name_servers, lambda admin: admin.topic_list())
+    topics = run_admin(name_servers, lambda admin: admin.topic_list())
     if as_json:
         print_json(list(topics))
         return
@@ -58,11 +58,11 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 
 
 @admin.command("topicRoute")
-@common
+@common_options
 @TOPIC
 def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
     """Show the brokers and queue counts of a topic."""
-    route = ask(name_servers, lambda admin: admin.topic_route(topic))
+    route = run_admin(name_servers, lambda admin: admin.topic_route(topic))
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 
@@ -90,12 +90,17 @@ QUEUE: Final = (
     Field("queueId", ">QID", "queue_id"),
     Field("minOffset", ">Min Offset", "min_offset"),
     Field("maxOffset", ">Max Offset", "max_offset"),
-    Field("lastUpdated", "Last Updated", "last_update_ms", lambda q: when(q.last_update_ms)),
+    Field(
+        "lastUpdated",
+        "Last Updated",
+        "last_update_ms",
+        lambda q: format_timestamp(q.last_update_ms),
+    ),
 )
 
 
 @admin.command("topicStatus")
-@common
+@common_options
 @TOPIC
 def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
     """Show the offsets of each queue of a topic."""
@@ -105,13 +110,13 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
 
         return await admin.topic_status(topic), await unread_queues(admin, topic)
 
-    queues, unread = ask(name_servers, request)
-    tell_unread(unread)
+    queues, unread = run_admin(name_servers, request)
+    warn_about_unread(unread)
     print_records(queues, QUEUE, as_json=as_json)
 
 
 @admin.command("updateTopic")
-@common
+@common_options
 @click.option(
     "-b",
     "--brokerAddr",
@@ -157,7 +162,7 @@ def update_topic(
 
     Unlike in mqadmin, settings that you do not specify keep their current values.
     """
-    one_place(broker, cluster)
+    check_single_target(broker, cluster)
     existing: set[str] = set()
 
     async def request(admin: "Admin") -> "tuple[tuple[str, ...], tuple[UnreadQueues, ...]]":
@@ -176,8 +181,8 @@ def update_topic(
         )
         return addresses, await _unread_after_update(admin, topic, settings)
 
-    addresses, unread = ask(name_servers, request)
-    tell_unread(unread)
+    addresses, unread = run_admin(name_servers, request)
+    warn_about_unread(unread)
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
         return
@@ -187,14 +192,14 @@ def update_topic(
 
 
 @admin.command("deleteTopic")
-@common
+@common_options
 @click.option(
     "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
 )
 @TOPIC
 def delete_topic(name_servers: str, as_json: bool, cluster: str | None, topic: str) -> None:
     """Delete a topic from the brokers and name servers."""
-    addresses = ask(name_servers, lambda admin: admin.delete_topic(topic, cluster=cluster))
+    addresses = run_admin(name_servers, lambda admin: admin.delete_topic(topic, cluster=cluster))
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
@@ -225,7 +230,7 @@ async def _unread_after_update(
         return ()
 
 
-def tell_unread(unread: "tuple[UnreadQueues, ...]") -> None:
+def warn_about_unread(unread: "tuple[UnreadQueues, ...]") -> None:
     """Warn about messages that no consumer will receive, and explain how to fix that."""
     for queues in unread:
         location = f"of {queues.topic} on {queues.broker_name}"

@@ -21,7 +21,7 @@ from dledger_py.cli.access_group import (
     access,
     json_option,
     print_compared,
-    say_done,
+    report_change,
     with_target,
 )
 from dledger_py.cli.exits import fail
@@ -166,7 +166,7 @@ def delete_user(target: AccessTarget, name: str) -> None:
     groups = target.run(target.admin.delete_user, name)
     if not groups:
         fail(f"user {name!r} does not exist")
-    say_done(f"{name} was deleted", groups)
+    report_change(f"{name} was deleted", groups)
 
 
 @access.command()

@@ -34,7 +34,7 @@ from dledger_py.client.messages import (
     checked_topic,
     delay_properties,
     render_properties,
-    within,
+    timeout_or_default,
 )
 from dledger_py.client.pop_consumer import PopConsumer, open_pop_consumer
 from dledger_py.client.produce.producer import EncodedSend, Producer, Sender, receipt_of
@@ -48,7 +48,7 @@ from dledger_py.client.subscriptions import (
     From,
     Selection,
     checked_group,
-    checked_place,
+    checked_position,
     parse_subscriptions,
 )
 from dledger_py.client.telemetry.message_trace import PRODUCER_GROUP as TRACE_GROUP
@@ -208,7 +208,9 @@ class Client:
             group,
             queue,
         )
-        frame, stored_in = await self._producer.send(encoded, within(timeout_s, self._timeout_s))
+        frame, stored_in = await self._producer.send(
+            encoded, timeout_or_default(timeout_s, self._timeout_s)
+        )
         return receipt_of(encoded, frame, stored_in)
 
     async def recall(self, receipt: Receipt) -> None:
@@ -274,7 +276,9 @@ class Client:
             group,
             queue,
         )
-        frame, stored_in = await self._producer.send(encoded, within(timeout_s, self._timeout_s))
+        frame, stored_in = await self._producer.send(
+            encoded, timeout_or_default(timeout_s, self._timeout_s)
+        )
         first = receipt_of(encoded, frame, stored_in)
         offset_ids = first.offset_message_id.split(",")
         if len(offset_ids) != len(ids):
@@ -314,7 +318,7 @@ class Client:
         **Raises** ClientError if no broker could be reached.
         """
         encoded = self._encode(topic, body, tag, keys, group, properties, queue)
-        await self._producer.tell(encoded, within(timeout_s, self._timeout_s))
+        await self._producer.tell(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return encoded.unique_id
 
     async def request(
@@ -338,14 +342,14 @@ class Client:
         **Raises** NoReply if the request was stored but no reply arrived in time; the request may
         still have been handled. Also raises the same errors as `send`.
         """
-        left_s = within(timeout_s, self._timeout_s)
+        left_s = timeout_or_default(timeout_s, self._timeout_s)
         due = anyio.current_time() + left_s
         request_properties = self._requests.properties(left_s)
         merged = {**(properties or {}), **request_properties}
         encoded = self._encode(topic, body, tag, keys, group, merged, queue)
         with anyio.move_on_after(left_s):
             with suppress(NoRoute, *NOT_ADMITTED):  # the send raises a better error
-                await self._requests.be_known(topic)
+                await self._requests.register_for_replies(topic)
         async with self._requests.expecting(request_properties[CORRELATION_ID]) as reply:
             await self._producer.send(encoded, due - anyio.current_time())
             with anyio.move_on_after(due - anyio.current_time()):
@@ -388,7 +392,7 @@ class Client:
         if delay is not None:
             merged |= delay_properties(delay)
         encoded = self._encode(topic, body, tag, keys, group, merged, queue)
-        context = self._transactions.open(encoded, within(timeout_s, self._timeout_s))
+        context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return async_context(context, "mq.transaction(...) as transaction")
 
     def _encode(
@@ -463,7 +467,7 @@ class Client:
             raise ValueError(f"concurrency must be at least 1, not {concurrency}")
         if ordered and broadcast:
             raise ValueError("ordered=True and broadcast=True cannot be combined; choose one")
-        checked_place(from_)
+        checked_position(from_)
         context = open_consumer(
             self._services,
             group,
@@ -511,7 +515,7 @@ class Client:
             raise ValueError(
                 f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, not {invisible_s}"
             )
-        if checked_place(from_) not in ("first", "last"):
+        if checked_position(from_) not in ("first", "last"):
             raise ValueError(
                 f"a pop consumer cannot start at a time ({from_}); use from_='first' or 'last',"
                 " or call reset_offset()"
@@ -573,7 +577,7 @@ class Client:
             max_messages=max_messages,
             tags=tags,
             wait_s=wait_s,
-            timeout_s=within(timeout_s, self._timeout_s),
+            timeout_s=timeout_or_default(timeout_s, self._timeout_s),
         )
 
     async def min_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
@@ -645,5 +649,5 @@ class Client:
         does not exist.
         """
         return await self._puller.reset_offset(
-            checked_group(group), checked_topic(topic), checked_place(to), self._timeout_s
+            checked_group(group), checked_topic(topic), checked_position(to), self._timeout_s
         )

@@ -35,21 +35,21 @@ import anyio
 import anyio.lowlevel
 from attrs import evolve
 
-from dledger_py.client.consume.advice import Stall
+from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import QueueAssignment, Services
-from dledger_py.client.consume.handover import IN_WORK_S
-from dledger_py.client.consume.in_order import InOrder
+from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
+from dledger_py.client.consume.in_order import OrderedBuffer
 from dledger_py.client.consume.queue_reader import QueueReader
 from dledger_py.client.errors import ClientError, ConsumerFailed
-from dledger_py.client.messages import Message, Received, within
+from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
     From,
     Subscription,
-    checked_place,
+    checked_position,
     consumer_data,
-    retries_of,
+    retry_subscription,
 )
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
@@ -103,12 +103,12 @@ class Consumer:
         self._tracer = services.tracer
         self._metrics = metrics
         self._assignment = QueueAssignment(services, tasks, group, subscriptions, options, self)
-        self._stall = Stall(group, options.concurrency)
+        self._stall = StallDetector(group, options.concurrency)
         self._ready: deque[tuple[Message, QueueReader]] = deque()
         self._handed: dict[int, tuple[Message, QueueReader]] = {}
         self._returning: dict[int, QueueReader] = {}
-        self._by_queue: InOrder[QueueReader, Message] | None = (
-            InOrder() if options.ordered else None
+        self._by_queue: OrderedBuffer[QueueReader, Message] | None = (
+            OrderedBuffer() if options.ordered else None
         )
         self._deferred: list[tuple[float, int, Message, QueueReader]] = []
         self._tick = count()
@@ -137,7 +137,7 @@ class Consumer:
             if to < 0:
                 raise ValueError(f"offset must be 0 or greater, not {to}")
         else:
-            checked_place(to)
+            checked_position(to)
         await self._assignment.seek(queue, to)
 
     # --- delivering ------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ class Consumer:
 
     async def __anext__(self) -> Message:
         if self._probe is not None:
-            self._probe.asked_by(anyio.get_current_task())
+            self._probe.record_receiver(anyio.get_current_task())
         await anyio.lowlevel.checkpoint()
         while True:
             if self._failure is not None:
@@ -183,7 +183,7 @@ class Consumer:
 
     async def drain(self) -> None:
         """Wait for the messages that are still being handled after `stop`."""
-        with anyio.move_on_after(IN_WORK_S):
+        with anyio.move_on_after(DRAIN_TIMEOUT_S):
             while self._stopping and self._handed:
                 if self._changed.is_set():
                     self._changed = anyio.Event()
@@ -242,7 +242,7 @@ class Consumer:
         timeout_s: float | None,
     ) -> None:
         """Send a reply to the request *message*."""
-        left_s = within(timeout_s, self._services.timeout_s)
+        left_s = timeout_or_default(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, left_s)
 
     def _complete(self, message: Message, reader: QueueReader) -> None:
@@ -441,7 +441,7 @@ async def open_consumer(
     """Run a consumer in *group* for the duration of the block."""
     all_subscriptions = dict(subscriptions)
     if not options.broadcast:
-        retries = retries_of(group)
+        retries = retry_subscription(group)
         all_subscriptions[retries.topic] = retries
     async with open_tasks() as tasks:
         consumer = Consumer(services, tasks, group, all_subscriptions, options, metrics)

@@ -17,7 +17,7 @@ from attrs import field, frozen
 from dledger_py.client.errors import InvalidSetting
 from dledger_py.remoting.credentials_text import is_key, parse_credentials
 from dledger_py.remoting.secret_files import create_secret_file, read_secret_file
-from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE, signature_of
+from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE, compute_signature
 
 ACCESS_KEY_VARIABLE: Final = "DLEDGER_ACCESS_KEY"
 SECRET_KEY_VARIABLE: Final = "DLEDGER_SECRET_KEY"
@@ -36,7 +36,7 @@ class Credentials:
     def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
         """Return the request's fields with the access key and signature added."""
         signed = {**fields, ACCESS_KEY: self.access_key}
-        signed[SIGNATURE] = signature_of(self.secret_key.encode(), signed, body)
+        signed[SIGNATURE] = compute_signature(self.secret_key.encode(), signed, body)
         return signed
 
     @classmethod

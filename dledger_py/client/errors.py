@@ -56,7 +56,7 @@ class Indefinite(ClientError):
     retryable = True
 
 
-def worded(code: int, remark: str | None) -> str:
+def format_response(code: int, remark: str | None) -> str:
     """Format a response code and its remark, which in RocketMQ may start with a space."""
     text = (remark or "").strip()
     return f"{code}: {text}" if text else f"{code}"
@@ -69,7 +69,9 @@ class ResponseError(Refused):
         self, code: int, remark: str | None, *, retryable: bool = False, hint: str = ""
     ) -> None:
         super().__init__(
-            f"the server responded with code {worded(code, remark)}", retryable=retryable, hint=hint
+            f"the server responded with code {format_response(code, remark)}",
+            retryable=retryable,
+            hint=hint,
         )
         self.code = code
         self.remark = remark
@@ -330,6 +332,6 @@ def subscription_refused(expression: str, error: ResponseError) -> ConsumerFaile
     """Return the error for a filter expression that a broker rejected."""
     return ConsumerFailed(
         f"the broker rejected the filter {expression!r} with code "
-        f"{worded(error.code, error.remark)}",
+        f"{format_response(error.code, error.remark)}",
         hint="see docs/features/filters.md for the filter syntax",
     )

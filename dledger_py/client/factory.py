@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dledger_py.client.client import PRODUCER_GROUP, Client
 from dledger_py.client.credentials import FilePath, find_credentials
 from dledger_py.client.environment import THIS_MACHINE, ClientEnvironment
-from dledger_py.client.messages import checked_text, not_text, within
+from dledger_py.client.messages import checked_text, not_a_string, timeout_or_default
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.client.telemetry.metrics import Metrics, open_metrics
 from dledger_py.client.transactions import Check
@@ -118,11 +118,11 @@ def _check_options(
 ) -> None:
     checked_group(producer_group)
     if client_id is not None and not isinstance(client_id, str):
-        raise not_text("client_id", client_id)
+        raise not_a_string("client_id", client_id)
     checked_text("client_id", client_id or "")
-    if not within(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
+    if not timeout_or_default(timeout_s, retry.CALL_TIMEOUT_S) >= 0:  # This also rejects NaN.
         raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
-    if startup_wait_s is not None and not within(startup_wait_s, 0) >= 0:
+    if startup_wait_s is not None and not timeout_or_default(startup_wait_s, 0) >= 0:
         raise ValueError(f"startup_wait_s must be 0 or greater, not {startup_wait_s}")
     if check is not None and not callable(check):
         raise TypeError(f"check must be a function that returns a TransactionState, not {check!r}")

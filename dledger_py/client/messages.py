@@ -65,7 +65,7 @@ makes room by omitting some of its own properties.
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
 
 
-def not_text(what: str, value: object) -> TypeError:
+def not_a_string(what: str, value: object) -> TypeError:
     """Return the error for a *value* that should be a string.
 
     Values are not converted, because consumers would then receive a string where a number was sent.
@@ -84,7 +84,7 @@ def as_keys(keys: Iterable[str]) -> tuple[str, ...]:
     found = tuple(iterator)
     for key in found:
         if not isinstance(key, str):
-            raise not_text("key", key)
+            raise not_a_string("key", key)
         if not key or key.split() != [key]:
             raise ValueError(
                 f"key {key!r} must not be empty or contain whitespace; pass several keys as a list"
@@ -385,7 +385,7 @@ def render_properties(
         text += _encode_property(property_text.KEYS, " ".join(keys))
     if group is not None:
         if not isinstance(group, str):
-            raise not_text("group", group)
+            raise not_a_string("group", group)
         if not group:
             raise ValueError("group must not be empty; omit it if the message has no message group")
         text += _encode_property(property_text.SHARDING_KEY, group)
@@ -401,9 +401,9 @@ def render_properties(
                     "set the tag, keys or message group"
                 )
             if not isinstance(name, str):
-                raise not_text("a property name", name)
+                raise not_a_string("a property name", name)
             if not isinstance(value, str):
-                raise not_text(f"property {name!r}", value)
+                raise not_a_string(f"property {name!r}", value)
             text += _encode_property(name, value)
     if len(text) > property_text.PROPERTIES_SIZE_MAX or not text.isascii():
         _check_properties(text)
@@ -484,7 +484,7 @@ def checked_topic(topic: str) -> str:
 def checked_name(what: str, name: str) -> str:
     """Validate a topic or group name. One rule covers both, as topics are named after groups."""
     if not isinstance(name, str):
-        raise not_text(what, name)
+        raise not_a_string(what, name)
     if not 0 < len(name) <= TOPIC_CHARACTERS_MAX or not _TOPIC_ALPHABET.issuperset(name):
         raise ValueError(
             f"invalid {what} name {name!r}; use 1 to 127 ASCII letters, digits or the characters "
@@ -511,7 +511,7 @@ def checked_body(body: bytes) -> bytes:
 def checked_tag(tag: str) -> str:
     """Return *tag*, or raise ValueError if no tag filter could select it."""
     if not isinstance(tag, str):
-        raise not_text("tag", tag)
+        raise not_a_string("tag", tag)
     if not tag or tag != tag.strip() or "||" in tag or tag == "*":
         raise ValueError(
             f"invalid tag {tag!r}; a message has a single tag, which must not be empty or '*', "
@@ -527,7 +527,7 @@ def checked_number(name: str, value: float) -> float:
     return value
 
 
-def within(timeout_s: float | None, default_s: float) -> float:
+def timeout_or_default(timeout_s: float | None, default_s: float) -> float:
     """Return *timeout_s*, or *default_s* if it is None.
 
     Negative values are allowed, because callers may pass the time left until a past deadline.

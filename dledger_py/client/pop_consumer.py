@@ -32,9 +32,9 @@ import anyio
 import anyio.lowlevel
 from attrs import evolve
 
-from dledger_py.client.consume.advice import Stall
+from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.consume.handover import IN_WORK_S
+from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pop_acks import COMPLETE_S, Acknowledger
 from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, handles_of
 from dledger_py.client.consume.pop_order import PopOrder
@@ -49,7 +49,7 @@ from dledger_py.client.errors import (
     consumer_not_admitted,
     subscription_refused,
 )
-from dledger_py.client.messages import Message, Received, as_message, within
+from dledger_py.client.messages import Message, Received, as_message, timeout_or_default
 from dledger_py.client.pull import HELD_SLACK_S, records
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
@@ -142,7 +142,7 @@ class PopConsumer:
             order=PopOrder() if ordered else None,
             on_renewed=self._notify,
         )
-        self._stall = Stall(group, concurrency)
+        self._stall = StallDetector(group, concurrency)
         self._late = False
         self._missed: set[str] = set()
         self._receivers = 0  # The number of tasks waiting for a message.
@@ -168,7 +168,7 @@ class PopConsumer:
 
     async def __anext__(self) -> Message:
         if self._probe is not None:
-            self._probe.asked_by(anyio.get_current_task())
+            self._probe.record_receiver(anyio.get_current_task())
         await anyio.lowlevel.checkpoint()
         if (message := self._hand_out()) is not None:
             return message
@@ -214,7 +214,7 @@ class PopConsumer:
 
     async def drain(self) -> None:
         """Wait for the messages that are still being handled after `stop`."""
-        with anyio.move_on_after(IN_WORK_S):
+        with anyio.move_on_after(DRAIN_TIMEOUT_S):
             while self._stopping and self._handed:
                 await self._wait()
 
@@ -254,7 +254,7 @@ class PopConsumer:
         timeout_s: float | None,
     ) -> None:
         """Send a reply to the request *message*."""
-        left_s = within(timeout_s, self._services.timeout_s)
+        left_s = timeout_or_default(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, left_s)
 
     def _activity(self) -> Activity:

@@ -108,7 +108,7 @@ def checked_group(group: str) -> str:
     return group
 
 
-def checked_place(where: From) -> From:
+def checked_position(where: From) -> From:
     """Return *where*, or raise ValueError if it is not a valid start position."""
     if isinstance(where, datetime):
         if where.tzinfo is None:
@@ -121,7 +121,7 @@ def checked_place(where: From) -> From:
     return where
 
 
-def retries_of(group: str) -> Subscription:
+def retry_subscription(group: str) -> Subscription:
     """Return the subscription to the group's retry topic, which every consumer reads."""
     return Subscription(topic=RETRY_PREFIX + group, expression="*", tags=frozenset())
 

@@ -220,7 +220,7 @@ class _Messages:
         **Raises** ConsumerFailed if the consumer cannot continue.
         """
         if self._probe is not None:
-            self._probe.asked_by(current_thread())
+            self._probe.record_receiver(current_thread())
         message = self._thread.call(self._receive, timeout_s)
         return None if message is None else _wrapped(message, self._thread, from_consumer=True)
 

@@ -276,7 +276,7 @@ class TransactionProducer:
         def judge(code: int) -> RetryDecision:
             nonlocal refusals
             refusals += code == ResponseCode.SYSTEM_ERROR
-            return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.judge_read(code)
+            return RetryDecision.GIVE_UP if refusals >= REFUSALS_MAX else retry.classify_read(code)
 
         request = evolve(half.end, commit_or_rollback=state.value)
         await self._asker.ask(half.queue, request, timeout_s, judge=judge)

@@ -47,7 +47,7 @@ class AttachedCluster:
         return cls(directory.absolute(), running_state(directory.absolute()))
 
     @property
-    def keeper_alive(self) -> bool:
+    def parent_alive(self) -> bool:
         return self.state.keeper.alive
 
     def servers(self) -> tuple[ServerStatus, ...]:
@@ -56,7 +56,7 @@ class AttachedCluster:
 
     def check_running(self) -> None:
         """Raise NotRunning if the cluster is not running."""
-        if not self.keeper_alive:
+        if not self.parent_alive:
             raise NotRunning(
                 f"the cluster in {self.directory} is not running",
                 hint=f"to start it, run: dledger cluster up --data {self.directory}",

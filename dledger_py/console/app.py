@@ -145,7 +145,7 @@ class _Dispatcher:
     async def _load_status(self, ctx: PageRequest) -> None:
         """Detect unresponsive servers, and end the session if its keys are no longer valid."""
         if not ctx.is_refresh:
-            ctx.viewer.forget_answers()
+            ctx.viewer.clear_cache()
         try:
             ctx.cluster_status = await ctx.viewer.cluster_status()
         except AccessDenied:

@@ -28,7 +28,7 @@ class Body:
     remarks: tuple[str, ...]
 
 
-def shown(message: Message, view: str) -> Body:
+def format_body(message: Message, view: str) -> Body:
     """Format the body in one of `VIEWS`, falling back to text or bytes if it is not JSON."""
     remarks = []
     start = _body_prefix(message, TEXT_BYTES_MAX + 1)

@@ -12,7 +12,7 @@ from attrs import define, field, frozen
 
 from dledger_py.admin import Admin, messages
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger_py.admin.requester import side_by_side
+from dledger_py.admin.requester import map_concurrently
 from dledger_py.client import Message
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console.formats import reason
@@ -84,7 +84,7 @@ class _Search:
             groups.add(message.queue.topic.removeprefix(DEAD_LETTER_PREFIX))
         with self._recording_gaps():
             await self._add_traces()
-        await side_by_side(groups, self._add_failures)
+        await map_concurrently(groups, self._add_failures)
 
     async def _add_failures(self, group: str) -> None:
         retry_topic, popped = RETRY_PREFIX + group, self.message.topic

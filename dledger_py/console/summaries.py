@@ -7,7 +7,7 @@ from attrs import frozen
 
 from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
-from dledger_py.admin.requester import decoded, side_by_side, speaker_of
+from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console.formats import reason
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable
@@ -107,9 +107,11 @@ async def topic_names(admin: Admin) -> dict[str, list[str]]:
 async def group_names(admin: Admin) -> dict[str, list[str]]:
     """Return the consumer group names, grouped by kind."""
     names: set[str] = set()
-    for address in map(speaker_of, (await admin.cluster_routes()).broker_addr_table.values()):
+    for address in map(
+        preferred_address, (await admin.cluster_routes()).broker_addr_table.values()
+    ):
         reply = await admin.ask(address, GetAllGroups())
-        names.update(decoded(GroupTable, reply.body, address).subscription_group_table)
+        names.update(decode_response(GroupTable, reply.body, address).subscription_group_table)
     kinds: dict[str, list[str]] = {"application": [], "system": []}
     for name in sorted(names, key=str.lower):
         reserved = name in SYSTEM_GROUPS or name.startswith(SYSTEM_GROUP_PREFIXES)
@@ -119,27 +121,27 @@ async def group_names(admin: Admin) -> dict[str, list[str]]:
 
 async def groups_of_topic(admin: Admin, topic: str) -> list[str]:
     names: set[str] = set()
-    for address in map(speaker_of, (await admin.topic_route(topic)).broker_datas):
+    for address in map(preferred_address, (await admin.topic_route(topic)).broker_datas):
         reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        names.update(decoded(GroupList, reply.body, address).group_list)
+        names.update(decode_response(GroupList, reply.body, address).group_list)
     return sorted(names)
 
 
-async def of_topic(admin: Admin, topic: str) -> TopicSummary:
+async def topic_summary(admin: Admin, topic: str) -> TopicSummary:
     """Return the summary of a topic. **Raises** NoRoute if the topic does not exist."""
     queues, per_s = await admin.topic_status_and_rate(topic)
     ordered = sorted(queues, key=lambda queue: (queue.broker_name, queue.queue_id))
     return TopicSummary(topic, tuple(ordered), per_s)
 
 
-async def of_group(admin: Admin, group: str, topic: str | None = None) -> GroupSummary:
+async def group_summary(admin: Admin, group: str, topic: str | None = None) -> GroupSummary:
     """Return the summary of a consumer group, which is empty if it has never consumed."""
     try:
         progress = await admin.consumer_progress(group, topic=topic)
     except UnknownName:
         progress = GroupProgress(group=group, queues=(), consume_tps=0, online=0)
     try:
-        dead_letters = await of_topic(admin, DEAD_LETTER_PREFIX + group)
+        dead_letters = await topic_summary(admin, DEAD_LETTER_PREFIX + group)
     except NoRoute:
         dead_letters = TopicSummary(DEAD_LETTER_PREFIX + group)
     except AccessDenied:
@@ -150,11 +152,11 @@ async def of_group(admin: Admin, group: str, topic: str | None = None) -> GroupS
 async def topic_rows(admin: Admin, names: Sequence[str]) -> Sequence[TopicSummary | Missing]:
     async def row(name: str) -> TopicSummary | Missing:
         try:
-            return await of_topic(admin, name)
+            return await topic_summary(admin, name)
         except ClientError as error:
             return Missing.of(name, error)
 
-    return await side_by_side(names, row)
+    return await map_concurrently(names, row)
 
 
 async def group_rows(
@@ -162,8 +164,8 @@ async def group_rows(
 ) -> Sequence[GroupSummary | Missing]:
     async def row(name: str) -> GroupSummary | Missing:
         try:
-            return await of_group(admin, name, topic)
+            return await group_summary(admin, name, topic)
         except ClientError as error:
             return Missing.of(name, error)
 
-    return await side_by_side(names, row)
+    return await map_concurrently(names, row)

@@ -17,7 +17,7 @@ import trio
 from attrs import evolve
 
 from dledger_py.admin import Admin, NameServerState
-from dledger_py.admin.health import judge
+from dledger_py.admin.health import evaluate_health
 from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ClientError
@@ -63,7 +63,7 @@ class Viewer:
         self.reader = Reader(
             name_servers, READ_TIMEOUT_S, connections=connections, **self._security
         )
-        self.impatient_reader = evolve(self.reader, timeout_s=STATUS_TIMEOUT_S)
+        self.short_timeout_reader = evolve(self.reader, timeout_s=STATUS_TIMEOUT_S)
         self.admin = Admin(name_servers, CHANGE_TIMEOUT_S, **self._security)
         self.history = History()
         self.seen_s = -inf
@@ -88,7 +88,7 @@ class Viewer:
             groups = (await self.reader.cluster_routes()).broker_addr_table.values()
             for address in (member for group in groups for member in group.broker_addrs.values()):
                 try:
-                    await self.impatient_reader.ask(address, GetFeatureLevel())
+                    await self.short_timeout_reader.ask(address, GetFeatureLevel())
                     break
                 except ClientError as error:
                     if not error.retryable:
@@ -108,7 +108,7 @@ class Viewer:
             self._responses[name] = trio.current_time(), version, response
         return cast(T, response)
 
-    def forget_answers(self) -> None:
+    def clear_cache(self) -> None:
         self._responses.clear()
 
     async def cluster_status(self) -> ClusterStatus:
@@ -119,7 +119,7 @@ class Viewer:
         return await self.recent("cluster_status", STATUS_CACHE_S, self._query_status)
 
     async def _query_status(self) -> ClusterStatus:
-        name_servers = await self.impatient_reader.name_server_states()
+        name_servers = await self.short_timeout_reader.name_server_states()
         if any(server.info for server in name_servers):
             self._known = name_servers
             responsive_first = sorted(name_servers, key=lambda server: server.info is None)
@@ -130,9 +130,13 @@ class Viewer:
             for state in name_servers:
                 if isinstance(state.error, AccessDenied):
                     raise state.error
-        members = await self.impatient_reader.members_known_to(self._known) if self._known else ()
-        stable = await self.impatient_reader.stable_address_states(self._known, members)
-        cluster_status = ClusterStatus.of(judge(name_servers, members, stable=stable), members)
+        members = (
+            await self.short_timeout_reader.members_known_to(self._known) if self._known else ()
+        )
+        stable = await self.short_timeout_reader.stable_address_states(self._known, members)
+        cluster_status = ClusterStatus.of(
+            evaluate_health(name_servers, members, stable=stable), members
+        )
         if any(member.failure is None for member in members):
             now_s = trio.current_time()
             self.history.stored.add(

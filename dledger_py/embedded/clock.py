@@ -121,7 +121,7 @@ class Clock:
     async def wait_arrived(self) -> Broker:
         """Wait until requests from in-process clients are applied, and return the leader."""
         with trio.move_on_after(CERTAIN_S):
-            while any(self._reactions(await self._leader()).on_the_way()):  # noqa: ASYNC110
+            while any(self._reactions(await self._leader()).pending_requests()):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         await trio.sleep(POLL_S)  # Let the servers read their sockets.
         broker = await self._group.wait_applied()
@@ -150,7 +150,7 @@ class Clock:
         self.watch.advanced_to_ms = context.now_ms()
         ordered = [key for key, queue in context.state.pops.queues() if queue.order.held]
         for group, topic, _queue_id in ordered:
-            context.held_pops.freed(group, topic)
+            context.held_pops.wake_unblocked(group, topic)
         return (await self._run_due()).context.ledger.applied_index > end.index or bool(ordered)
 
     async def _run_due(self) -> Broker:
@@ -159,7 +159,7 @@ class Clock:
             while True:
                 broker = await self._leader()
                 now_ms = broker.context.now_ms()
-                await broker.check_back.look_if_leading()
+                await broker.check_back.scan_if_leader()
                 schedulers = controls_of(broker).schedulers
                 for scheduler in schedulers:
                     scheduler.clock_moved()

@@ -102,7 +102,7 @@ class Group:
             broker = (await self.wait_leader()).broker
             if broker.context.state.feature_level.has(HIGHEST):
                 return
-            await broker.feature_levels.look()
+            await broker.feature_levels.check()
 
     def _has_majority(self, member: Member) -> bool:
         return 2 * len(self.reached_by(member)) > len(self.members)

@@ -1,7 +1,7 @@
 """Determines how far a consumer group has processed the stored messages."""
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.pops import Checkpoint, Held, PopQueue
+from dledger_py.broker.state.pops import Checkpoint, OrderedMessage, PopQueue
 from dledger_py.client.messages import Message
 from dledger_py.client.telemetry.probes import Watch
 from dledger_py.embedded.journal import is_for
@@ -40,7 +40,7 @@ class ConsumerProgress:
         offsets.append(self._state.offsets.get(self.group, copy.queue.topic, copy.queue.queue_id))
         return any(copy.queue_offset < (offset or 0) for offset in offsets)
 
-    def in_flight(self, copy: Message) -> Checkpoint | Held | None:
+    def in_flight(self, copy: Message) -> Checkpoint | OrderedMessage | None:
         """Return the pop record that keeps *copy* invisible, if any."""
         if (popped := self._popped(copy)) is None:
             return None

@@ -36,7 +36,7 @@ class Reactions:
     journal: Journal
     caller: Caller
 
-    def on_the_way(self) -> Iterator[Reaction]:
+    def pending_requests(self) -> Iterator[Reaction]:
         """Yield the requests that in-process clients have started to send."""
         if any(sender.has_unsent() for sender in tuple(self.watch.senders)):
             yield Reaction("a client to send its requests", certain=True)
@@ -50,7 +50,7 @@ class Reactions:
             if not self._is_idle(group):
                 yield from self._of_consumers(group)
         yield from self._of_producers()
-        yield from self.on_the_way()
+        yield from self.pending_requests()
 
     def idle_groups(self) -> set[str]:
         """Return the consumer groups that only the waiting caller receives messages for."""
@@ -66,7 +66,7 @@ class Reactions:
 
     def _is_idle(self, group: ConsumerProgress) -> bool:
         return _is_local(group) and not any(
-            probe.runs_beside(self.caller) for probe in group.probes
+            probe.has_other_receiver(self.caller) for probe in group.probes
         )
 
     def _of_consumers(self, group: ConsumerProgress) -> Iterator[Reaction]:
@@ -74,7 +74,7 @@ class Reactions:
             return  # The broker never redelivers to a broadcasting group.
         ready = (
             _is_local(group)
-            and all(probe.runs_beside(self.caller) for probe in group.probes)
+            and all(probe.has_other_receiver(self.caller) for probe in group.probes)
             and not any(activity.handling for activity in group.activities)
         )
         failed, now_ms = failures(group.group, self.journal.copies), self.broker.now_ms()

@@ -104,7 +104,7 @@ class SteppedCheckBack(CheckBack):
             return None
         first_ms = self._due.first()[0]
         for position, half in pending:
-            known = self._known.get(position)
+            known = self._details.get(position)
             if known is None or self._producers(known) or times.is_over(half, first_ms):
                 return first_ms
         return min(half.stamped_ms for _position, half in pending) + times.age_max_ms
@@ -120,10 +120,12 @@ class MarkedRetention(Retention):
         """
         log = self.broker.ledger.log
         segment_ends = log.boundaries
-        await self._read_stamps(log, segment_ends)
+        await self._read_timestamps(log, segment_ends)
         stamps = self._stamps | {mark.index: stamp_ms for mark, stamp_ms in marks.items()}
         ends = (*segment_ends, *(mark for mark in marks if mark.index > log.start.index))
-        return await self._trim_at_best(tuple(sorted(ends, key=lambda end: end.index)), stamps)
+        return await self._trim_within_limits(
+            tuple(sorted(ends, key=lambda end: end.index)), stamps
+        )
 
 
 def components(offset: ClockOffset) -> Components:

@@ -55,7 +55,7 @@ class Http2Connection:
         self.reader = Http2FrameReader()
         self.streams: dict[int, Stream] = {}
         self.unauthenticated = False
-        self.heard_s = self.used_s = now_s  # times of the last data and the last call
+        self.last_received_s = self.used_s = now_s  # times of the last data and the last call
         self.pinged = False
         self.call_bytes = 0  # the memory that the streams use
         self.out_bytes = 0  # output that the socket has not accepted yet
@@ -102,9 +102,9 @@ class Http2Connection:
 
         **Raises** Http2Error if the client violates the protocol or a limit.
         """
-        renewed = (now_s - self.heard_s) * self._limits.control_frames_per_s
+        renewed = (now_s - self.last_received_s) * self._limits.control_frames_per_s
         self._allowance = min(self._allowance + renewed, self._limits.control_frames_max)
-        self.heard_s, self.pinged = now_s, False
+        self.last_received_s, self.pinged = now_s, False
         for kind, flags, stream_id, payload in self.reader.read(data):
             if kind == frames.DATA:
                 self._on_data(flags, stream_id, payload)
@@ -122,11 +122,11 @@ class Http2Connection:
             raise Http2Error(
                 "received HEADERS with a reused or even stream id"
             )  # Requests have no trailers.
-        self._last_stream_id, self.used_s = stream_id, self.heard_s
+        self._last_stream_id, self.used_s = stream_id, self.last_received_s
         if len(self.streams) >= self._limits.calls_max or self._last_accepted_id is not None:
             self._charge(1)
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
-        elif refusal := headers.http_refusal(metadata):
+        elif refusal := headers.http_error_response(metadata):
             self._charge(1 + CONTROL_FRAMES_PER_ANSWER)
             self.write_headers(stream_id, refusal, frames.END_STREAM)
             if not flags & frames.END_STREAM:
@@ -149,7 +149,7 @@ class Http2Connection:
     def _on_control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if kind == frames.RST_STREAM and (stream := self._find(stream_id)):
             stream.close()
-            if self.heard_s - stream.opened_s >= RAPID_RESET_S:
+            if self.last_received_s - stream.opened_s >= RAPID_RESET_S:
                 return
         self._charge(1)
         if kind == frames.WINDOW_UPDATE:

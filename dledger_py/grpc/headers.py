@@ -23,7 +23,7 @@ _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 
 _UNESCAPED: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
-def http_refusal(headers: dict[str, str]) -> bytes | None:
+def http_error_response(headers: dict[str, str]) -> bytes | None:
     """Return the HTTP error response for a request that is not gRPC, or None if it is gRPC."""
     if ":path" not in headers:
         return _NO_PATH

@@ -185,7 +185,7 @@ class GrpcServer:
         )
         slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None and self._unauthenticated:
-            self._close(self._unauthenticated.loser_by_count(), "too many connections")
+            self._close(self._unauthenticated.victim_by_count(), "too many connections")
             slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None:
             sock.close()
@@ -196,13 +196,13 @@ class GrpcServer:
             connection.unauthenticated = True
             self._unauthenticated.add(connection, now_s + limits.unauthenticated_timeout_s)
         if len(self._handshakes) > limits.handshakes_max:
-            self._close(self._handshakes.loser_by_count(), "too many unfinished handshakes")
+            self._close(self._handshakes.victim_by_count(), "too many unfinished handshakes")
         if len(self._unauthenticated) > limits.unauthenticated_max:
-            victim = self._unauthenticated.loser_by_count()
+            victim = self._unauthenticated.victim_by_count()
             self._close(victim, "too many unauthenticated connections")
         if len(self._transports) > limits.connections_max:
             pending = self._unauthenticated or self._handshakes
-            self._close(pending.loser_by_count(), "too many connections")
+            self._close(pending.victim_by_count(), "too many connections")
         self._nursery.start_soon(self._establish, connection, transport)
 
     async def _establish(self, connection: Http2Connection, transport: _Transport) -> None:
@@ -312,10 +312,10 @@ class GrpcServer:
             limit_bytes = min(self.limits.unauthenticated_bytes_max, budget.limit_bytes // 2)
             while pending.held_bytes > limit_bytes:
                 reason = "unauthenticated connections use too much memory"
-                self._close(pending.loser_by_bytes(), reason)
+                self._close(pending.victim_by_bytes(), reason)
         if budget.exceeded:
             # Rank by size alone, because a consumer in a long poll also looks idle.
-            for victim in budget.losers((conn, 0.0) for conn in self._transports):
+            for victim in budget.choose_victims((conn, 0.0) for conn in self._transports):
                 self._close(victim, "connections use too much memory")
 
     async def _sweep(self) -> None:
@@ -331,7 +331,7 @@ class GrpcServer:
             for connection in list(self._by_descriptor.values()):
                 if connection.streams:
                     connection.used_s = now_s
-                    self._keep_alive(connection, now_s - connection.heard_s)
+                    self._keep_alive(connection, now_s - connection.last_received_s)
                 elif now_s - connection.used_s >= limits.idle_timeout_s:
                     self._close(connection, "idle", ErrorCode.NO_ERROR)
 

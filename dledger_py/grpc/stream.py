@@ -47,7 +47,7 @@ class Stream:
         self.metadata = metadata
         self.remote = connection.remote
         self.deadline = inf
-        self.opened_s = connection.heard_s
+        self.opened_s = connection.last_received_s
         self.unsent: bytes | memoryview = b""
         self.window_offset = 0  # the send window minus the client's initial window size
         self._connection = connection

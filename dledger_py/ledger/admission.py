@@ -17,9 +17,9 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.ledger.configured_peers import says_settings_differ
+from dledger_py.ledger.configured_peers import is_settings_conflict
 from dledger_py.ledger.driver import Driver
-from dledger_py.ledger.duplicates import says_duplicate
+from dledger_py.ledger.duplicates import is_duplicate_rejection
 from dledger_py.ledger.errors import MemberRejected
 from dledger_py.ledger.fetch_server import FetchServer
 from dledger_py.ledger.members import Members
@@ -76,11 +76,11 @@ class Admission:
 
     def refused(self, peer: str, reason: str) -> None:
         """Handle the reason that `peer` gave for rejecting a connection from this member."""
-        if says_duplicate(reason):
+        if is_duplicate_rejection(reason):
             config = self.members.config
             detail = f"{reason} ({peer} is connected to it)"
-            self.driver.fail(already_runs(config.node, config.data_dir, detail))
-        elif says_settings_differ(reason):
+            self.driver.fail(already_running_error(config.node, config.data_dir, detail))
+        elif is_settings_conflict(reason):
             self.contradicted(reason)
 
     def contradicted(self, reason: str) -> None:
@@ -97,12 +97,12 @@ class Admission:
             self.driver.fail(settings_differ(config.node, config.data_dir, reason, alone=alone))
 
 
-def says_unknown_channel(reason: str) -> bool:
+def is_unknown_channel_rejection(reason: str) -> bool:
     """Check whether `reason` means that the peer does not serve the requested channel."""
     return _UNKNOWN_CHANNEL in reason
 
 
-def already_runs(node: str, directory: str, detail: str) -> MemberRejected:
+def already_running_error(node: str, directory: str, detail: str) -> MemberRejected:
     """Create the error for a member that is already running in another process."""
     return MemberRejected(
         f"{detail}. Either {directory} or the other process's data directory is a copy, and two "

@@ -50,7 +50,7 @@ from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft.membership import MEMBERS_MAX
 from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host, Socket
-from dledger_py.storage import Log, Recovered, Snapshots
+from dledger_py.storage import Log, RecoveryResult, Snapshots
 
 TAIL_SURPLUS = 5 / 4
 """The size of the ledger's log tail relative to the core's.
@@ -91,7 +91,7 @@ class Parts:
 def assemble(
     config: LedgerConfig,
     machine: Machine,
-    recovered: Recovered,
+    recovered: RecoveryResult,
     listener: Socket,
     restored: MachineSnapshots | None,
     *,
@@ -147,7 +147,7 @@ def assemble(
         links=links,
         acceptor=acceptor,
         entry_reader=reader.ref,
-        on_members=keeper.look,
+        on_members=keeper.wake,
         ticker=ticker,
     )
     snapshotter = None
@@ -184,7 +184,9 @@ def assemble(
     )
 
 
-def _members(config: LedgerConfig, recovered: Recovered, listener: Socket, core: Raft) -> Members:
+def _members(
+    config: LedgerConfig, recovered: RecoveryResult, listener: Socket, core: Raft
+) -> Members:
     details = own_details(config, recovered.directory_id, listener)
     index = core.log.configuration_index
     return Members(config, details, recovered.directory_id, core.configuration, index)
@@ -215,7 +217,7 @@ def _applier(
 
 def _log_writer(
     config: LedgerConfig,
-    recovered: Recovered,
+    recovered: RecoveryResult,
     driver: Driver,
     applier: Applier,
     host: Host,

@@ -49,7 +49,7 @@ It is part of the protocol, because a member of a new group stops when it receiv
 
 
 @frozen(kw_only=True)
-class Side:
+class MembershipView:
     """One member's view of the group's membership."""
 
     node: str
@@ -74,25 +74,25 @@ def encode_initial_members(initial_members: Mapping[str, str]) -> bytes:
     return b""
 
 
-def decode_side(node: str, index: int, configuration: bytes) -> Side:
+def decode_membership_view(node: str, index: int, configuration: bytes) -> MembershipView:
     """Decode the sender's view of the membership from the fields of a hello.
 
     **Raises** ValueError if the configuration is malformed.
     """
     if not configuration:
-        return Side(node=node, initial_members={}, members=())
+        return MembershipView(node=node, initial_members={}, members=())
     decoded = decode(configuration)
     if index:
-        return Side(node=node, initial_members={}, members=decoded.members)
+        return MembershipView(node=node, initial_members={}, members=decoded.members)
     addresses = {name: details.decode(raw).address for name, raw in decoded.details}
-    return Side(
+    return MembershipView(
         node=node,
         initial_members={name: addresses.get(name, "") for name in decoded.voters},
         members=(),
     )
 
 
-def contradiction(first: Side, second: Side) -> str | None:
+def contradiction(first: MembershipView, second: MembershipView) -> str | None:
     """Return the reason why the two members cannot belong to the same group.
 
     Return None if they can, or if there is not enough information to decide.
@@ -115,7 +115,7 @@ def contradiction(first: Side, second: Side) -> str | None:
     return None
 
 
-def other_addresses(ours: Side, theirs: Side) -> dict[str, tuple[str, str]]:
+def other_addresses(ours: MembershipView, theirs: MembershipView) -> dict[str, tuple[str, str]]:
     """Return the members for which the two sides have different addresses in their settings.
 
     The two members themselves are excluded, because a peer may reach them at a different address.
@@ -129,12 +129,12 @@ def other_addresses(ours: Side, theirs: Side) -> dict[str, tuple[str, str]]:
     }
 
 
-def says_settings_differ(reason: str) -> bool:
+def is_settings_conflict(reason: str) -> bool:
     """Check whether `reason` means that a connection was rejected for conflicting settings."""
     return reason.startswith(_DIFFERENCE_PREFIX)
 
 
-def _describe_settings(side: Side) -> str:
+def _describe_settings(side: MembershipView) -> str:
     return f"{side.node} is configured with the members {', '.join(sorted(side.initial_members))}"
 
 

@@ -45,7 +45,7 @@ class PeerCredentials:
         """The expiry of the current certificate, or None if it has not been loaded yet."""
         return self._watched.loaded.expires if self._watched.loaded else None
 
-    async def meet(self, sock: Socket, peer: str, host: Host) -> TlsSocket:
+    async def connect_tls(self, sock: Socket, peer: str, host: Host) -> TlsSocket:
         """Perform the client side of the TLS handshake, and verify that the server is `peer`.
 
         The caller must apply a timeout. The socket is closed on any error.
@@ -56,7 +56,7 @@ class PeerCredentials:
         try:
             contexts = await self._current(host)
             tls = TlsSocket(sock, contexts.dialling, server_side=False)
-            await tls.shake_hands(host)
+            await tls.do_tls_handshake(host)
             if peer not in tls.names:
                 raise TlsError(f"its certificate is for {listed(tls.names)}, not for {peer!r}")
         except BaseException:
@@ -74,7 +74,7 @@ class PeerCredentials:
         """
         contexts = await self._current(host)
         tls = TlsSocket(sock, contexts.listening, server_side=True)
-        await tls.shake_hands(host)
+        await tls.do_tls_handshake(host)
         return tls
 
     async def watch(self, host: Host) -> None:

@@ -8,7 +8,7 @@ A restarted member initially looks the same. It connects from a new process whil
 may still appear to be open, for example after a power failure. To distinguish the two cases, the
 listener closes the older connection. If the older process is alive, it reconnects immediately with
 the same incarnation and remains the member, and the newer process is rejected. If it does not
-reconnect within `ANSWER_S`, it is dead or unreachable, and the newer process takes over.
+reconnect within `RECONNECT_TIMEOUT_S`, it is dead or unreachable, and the newer process takes over.
 
 Invariants:
 - A process is rejected only if the older process has reconnected *after* the check started and has
@@ -28,26 +28,26 @@ from attrs import define, field, frozen
 
 from dledger_py.ledger.peer_frames import Hello
 
-ANSWER_S: Final = 3.0
+RECONNECT_TIMEOUT_S: Final = 3.0
 """How long to wait for a live process to reconnect.
 
 A process waits at most one second between attempts (`redial_max_ms`), and only a few milliseconds
 after a long-lived connection has closed.
 """
 
-RETURNS_S: Final = 0.05
+QUICK_RECONNECT_TIMEOUT_S: Final = 0.05
 """How long to wait for a process to reconnect if its connection has just closed by itself.
 
 A live process reconnects within a few milliseconds.
 """
 
-ENDS_S: Final = 0.1
+CLOSE_WAIT_S: Final = 0.1
 """How long to wait for the older connection to close by itself before the listener closes it.
 
 When a killed process is restarted, the listener may not have read the end of the old stream yet.
 """
 
-LASTS_S: Final = 0.2
+STAYS_OPEN_S: Final = 0.2
 """How long a connection must stay open to prove that its process is still alive."""
 
 _DUPLICATE_PREFIX: Final = "another process is "
@@ -159,7 +159,9 @@ class PeerConnections:
 
     def _just_ended(self, key: PeerKey) -> PeerConnection | None:
         former = self._former.get(key)
-        recent = former is not None and trio.current_time() < former.ended_at + RETURNS_S
+        recent = (
+            former is not None and trio.current_time() < former.ended_at + QUICK_RECONNECT_TIMEOUT_S
+        )
         return former if recent else None
 
     async def _check_liveness(
@@ -168,11 +170,11 @@ class PeerConnections:
         """Return the older process if it is still alive, and None otherwise."""
         check = self._checks[key] = _LivenessCheck(older.process, newer)
         try:
-            with trio.move_on_after(ENDS_S):
+            with trio.move_on_after(CLOSE_WAIT_S):
                 await older.ended.wait()
-            timeout_s = RETURNS_S
+            timeout_s = QUICK_RECONNECT_TIMEOUT_S
             if self._current.get(key) is older:
-                timeout_s = ANSWER_S
+                timeout_s = RECONNECT_TIMEOUT_S
                 del self._current[key]  # Do not report the peer as lost.
                 older.scope.cancel()
             with trio.move_on_after(timeout_s):
@@ -181,7 +183,7 @@ class PeerConnections:
             del self._checks[key]
         if not check.reconnected.is_set():
             return None
-        await trio.sleep(LASTS_S)
+        await trio.sleep(STAYS_OPEN_S)
         current = self._current.get(key)
         return (
             current.process
@@ -190,6 +192,6 @@ class PeerConnections:
         )
 
 
-def says_duplicate(reason: str) -> bool:
+def is_duplicate_rejection(reason: str) -> bool:
     """Check whether `reason` means that another process is already running as this member."""
     return reason.startswith(_DUPLICATE_PREFIX)

@@ -23,8 +23,8 @@ from dledger_py.ledger.configured_peers import addresses_of, has_moved
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.fetch_frames import (
     PIECE_MAX_BYTES,
-    Answer,
     DescribeLog,
+    FetchResponse,
     LogDescribed,
     LogRead,
     ReadLog,
@@ -32,7 +32,7 @@ from dledger_py.ledger.fetch_frames import (
     Request,
     SnapshotRead,
     Unavailable,
-    decode_answer,
+    decode_fetch_response,
     encode_request,
 )
 from dledger_py.ledger.frame_stream import FrameStream
@@ -48,10 +48,10 @@ from dledger_py.raft import membership
 from dledger_py.runtime.host import Host, Socket
 
 DIAL_S = 5.0
-ANSWER_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 """The timeout for a response. With a low rate limit on the server, a response can take seconds."""
 
-ANSWER_LIMIT_BYTES = PIECE_MAX_BYTES + (64 << 10)
+RESPONSE_LIMIT_BYTES = PIECE_MAX_BYTES + (64 << 10)
 """The maximum size of a response, which is a header followed by a chunk or a configuration."""
 
 
@@ -101,20 +101,22 @@ class Fetch:
             return response.piece
         raise self._unexpected_response(response)
 
-    async def _request(self, request: Request) -> Answer:
+    async def _request(self, request: Request) -> FetchResponse:
         try:
-            with trio.fail_after(ANSWER_S):
+            with trio.fail_after(RESPONSE_TIMEOUT_S):
                 await self._stream.send(encode_request(request))
                 frame = await self._stream.receive()
             if frame is None:
                 raise FetchFailed(f"{self.peer} closed the connection")
-            return decode_answer(*frame)
+            return decode_fetch_response(*frame)
         except trio.TooSlowError as error:
-            raise FetchFailed(f"{self.peer} did not respond within {ANSWER_S:g} s") from error
+            raise FetchFailed(
+                f"{self.peer} did not respond within {RESPONSE_TIMEOUT_S:g} s"
+            ) from error
         except (PeerFrameError, OSError) as error:
             raise FetchFailed(f"{self.peer}: {error}") from error
 
-    def _unexpected_response(self, response: Answer) -> FetchFailed:
+    def _unexpected_response(self, response: FetchResponse) -> FetchFailed:
         if isinstance(response, Unavailable):
             return FetchFailed(f"{self.peer}: {response.reason}")
         return FetchFailed(f"{self.peer} sent a response that does not match the request")
@@ -146,7 +148,7 @@ async def dial_channel(
     **Raises** FetchFailed if the member cannot be reached.
     """
     sock = await _dial(hello.receiver, addresses, host, credentials)
-    stream = FrameStream(sock, host, FrameReader(ANSWER_LIMIT_BYTES, first=False))
+    stream = FrameStream(sock, host, FrameReader(RESPONSE_LIMIT_BYTES, first=False))
     with ExitStack() as on_failure:
         on_failure.callback(stream.close)
         try:
@@ -171,7 +173,7 @@ async def _dial(
                 prepare(sock)
                 if credentials is None:
                     return sock
-                return await credentials.meet(sock, peer, host)
+                return await credentials.connect_tls(sock, peer, host)
         except (OSError, trio.TooSlowError) as error:
             reasons.append(f"{name}:{port}: {error}")
     raise FetchFailed(f"cannot reach {peer} at " + "; ".join(reasons))

@@ -134,19 +134,19 @@ class Unavailable:
 
 
 Request: TypeAlias = DescribeLog | ReadLog | ReadSnapshot
-Answer: TypeAlias = LogDescribed | LogRead | SnapshotRead | Unavailable
+FetchResponse: TypeAlias = LogDescribed | LogRead | SnapshotRead | Unavailable
 
 _REQUESTS: dict[int, type[Request]] = {1: DescribeLog, 2: ReadLog, 3: ReadSnapshot}
-_RESPONSES: dict[int, type[Answer]] = {11: LogDescribed, 12: LogRead, 13: SnapshotRead}
+_RESPONSES: dict[int, type[FetchResponse]] = {11: LogDescribed, 12: LogRead, 13: SnapshotRead}
 _UNAVAILABLE_TAG = 14
 # Tags are part of the wire format. Never reuse one for a different message.
-_TAGS: dict[type[Request | Answer], int] = {
+_TAGS: dict[type[Request | FetchResponse], int] = {
     kind: tag for tag, kind in (*_REQUESTS.items(), *_RESPONSES.items())
 }
 _NUMBERS = {
     kind: tuple(field.name for field in fields(kind) if field.type == "int") for kind in _TAGS
 }
-_BODIES: dict[type[Request | Answer], str] = {
+_BODIES: dict[type[Request | FetchResponse], str] = {
     kind: field.name for kind in _TAGS for field in fields(kind) if field.type == "bytes"
 }
 
@@ -171,7 +171,7 @@ def decode_request(header: bytes, body: bytes) -> Request:
     return kind(**dict(zip(_NUMBERS[kind], values[1:], strict=True)))
 
 
-def encode_answer(response: Answer) -> tuple[bytes, bytes]:
+def encode_fetch_response(response: FetchResponse) -> tuple[bytes, bytes]:
     """Encode a response as a head and a body, which are separate to avoid copying the body."""
     if isinstance(response, Unavailable):
         reason = response.reason.encode()[:REASON_MAX_BYTES]
@@ -182,7 +182,7 @@ def encode_answer(response: Answer) -> tuple[bytes, bytes]:
     return encode_array(numbers, len(body)), body
 
 
-def decode_answer(header: bytes, body: bytes) -> Answer:
+def decode_fetch_response(header: bytes, body: bytes) -> FetchResponse:
     """Decode a response.
 
     **Raises** PeerFrameError if the frame is not a valid response, or if a snapshot chunk does not
@@ -211,14 +211,14 @@ def decode_answer(header: bytes, body: bytes) -> Answer:
 
 def encode_refusal(reason: str) -> bytes:
     """Encode the frame that a listener sends before it closes a rejected connection."""
-    return b"".join(encode_answer(Unavailable(reason=reason)))
+    return b"".join(encode_fetch_response(Unavailable(reason=reason)))
 
 
 def decode_refusal(content: bytes) -> str:
     """Return the rejection reason in `content`, or an empty string. This function never raises."""
     try:
         frames = FrameReader(REFUSAL_MAX_BYTES, first=False).feed(memoryview(content))
-        response = decode_answer(*frames[0]) if frames else None
+        response = decode_fetch_response(*frames[0]) if frames else None
     except PeerFrameError:
         return ""
     return response.reason if isinstance(response, Unavailable) else ""

@@ -23,8 +23,8 @@ from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.fetch_frames import (
     PIECE_MAX_BYTES,
-    Answer,
     DescribeLog,
+    FetchResponse,
     LogDescribed,
     LogRead,
     ReadLog,
@@ -33,7 +33,7 @@ from dledger_py.ledger.fetch_frames import (
     SnapshotRead,
     Unavailable,
     decode_request,
-    encode_answer,
+    encode_fetch_response,
 )
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.machine import StatePlace
@@ -52,7 +52,7 @@ IDLE_S = 30.0
 
 
 @define(eq=False)
-class Pace:
+class FetchRateLimiter:
     """A rate limiter that several connections share on a first-come-first-served basis."""
 
     bytes_per_s: int
@@ -75,12 +75,12 @@ class FetchServer:
     _driver: Driver
     _config: LedgerConfig
     _host: Host
-    _pace: Pace = field(init=False)
+    _pace: FetchRateLimiter = field(init=False)
     _fetchers: int = field(default=0, init=False)
 
     @_pace.default
-    def _configured_pace(self) -> Pace:
-        return Pace(self._config.fetch_max_bytes_per_s)
+    def _configured_pace(self) -> FetchRateLimiter:
+        return FetchRateLimiter(self._config.fetch_max_bytes_per_s)
 
     async def serve(self, hello: Hello, stream: FrameStream) -> None:
         """Serve requests until the peer closes the connection.
@@ -101,7 +101,7 @@ class FetchServer:
                     request = await stream.receive()
                 if request is None:
                     break
-                head, body = encode_answer(await self._respond(decode_request(*request)))
+                head, body = encode_fetch_response(await self._respond(decode_request(*request)))
                 await self._pace.wait(len(body))
                 with trio.move_on_after(IDLE_S) as timeout:
                     await stream.send(head, body)
@@ -114,7 +114,7 @@ class FetchServer:
             self._fetchers -= 1
             log.info("fetch.ended", peer=hello.sender, sent_bytes=sent_bytes)
 
-    async def _respond(self, request: Request) -> Answer:
+    async def _respond(self, request: Request) -> FetchResponse:
         applier = self._applier
         applied = StatePlace(
             index=applier.applied_index,
@@ -131,7 +131,7 @@ class FetchServer:
             log.warning("fetch.read_failed", reason=str(error))
             return Unavailable(reason=f"the requested data could not be read: {error}")
 
-    def _read_response(self, request: Request, applied: StatePlace) -> Answer:
+    def _read_response(self, request: Request, applied: StatePlace) -> FetchResponse:
         """Read the data for a request. This method blocks, so call it in a worker thread.
 
         **Raises** LookupError if the data does not exist, and Corrupt or OSError if it cannot be
@@ -176,7 +176,7 @@ class FetchServer:
             configuration=configuration,
         )
 
-    def _read_snapshot_chunk(self, index: int, offset: int, max_bytes: int) -> Answer:
+    def _read_snapshot_chunk(self, index: int, offset: int, max_bytes: int) -> FetchResponse:
         snapshots = self._snapshots
         if snapshots is None:
             return Unavailable(reason="this member's state machine does not support snapshots")

@@ -59,7 +59,7 @@ class RecoveredMember:
 
 
 @frozen(kw_only=True)
-class LogReach:
+class LogExtent:
     """The extent of a stopped member's log.
 
     The most up-to-date log is the one with the highest `(last_term, last_index)`.
@@ -126,7 +126,7 @@ def restore_member(
     return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
 
 
-def reach(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> LogReach:
+def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = SILENT) -> LogExtent:
     """Return the extent of the log that a rescue would keep, without changing anything.
 
     **Raises** NoLog if the directory has no log, DirectoryInUse if a process has it open, Corrupt
@@ -140,7 +140,7 @@ def reach(files: FileSystem, directory: str, progress: ProgressReporter = SILENT
         raise NoLog(f"{directory} does not contain any log entries")
     last = inspection.segments[-1]
     configuration = inspection.configuration
-    return LogReach(
+    return LogExtent(
         directory=directory,
         identity=inspection.identity,
         last_term=_last_term(inspection),
@@ -157,9 +157,9 @@ def rescue_member(
 
     **Durability**: the change is on disk when this function returns.
 
-    **Raises** the same errors as `reach`.
+    **Raises** the same errors as `log_extent`.
     """
-    extent = reach(files, directory, progress)
+    extent = log_extent(files, directory, progress)
     identity = extent.identity
     recovered = recover(files, directory, identity, random_bits=random_bits)
     try:

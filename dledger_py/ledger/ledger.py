@@ -58,7 +58,7 @@ from dledger_py.storage import (
     Log,
     LogStatistics,
     RealFiles,
-    Recovered,
+    RecoveryResult,
     forget_summaries,
     note_refusal,
     want_installation,
@@ -307,7 +307,7 @@ class Ledger:
         split_address(address, of=name)
         details = Details(address=address, stays_learner=stays_learner)
         node = raft.NodeId(self.config.node)
-        if self.members.is_alone_and_unknown:
+        if self.members.is_unrecorded_sole_member:
             # Once the log contains any directory id, a member without a recorded id cannot vote.
             # This member's id must therefore be recorded first.
             await self._change(raft.Describe(details=((node, encode(self.members.own)),)))
@@ -662,9 +662,9 @@ class Ledger:
                 with trio.CancelScope(shield=True):
                     await self._host.run_in_thread(recovered.close)
 
-    async def _open(self, inbox: Inbox[Never]) -> Recovered | None:
+    async def _open(self, inbox: Inbox[Never]) -> RecoveryResult | None:
         """Open the data directory. Return None if the ledger is stopped before that completes."""
-        recovered: Recovered | None = None
+        recovered: RecoveryResult | None = None
         opener = LogOpener(
             config=self.config, files=self._files, host=self._host, on_delay=self._refuse_peers
         )

@@ -41,8 +41,8 @@ from dledger_py.storage import (
     BadSnapshot,
     FileSystem,
     Identity,
-    Incoming,
-    SnapshotPlace,
+    IncomingLog,
+    SnapshotPoint,
     SnapshotSummary,
     begin_incoming,
     drop_installation,
@@ -84,7 +84,7 @@ class LogInstaller:
     host: Host
     others: FetchSources
     of: LogView | int
-    _incoming: Incoming | None = field(init=False, default=None)
+    _incoming: IncomingLog | None = field(init=False, default=None)
     _reasons: list[str] = field(init=False, factory=list)
     _snapshot_id: tuple[int, int] | None = field(init=False, default=None)
     """The index and CRC of the snapshot whose body is being fetched."""
@@ -206,7 +206,7 @@ class LogInstaller:
             )
         return True
 
-    async def _begin(self, peer: str, described: LogDescribed) -> Incoming:
+    async def _begin(self, peer: str, described: LogDescribed) -> IncomingLog:
         log.warning(
             "log.install_began",
             node=self.config.node,
@@ -226,7 +226,7 @@ class LogInstaller:
         )
 
     async def _copy_snapshot(
-        self, fetch: Fetch, incoming: Incoming, described: LogDescribed
+        self, fetch: Fetch, incoming: IncomingLog, described: LogDescribed
     ) -> None:
         snapshot_id = (described.snapshot_index, described.snapshot_crc)
         # After a crash, the partial body's snapshot is unknown, so try to resume it.
@@ -243,7 +243,7 @@ class LogInstaller:
             progress.update(offset + len(piece))
         progress.finish()
         expected = SnapshotSummary(
-            place=SnapshotPlace(
+            place=SnapshotPoint(
                 index=described.snapshot_index,
                 term=described.snapshot_term,
                 position=described.snapshot_position,

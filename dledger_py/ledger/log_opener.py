@@ -25,7 +25,7 @@ from dledger_py.storage import (
     DirectoryInUse,
     FileSystem,
     Identity,
-    Recovered,
+    RecoveryResult,
     WrongIdentity,
     installation_wanted,
     recover,
@@ -46,7 +46,7 @@ class LogOpener:
     on_delay: Callable[[], None]
     """Called before data is fetched from other members, which may take a long time."""
 
-    async def open(self) -> Recovered:
+    async def open(self) -> RecoveryResult:
         """Lock the data directory, and return its recovered and intact contents.
 
         If the log is corrupt, this waits until other members have sent the missing data. If the
@@ -76,7 +76,7 @@ class LogOpener:
         )
         return recovered
 
-    async def _recover(self) -> Recovered:
+    async def _recover(self) -> RecoveryResult:
         config = self.config
         identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
         run_recovery = partial(
@@ -100,8 +100,8 @@ class LogOpener:
         return recovered
 
     async def _recover_or_repair(
-        self, run_recovery: Callable[[], Recovered], identity: Identity
-    ) -> Recovered:
+        self, run_recovery: Callable[[], RecoveryResult], identity: Identity
+    ) -> RecoveryResult:
         try:
             return await self.host.run_in_thread(run_recovery)
         except Corrupt as error:
@@ -113,7 +113,7 @@ class LogOpener:
         await repairer.run(damage)
         return await self.host.run_in_thread(run_recovery)
 
-    async def _install(self, recovered: Recovered, identity: Identity) -> None:
+    async def _install(self, recovered: RecoveryResult, identity: Identity) -> None:
         local_log = recovered.log
         view = LogView(
             first_index=local_log.first_index,

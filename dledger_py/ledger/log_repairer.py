@@ -29,7 +29,7 @@ from dledger_py.ledger.fetch_client import FetchFailed, FetchSources
 from dledger_py.runtime.host import Host
 from dledger_py.storage import (
     BadBatch,
-    Contradicted,
+    ConflictingEntries,
     Corrupt,
     FileSystem,
     Identity,
@@ -130,7 +130,7 @@ class LogRepairer:
                 if failure is None:
                     return list(sources)
                 # All members have the same committed entries, so no other peer can help.
-                if isinstance(failure, Contradicted):
+                if isinstance(failure, ConflictingEntries):
                     raise NeedsCopy(self._others, end_position)
                 reasons.append(f"{peer}: {failure}")
                 # Data that does not fit this log may be corrupt on one peer, but not on all.
@@ -152,11 +152,11 @@ class LogRepairer:
 
     async def _try_peer(
         self, peer: str, segment_repair: SegmentRepair, sources: dict[str, None]
-    ) -> FetchFailed | BadBatch | Contradicted | None:
+    ) -> FetchFailed | BadBatch | ConflictingEntries | None:
         """Fetch what `peer` can supply. Return the error that ended the attempt, or None."""
         try:
             await self._fetch_from(peer, segment_repair, sources)
-        except (FetchFailed, BadBatch, Contradicted) as error:
+        except (FetchFailed, BadBatch, ConflictingEntries) as error:
             return error
         return None
 

@@ -36,7 +36,7 @@ class TailEntry(Struct, eq=False, gc=False):
     end: int
 
 
-class Written(Protocol):
+class DurableLog(Protocol):
     """The part of the log's interface that the tail needs."""
 
     @property
@@ -46,7 +46,7 @@ class Written(Protocol):
 class LogTail:
     """A size-limited sequence of consecutive entries that ends with the last entry of the log."""
 
-    def __init__(self, max_bytes: int, written: Written) -> None:
+    def __init__(self, max_bytes: int, written: DurableLog) -> None:
         """Create an empty tail. `written` reports which entries can be read from disk."""
         self._max_bytes = max_bytes
         self._written = written

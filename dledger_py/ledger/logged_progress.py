@@ -12,7 +12,7 @@ from dledger_py.runtime.progress import StepState, TimedProgress
 log = structlog.get_logger()
 
 EVERY_S: Final = 5.0
-LOOK_TICKS: Final = 50  # The core's statistics are too expensive to collect on every tick.
+POLL_TICKS: Final = 50  # The core's statistics are too expensive to collect on every tick.
 
 
 class LoggedProgress(TimedProgress):
@@ -36,7 +36,7 @@ class CatchUpWatch:
 
     def tick(self) -> None:
         self._ticks += 1
-        if self._ticks % LOOK_TICKS:
+        if self._ticks % POLL_TICKS:
             return
         statistics = self._core.statistics()
         before, self._behind = self._behind, {}

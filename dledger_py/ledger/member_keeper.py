@@ -23,7 +23,7 @@ from dledger_py.raft.types import Describe, NodeId, Promote
 
 log = structlog.get_logger()
 
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """The interval at which learners are checked and rejected changes are retried."""
 
 _NEVER: Final = float("inf")
@@ -41,7 +41,7 @@ class MemberKeeper(SupervisedTask):
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _leader_since: float = field(default=_NEVER, init=False)
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wake the task, because the role, the configuration or a member's details have changed."""
         self._changed.set()
 
@@ -54,14 +54,16 @@ class MemberKeeper(SupervisedTask):
             )
             change = self._next_change() if is_leader else None
             if change is None:
-                with trio.move_on_after(LOOK_S if is_leader and self._must_poll() else _NEVER):
+                with trio.move_on_after(
+                    POLL_INTERVAL_S if is_leader and self._must_poll() else _NEVER
+                ):
                     await self._changed.wait()
                 continue
             try:
                 await self.driver.change_members(change)
             except LedgerError as error:
                 log.debug("members.not_changed", reason=str(error), **_log_fields(change))
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_INTERVAL_S)
             else:
                 log.info("members.changed", **_log_fields(change))
 
@@ -73,7 +75,7 @@ class MemberKeeper(SupervisedTask):
     def _may_describe(self) -> bool:
         members = self.members
         deadline = self._leader_since + INITIAL_MEMBERS_S
-        return members.completed or members.all_heard or trio.current_time() >= deadline
+        return members.completed or members.all_voters_connected or trio.current_time() >= deadline
 
     def _next_change(self) -> Describe | Promote | None:
         if self.members.changing:

@@ -39,10 +39,10 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.ledger.config import LedgerConfig, split_address
 from dledger_py.ledger.configured_peers import (
-    Side,
+    MembershipView,
     addresses_of,
     contradiction,
-    decode_side,
+    decode_membership_view,
     encode_initial_members,
     has_moved,
     other_addresses,
@@ -57,7 +57,7 @@ from dledger_py.storage import DirectoryId
 
 log = structlog.get_logger()
 
-PLACED = 1 << 63
+LOCATION_HASH_BIT = 1 << 63
 """The bit that distinguishes a location hash from a directory id, which is always smaller."""
 
 
@@ -218,9 +218,9 @@ class Members:
         """Return numbers that distinguish this group from other groups with the same names.
 
         The first numbers are the directory ids in the log, or this member's own id in a
-        single-member group. They are followed by location hashes, which have the `PLACED` bit set.
-        Each hash covers a member's directory id and its address for clients. The result is empty if
-        no id has been recorded yet.
+        single-member group. They are followed by location hashes, which have the
+        `LOCATION_HASH_BIT` bit set. Each hash covers a member's directory id and its address for
+        clients. The result is empty if no id has been recorded yet.
 
         Directories are replaced and members are moved one at a time, so two members of the same
         group always have a number in common. A copy of the group has the same directory ids, but
@@ -247,7 +247,7 @@ class Members:
         return details is not None and details.stays_learner
 
     @property
-    def is_alone_and_unknown(self) -> bool:
+    def is_unrecorded_sole_member(self) -> bool:
         """Whether this is the only member and its directory id is not in the log yet."""
         own_name = self.config.node
         return self.names == (own_name,) and self.directory_id_of(own_name) != self.own.directory_id
@@ -349,11 +349,15 @@ class Members:
         **Raises** PeerFrameError if the configuration in the hello is malformed.
         """
         try:
-            theirs = decode_side(hello.sender, hello.configuration_index, hello.configuration)
+            theirs = decode_membership_view(
+                hello.sender, hello.configuration_index, hello.configuration
+            )
         except ValueError as error:
             raise _decode_error(hello, error) from error
         written = () if self.is_new_group or not self._index else self.names
-        ours = Side(node=self.config.node, initial_members=self._initial_members, members=written)
+        ours = MembershipView(
+            node=self.config.node, initial_members=self._initial_members, members=written
+        )
         reason = contradiction(ours, theirs)
         if reason is None:
             for name, (our_address, their_address) in other_addresses(ours, theirs).items():
@@ -399,7 +403,7 @@ class Members:
             )
 
     @property
-    def all_heard(self) -> bool:
+    def all_voters_connected(self) -> bool:
         """Whether a hello has been received from every voter."""
         return all(name in self._heard for name in self.voters)
 
@@ -441,7 +445,7 @@ def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socke
 def _location_hash(directory_id: int, contact: str) -> int:
     """Return a hash that identifies a data directory at a particular address."""
     digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "big") | PLACED
+    return int.from_bytes(digest, "big") | LOCATION_HASH_BIT
 
 
 def _directory_ids(hello: Hello) -> dict[str, int]:

@@ -52,7 +52,7 @@ from dledger_py.storage.formats import (
     ENTRY_HEADER_BYTES,
     PAYLOAD_MAX_BYTES,
     End,
-    peek_place,
+    peek_entry_header,
     walk,
 )
 
@@ -273,7 +273,7 @@ def split_entries(
         return ()
     if len(body) < ENTRY_HEADER_BYTES:
         raise PeerFrameError(f"a body of {len(body)} bytes is too short for {count} entries")
-    _, position, crc = peek_place(body)
+    _, position, crc = peek_entry_header(body)
     walked = walk(body, End(before_index, before_term, position, crc))
     if walked.bad is not None:
         raise PeerFrameError(

@@ -211,7 +211,7 @@ class PeerLink(SupervisedTask):
             prepare(sock)
             if self._credentials is None:
                 return sock
-            return await self._credentials.meet(sock, self.peer, self._host)
+            return await self._credentials.connect_tls(sock, self.peer, self._host)
         raise OSError(f"could not connect to {host}:{port} within {self._connect_timeout_s:g} s")
 
     async def _serve(self, sock: Socket) -> None:

@@ -11,11 +11,11 @@ from dledger_py.raft.log_view import LogView
 from dledger_py.raft.membership import decode
 from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host
-from dledger_py.storage import Recovered
+from dledger_py.storage import RecoveryResult
 
 
 def start_core(
-    config: LedgerConfig, recovered: Recovered, hard: raft.HardState, host: Host
+    config: LedgerConfig, recovered: RecoveryResult, hard: raft.HardState, host: Host
 ) -> Raft:
     """Create the Raft core from the recovered data directory.
 
@@ -38,7 +38,7 @@ def start_core(
         raise FailStop(message) from error
 
 
-def hard_state(recovered: Recovered, restored: StatePlace | None) -> raft.HardState:
+def hard_state(recovered: RecoveryResult, restored: StatePlace | None) -> raft.HardState:
     """Return the saved term, vote and commit index.
 
     `restored` identifies the last entry in the snapshot that the state machine was restored from. A

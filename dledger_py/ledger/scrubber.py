@@ -23,7 +23,7 @@ from dledger_py.ledger.logged_progress import LoggedProgress
 from dledger_py.ledger.members import Members
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt, Log
-from dledger_py.storage.log import Scrubbed
+from dledger_py.storage.log import ScrubResult
 
 log = structlog.get_logger()
 
@@ -73,7 +73,7 @@ class Scrubber(SupervisedTask):
             log.info("log.scrubbed", size_bytes=position - first, took_s=took_s)
             await trio.sleep_until(started + PASS_S)
 
-    async def _scrub_slice(self, position: int) -> Scrubbed | Corrupt | OSError:
+    async def _scrub_slice(self, position: int) -> ScrubResult | Corrupt | OSError:
         try:
             return await self.host.run_in_thread(
                 self.log.scrub, position, SLICE_BYTES, abandon_on_cancel=True

@@ -40,7 +40,7 @@ from dledger_py.storage import (
     FileSystem,
     Identity,
     Log,
-    SnapshotPlace,
+    SnapshotPoint,
     Snapshots,
     StoredEntry,
     StoredSnapshot,
@@ -98,7 +98,7 @@ async def restore_machine(
     identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
     try:
         snapshots, stored = await host.run_in_thread(
-            open_folder, files, config.data_dir, identity, raft_log
+            load_latest_snapshot, files, config.data_dir, identity, raft_log
         )
     except (Corrupt, WrongIdentity, OSError) as error:
         raise FailStop(f"the snapshots of {config.node} cannot be used: {error}") from error
@@ -143,7 +143,7 @@ async def _restore(
     return True
 
 
-def open_folder(
+def load_latest_snapshot(
     files: FileSystem, data_dir: str, identity: Identity, raft_log: Log
 ) -> tuple[Snapshots, StoredSnapshot | None]:
     """Open the snapshot store, and return it with the latest snapshot, checked against the log.
@@ -305,7 +305,7 @@ class Snapshotter:
 
         snapshot.sync()
         self._snapshots.write(
-            SnapshotPlace(
+            SnapshotPoint(
                 index=place.index,
                 term=place.term,
                 position=place.position,

@@ -72,7 +72,7 @@ Routes = Mapping[str, Mapping[int, str]]
 """The address of each broker id in the group, according to each name server."""
 
 
-def judge_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
+def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Finding, ...]:
     """Return the health problems of the broker group that consists of these members."""
     leader = next((member for member in members if member.leads), None)
     voters = voters_among(members)

@@ -40,7 +40,7 @@ class Authenticator:
     _brokers: Brokers
     _signers: dict[tuple[str, int], Credentials] = field(factory=dict, init=False)
 
-    async def caller_of(self, call: GrpcCall) -> Caller:
+    async def authenticate_call(self, call: GrpcCall) -> Caller:
         """Authenticate a call and return its caller.
 
         **Raises** ProxyError if authentication fails or the client id is invalid.

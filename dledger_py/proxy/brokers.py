@@ -28,10 +28,15 @@ from dledger_py.proxy.clocks import BrokerClocks
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.proto import definition_pb2 as pb
-from dledger_py.proxy.statuses import ProxyError, Transient, error_of
+from dledger_py.proxy.statuses import ProxyError, Transient, to_proxy_error
 from dledger_py.remoting.commands.operations import GetBrokerConfig
 from dledger_py.remoting.wire import schema
-from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, RequestCode, ResponseCode
+from dledger_py.remoting.wire.codes import (
+    OUTCOME_UNKNOWN,
+    PERMANENT_FIELD,
+    RequestCode,
+    ResponseCode,
+)
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
 
 RESERVE_S: Final = 0.15  # Retries stop this long before the deadline, to report the error in time.
@@ -240,7 +245,7 @@ async def _abort_if_silent(connection: Connection) -> None:
 
 def _is_transient(response: Frame) -> bool:
     if response.code == ResponseCode.SERVICE_NOT_AVAILABLE:
-        return LASTING not in response.fields
+        return PERMANENT_FIELD not in response.fields
     return response.code == ResponseCode.GO_AWAY or response.remark == OUTCOME_UNKNOWN
 
 
@@ -248,7 +253,7 @@ def _reply(
     request: schema.Request[HeaderT], response: Frame, accept: Collection[int]
 ) -> Reply[HeaderT]:
     if response.code not in accept:
-        raise error_of(response)
+        raise to_proxy_error(response)
     kind = schema.reply_type(type(request))
     try:
         header = schema.decode(kind, response.fields) if kind else None

@@ -62,7 +62,7 @@ def retry_policy(group: GroupConfig) -> pb.RetryPolicy:
     return policy
 
 
-def subscription_of(topic: str, expression: pb.FilterExpression) -> SubscriptionData:
+def to_subscription(topic: str, expression: pb.FilterExpression) -> SubscriptionData:
     """Convert a filter expression to a subscription. Brokers check the syntax of SQL filters.
 
     **Raises** ProxyError if the filter's type is unknown or its expression is invalid.

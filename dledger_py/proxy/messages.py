@@ -32,7 +32,7 @@ _DELAYS: Final = (props.DELAY, props.TIMER_DELIVER_MS, props.TIMER_DELAY_SEC, pr
 _TIME_MS_MAX: Final = 253_402_300_799_999  # Clients fail on a Timestamp after the year 9999.
 
 
-def message_of(record: Record, properties: Mapping[str, str] | None = None) -> pb.Message:
+def to_grpc_message(record: Record, properties: Mapping[str, str] | None = None) -> pb.Message:
     """Convert a record to a gRPC message without a receipt handle.
 
     If `properties` is given, it replaces the record's properties.
@@ -57,7 +57,7 @@ def message_of(record: Record, properties: Mapping[str, str] | None = None) -> p
     _set_time(system.store_timestamp, record.store_timestamp_ms)
     system.queue_id = record.queue_id
     system.queue_offset = record.queue_offset
-    system.delivery_attempt = record.reconsume_times_again
+    system.delivery_attempt = record.next_reconsume_times
     _set_optional(system, properties)
     return message
 

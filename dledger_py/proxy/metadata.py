@@ -112,7 +112,7 @@ class Metadata:
     async def current_group(self, name: str, broker: str | None = None) -> GroupConfig:
         return await self._groups.current((name, broker))
 
-    async def group_of_consumer(self, name: str, topics: Collection[str]) -> GroupConfig:
+    async def ensure_consumer_group(self, name: str, topics: Collection[str]) -> GroupConfig:
         """Return the group settings for a consumer that is starting.
 
         If the consumer group does not exist and all the topics are FIFO topics, create it as an

@@ -18,7 +18,7 @@ from dledger_py.remoting.wire.schema import Request
 
 log = structlog.get_logger()
 
-ANSWER_S: Final = 1.0  # A name server responds from memory.
+RESPONSE_TIMEOUT_S: Final = 1.0  # A name server responds from memory.
 UNLISTED_S: Final = 10.0  # An unlisted group is kept this long, in case the name server restarted.
 
 BodyT = TypeVar("BodyT")
@@ -76,7 +76,7 @@ class NameServers:
             try:
                 connection = await self._connections.get(address)
                 reply = await connection.call(
-                    request, timeout_s=ANSWER_S, accept=(0, ResponseCode.TOPIC_NOT_EXIST)
+                    request, timeout_s=RESPONSE_TIMEOUT_S, accept=(0, ResponseCode.TOPIC_NOT_EXIST)
                 )
                 self._failing = False
                 return None if reply.code else decode_body(kind, reply.body)

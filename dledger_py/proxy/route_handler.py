@@ -21,7 +21,7 @@ from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.routes import QueueData
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
 
-ECHOED_BYTES_MAX: Final = 4096  # The response repeats the topic and endpoints for each queue.
+REPEATED_BYTES_MAX: Final = 4096  # The response repeats the topic and endpoints for each queue.
 
 _ACCEPTED: Final = {
     "NORMAL": [pb.NORMAL],
@@ -48,7 +48,7 @@ class RouteHandler:
         **Raises** ProxyError if the topic is invalid, unknown or not accessible to the caller.
         """
         name = caller.topic(request.topic, PUB + SUB)
-        check_echoed(request.topic, request.endpoints)
+        check_repeated_fields(request.topic, request.endpoints)
         topic = await self.proxy.metadata.current_topic(name)
         accepted = _ACCEPTED.get(topic.message_type, [])
         response = rpc.QueryRouteResponse(status=OK)
@@ -64,14 +64,14 @@ class RouteHandler:
         return response
 
 
-def check_echoed(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
+def check_repeated_fields(topic: pb.Resource, endpoints: pb.Endpoints) -> None:
     """Check the size of the request fields that the response repeats for each queue.
 
     **Raises** ProxyError if they are too large.
     """
-    if topic.ByteSize() + endpoints.ByteSize() > ECHOED_BYTES_MAX:
+    if topic.ByteSize() + endpoints.ByteSize() > REPEATED_BYTES_MAX:
         raise ProxyError(
-            pb.ILLEGAL_ACCESS_POINT, f"topic and endpoints exceed {ECHOED_BYTES_MAX} bytes"
+            pb.ILLEGAL_ACCESS_POINT, f"topic and endpoints exceed {REPEATED_BYTES_MAX} bytes"
         )
 
 

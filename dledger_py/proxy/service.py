@@ -48,7 +48,7 @@ class MessagingService:
         if method is None:
             raise GrpcError(GrpcStatus.UNIMPLEMENTED, f"Method not found: {call.method[1:200]}")
         try:
-            await method.serve(await self._authenticator.caller_of(call), call)
+            await method.serve(await self._authenticator.authenticate_call(call), call)
         except ProxyError as error:
             await call.send(method.response(status=error.status).SerializeToString())
 

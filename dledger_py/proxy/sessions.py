@@ -37,7 +37,7 @@ _SUPPORTED: Final = frozenset(
 class Watcher(Protocol):
     """Receives notifications about the lifecycle of clients."""
 
-    def heard(self, caller: Caller, /) -> None:
+    def on_heartbeat(self, caller: Caller, /) -> None:
         """Handle a heartbeat from the client."""
 
     def disconnected(self, caller: Caller, /) -> None:

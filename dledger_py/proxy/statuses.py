@@ -57,7 +57,7 @@ class LiteUnsupported(ProxyError):
         )
 
 
-def error_of(response: Frame) -> ProxyError:
+def to_proxy_error(response: Frame) -> ProxyError:
     """Convert a broker's error response to the error for a gRPC client."""
     code = _CODES.get(response.code, pb.INTERNAL_SERVER_ERROR)
     if is_denial(response.code, response.remark):

@@ -400,13 +400,13 @@ class Raft:
         member that requests a vote, is the known leader, it must have stepped down and does not
         count.
         """
-        if self.sticks_to_another_than(asker):
+        if self.is_bound_to_other_leader(asker):
             return True
         if self.leader is None or self.leader == asker:
             return False
         return self.leader == self.node or self.timer.elapsed < self.config.election_timeout_ticks
 
-    def sticks_to_another_than(self, candidate: NodeId) -> bool:
+    def is_bound_to_other_leader(self, candidate: NodeId) -> bool:
         """Check whether leader stickiness forbids a vote for `candidate` (see lease.py)."""
         return self.stickiness is not None and self.stickiness.forbids(candidate, self.now)
 
@@ -442,7 +442,7 @@ class Raft:
         and leader stickiness must have expired. The last condition does not apply if the leader
         requested the election (`called`).
         """
-        if self.sticks_to_another_than(self.node) and not called:
+        if self.is_bound_to_other_leader(self.node) and not called:
             return False
         stalled = self._writes.waiting_ticks(self.now) > self.config.election_timeout_ticks
         return self._electable and not stalled and self.log.may_campaign(self.node, self.commit)

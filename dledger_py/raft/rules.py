@@ -88,7 +88,7 @@ def handle_vote_request(
     denies the vote if its own log is more up-to-date than the candidate's (§5.4.1).
     """
     may_vote = raft.vote == sender or (raft.vote is None and raft.leader is None)
-    if type(message) is RequestVote and raft.sticks_to_another_than(sender):
+    if type(message) is RequestVote and raft.is_bound_to_other_leader(sender):
         may_vote = (
             False  # The leader's lease may still depend on this member, even in a newer term.
         )

@@ -24,7 +24,7 @@ import trio
 from dledger_py.actors.incarnation import FailStop
 from dledger_py.remoting.fair_queue import FairQueue
 from dledger_py.remoting.handshakes import Handshakes
-from dledger_py.remoting.inbound import Allowed, InboundConnection, ServerLimits
+from dledger_py.remoting.inbound import ConnectionQuota, InboundConnection, ServerLimits
 from dledger_py.remoting.listeners import open_listener
 from dledger_py.remoting.log_limit import LogLimit
 from dledger_py.remoting.memory_budget import MemoryBudget
@@ -73,7 +73,7 @@ class ConnectionTable(ABC):
     ) -> None:
         self.limits = limits
         self.budget = budget
-        self.allowed = Allowed(0, 0, 0)
+        self.allowed = ConnectionQuota(0, 0, 0)
         self.addresses: tuple[tuple[str, int], ...] = ()
         self.closes_after_responses = False
         """Whether to close each connection once its last outstanding response has been sent."""
@@ -197,7 +197,7 @@ class ConnectionTable(ABC):
             self._handshakes.admit(connection)
         if self._authenticates:
             if len(self._unauthenticated) >= self.limits.unauthenticated_max:
-                victim = self._unauthenticated.loser_by_count()
+                victim = self._unauthenticated.victim_by_count()
                 self.close(victim, "too many unauthenticated connections", broken=True)
             connection.unauthenticated = True
             deadline_s = self._host.monotonic_s() + self.limits.unauthenticated_timeout_s
@@ -218,7 +218,7 @@ class ConnectionTable(ABC):
         pending = self._unauthenticated or (self._handshakes and self._handshakes.unfinished)
         if not pending:
             return False
-        self.close(pending.loser_by_count(), "too many connections", broken=True)
+        self.close(pending.victim_by_count(), "too many connections", broken=True)
         return True
 
     def _stop_accepting(self, error: OSError) -> None:
@@ -283,7 +283,7 @@ class ConnectionTable(ABC):
         limit_bytes = min(self.limits.unauthenticated_bytes_max, self.budget.limit_bytes // 2)
         while pending.held_bytes > limit_bytes:
             reason = "unauthenticated connections use too much memory"
-            self.close(pending.loser_by_bytes(), reason, broken=True)
+            self.close(pending.victim_by_bytes(), reason, broken=True)
 
     def close(self, connection: InboundConnection, reason: str, *, broken: bool = False) -> None:
         """Close the connection immediately and discard its unsent data."""

@@ -195,7 +195,7 @@ class Handshakes:
     def _track_unfinished(self, connection: InboundConnection) -> None:
         limits = self._table.limits
         if len(self.unfinished) >= limits.handshakes_max:
-            victim = self.unfinished.loser_by_count()
+            victim = self.unfinished.victim_by_count()
             self._table.close(victim, "too many unfinished TLS handshakes", broken=True)
         self.unfinished.add(connection, self._host.monotonic_s() + limits.handshake_timeout_s)
 

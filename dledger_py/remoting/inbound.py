@@ -85,7 +85,7 @@ class ServerStatistics:
 
 
 @define
-class Allowed:
+class ConnectionQuota:
     """The current limits of each connection, capped by its share of the free memory."""
 
     unanswered: int
@@ -101,7 +101,7 @@ class Allowed:
 class ServerView(Protocol):
     """The server's attributes and methods that a connection uses."""
 
-    allowed: "Allowed"
+    allowed: "ConnectionQuota"
 
     def mark_dirty(self, connection: "InboundConnection", *, wake: bool = True) -> None:
         """Schedule the connection for the next flush."""
@@ -276,7 +276,7 @@ class InboundConnection:
             or self.out_bytes >= allowed.out_bytes
         )
 
-    def is_relieved(self) -> bool:
+    def can_resume(self) -> bool:
         """Check whether the connection is below half of every limit, so reading can resume."""
         allowed = self._server.allowed
         return (
@@ -296,7 +296,7 @@ class InboundConnection:
             + (0 if self.tls is None else self.tls.unsent_bytes)
         )
 
-    def holds_something(self) -> bool:
+    def may_need_accounting(self) -> bool:
         """Check cheaply whether `held_bytes` may be large enough to charge to the budget.
 
         Most connections have only one small request outstanding.
@@ -321,7 +321,7 @@ class InboundConnection:
         """
         return self.held_bytes() - self.unanswered_bytes - REQUEST_BYTES * self.unanswered
 
-    def put_back(self, frames: Iterable[Frame]) -> None:
+    def defer_frames(self, frames: Iterable[Frame]) -> None:
         """Append frames to the backlog, to be served on the connection's next turn."""
         for frame in frames:
             self.backlog.append(frame)
@@ -333,7 +333,7 @@ class InboundConnection:
         self.backlog_bytes -= frame.size
         return frame
 
-    def take_reply(self, frame: Frame) -> None:
+    def deliver_response(self, frame: Frame) -> None:
         """Pass a client's response to the waiting callback. Unexpected responses are ignored."""
         callback = self._awaited.pop(frame.opaque, None)
         if callback is not None:

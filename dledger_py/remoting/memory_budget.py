@@ -15,7 +15,7 @@ from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.machine_memory import memory_bytes
 
-SHARE_OF_FREE: Final = 8
+FREE_SHARE_DIVISOR: Final = 8
 """One connection may use an eighth of the free budget."""
 
 SHARE_MIN_BYTES: Final = 64 << 10
@@ -30,7 +30,7 @@ COUNTED_MIN_BYTES: Final = 8 << 10
 IDLE_MIN_S: Final = 0.001
 """This is added to every idle time, so that recently active connections are ranked by size."""
 
-PART_OF_MACHINE: Final = 4
+MACHINE_MEMORY_DIVISOR: Final = 4
 """The default budget is a quarter of the memory available to the process, within the bounds below.
 """
 
@@ -94,7 +94,7 @@ class MemoryBudget:
         holder.counted_bytes = 0
         self._share()
 
-    def losers(self, holders: Iterable[tuple[HolderT, float]]) -> list[HolderT]:
+    def choose_victims(self, holders: Iterable[tuple[HolderT, float]]) -> list[HolderT]:
         """Choose the connections to close in order to free an eighth of the budget.
 
         `holders` pairs each connection with the number of seconds since it last read or wrote.
@@ -109,7 +109,7 @@ class MemoryBudget:
             key=lambda entry: entry[0],
             reverse=True,
         )
-        excess = self.used_bytes - self.limit_bytes + self.limit_bytes // SHARE_OF_FREE
+        excess = self.used_bytes - self.limit_bytes + self.limit_bytes // FREE_SHARE_DIVISOR
         victims: list[HolderT] = []
         for _, holder in ranked:
             if excess <= 0:
@@ -120,7 +120,7 @@ class MemoryBudget:
 
     def _share(self) -> None:
         free = self.limit_bytes - self.used_bytes
-        self.share_bytes = max(SHARE_MIN_BYTES, free // SHARE_OF_FREE)
+        self.share_bytes = max(SHARE_MIN_BYTES, free // FREE_SHARE_DIVISOR)
 
 
 class Overloaded(Refused):
@@ -137,4 +137,4 @@ class Overloaded(Refused):
 
 def default_limit_bytes(memory_bytes: int) -> int:
     """Return the default budget for a process that may use `memory_bytes` of memory."""
-    return max(DEFAULT_MIN_BYTES, min(DEFAULT_MAX_BYTES, memory_bytes // PART_OF_MACHINE))
+    return max(DEFAULT_MIN_BYTES, min(DEFAULT_MAX_BYTES, memory_bytes // MACHINE_MEMORY_DIVISOR))

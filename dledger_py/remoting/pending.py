@@ -74,12 +74,12 @@ class PendingConnections(Generic[PendingT]):
             if deadline_s <= now_s
         ]
 
-    def loser_by_count(self) -> PendingT:
+    def victim_by_count(self) -> PendingT:
         """Return the connection to evict when there are too many pending connections."""
         largest_group = max(self._by_address.values(), key=len)
         return next(iter(largest_group))
 
-    def loser_by_bytes(self) -> PendingT:
+    def victim_by_bytes(self) -> PendingT:
         """Return the connection to evict when pending connections use too much memory."""
         ((address, _),) = self._bytes_by_address.most_common(1)
         return next(connection for connection, size in self._by_address[address].items() if size)

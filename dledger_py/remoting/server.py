@@ -181,7 +181,7 @@ class Server(ConnectionTable):
         self._send(connection)
         if connection.counted_bytes or connection.out:
             self._count(connection)
-        if connection.paused and not connection.queued and connection.is_relieved():
+        if connection.paused and not connection.queued and connection.can_resume():
             self._resume(connection)
         if self.closes_after_responses:
             self._close_if_idle(connection)
@@ -359,7 +359,7 @@ class Server(ConnectionTable):
             self._queue.charge(connection, self._host.cpu_ns() - started_ns)
         else:
             self._queue.forgive(connection)
-        if connection.counted_bytes or connection.holds_something():
+        if connection.counted_bytes or connection.may_need_accounting():
             self._count(connection)
         if connection.backlog:
             self._pause(connection, queued=not connection.is_full())
@@ -455,7 +455,7 @@ class Server(ConnectionTable):
             connection.slot.used = True
         for number, frame in enumerate(frames):
             if connection.backlog or connection.is_full() or (number and is_over()):
-                connection.put_back(frames[number:])
+                connection.defer_frames(frames[number:])
                 return
             self._serve_one(connection, frame)
             if connection.out_bytes > BULKY_BYTES and not self._queue.waiting:
@@ -500,7 +500,7 @@ class Server(ConnectionTable):
             connection.uses_bulk = True
         try:
             if frame.flag & 1:
-                connection.take_reply(frame)
+                connection.deliver_response(frame)
                 return
             connection.unanswered += 1
             connection.unanswered_bytes += frame.size
@@ -542,7 +542,7 @@ class Server(ConnectionTable):
         holders = (
             (connection, connection.stalled_s(now_ns)) for connection in self._connections.values()
         )
-        for connection in self.budget.losers(holders):
+        for connection in self.budget.choose_victims(holders):
             self.close(connection, "the client used too much memory for too long", broken=True)
 
     # --- sending -------------------------------------------------------------------------------

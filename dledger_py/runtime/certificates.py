@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 
 WARNING_DAYS: Final = 30
-LOOK_INTERVAL_S: Final = 2.0  # Each check costs one `stat` call per file.
+CHECK_INTERVAL_S: Final = 2.0  # Each check costs one `stat` call per file.
 DAY_S: Final = 24 * 60 * 60
 
 
@@ -71,7 +71,7 @@ class WatchedFiles(Generic[LoadedT]):
         """Reload changed files and warn about their expiry, until cancelled."""
         while True:
             self.warn_of_expiry(host.now_ns() / 1e9)
-            with trio.move_on_after(LOOK_INTERVAL_S):
+            with trio.move_on_after(CHECK_INTERVAL_S):
                 await wait_reload()
             await host.run_in_thread(self.look, abandon_on_cancel=True)
 

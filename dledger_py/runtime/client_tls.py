@@ -127,7 +127,7 @@ class ClientTls:
             check_dates(settings.certificate)
             expires = first_expiry(settings.certificate, settings.ca)
         if settings.connect and settings.mode != "disabled":
-            files.shake_hands(outgoing, listening)  # Simulate a peer with the same settings.
+            files.do_tls_handshake(outgoing, listening)  # Simulate a peer with the same settings.
         return _Contexts(listening=listening, outgoing=outgoing, expires=expires)
 
 

@@ -108,7 +108,7 @@ def check_listening(addresses: Sequence[ListenAddress]) -> None:
             sockets.enter_context(listen_at(wanted))
 
 
-def is_here(host: str) -> bool:
+def is_local_host(host: str) -> bool:
     """Check whether the host is this machine. Return False if the name does not resolve.
 
     **Blocks** on the resolver.

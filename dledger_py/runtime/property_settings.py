@@ -1,7 +1,7 @@
 """Reads settings from the property files of RocketMQ's servers.
 
-Each server lists the keys that map to one of its settings (`Meaning`) and the keys that have no
-effect (`Instead`), and derives the settings that depend on several keys. Every key in the file
+Each server lists the keys that map to one of its settings (`KeyMapping`) and the keys that have no
+effect (`IgnoredKeys`), and derives the settings that depend on several keys. Every key in the file
 either takes effect or is mentioned in a note.
 
 A file is treated as a property file if it contains a RocketMQ key and no TOML-only syntax.
@@ -18,7 +18,7 @@ from attrs import Factory, define, frozen
 
 from dledger_py.runtime.code_pages import likely_code_pages
 from dledger_py.runtime.java_properties import Property, parse_properties
-from dledger_py.runtime.settings import Given, Key, Translated
+from dledger_py.runtime.settings import FileSetting, Key, TranslatedFile
 from dledger_py.runtime.text_files import NotText, decode_text
 
 TYPO_RATIO: Final = 0.8
@@ -35,7 +35,7 @@ _VARIABLE: Final = re.compile(r"\$\{([^}]*)\}")
 
 
 @frozen
-class Meaning:
+class KeyMapping:
     """The mapping from a RocketMQ key to one setting."""
 
     setting: str
@@ -46,7 +46,7 @@ class Meaning:
 
 
 @frozen
-class Instead:
+class IgnoredKeys:
     """A set of RocketMQ keys that have no effect on this server."""
 
     pattern: str
@@ -63,7 +63,7 @@ class Properties:
     """The entries of a property file, used to derive settings that depend on several keys."""
 
     entries: Mapping[str, Property]
-    given: list[Given] = Factory(list)
+    given: list[FileSetting] = Factory(list)
     notes: list[str] = Factory(list)
 
     def text(self, key: str, default: str = "") -> str:
@@ -88,7 +88,7 @@ class Properties:
         """Set `setting` to `value`, and record `keys` as its source."""
         key: Key = tuple(setting.split("."))
         named = ", ".join(name for name in keys if name in self.entries) or "RocketMQ's default"
-        self.given.append(Given(key=key, value=value, source=named))
+        self.given.append(FileSetting(key=key, value=value, source=named))
 
 
 @frozen(kw_only=True)
@@ -97,14 +97,14 @@ class PropertyFormat:
 
     name: str
     """The name of the format in help and messages."""
-    meanings: Mapping[str, Meaning]
+    meanings: Mapping[str, KeyMapping]
     combined: Mapping[str, str]
     """The keys that `combine` reads, each mapped to the TOML setting that replaces it."""
     combine: Callable[[Properties], None]
     """Derives the settings that depend on several keys. It raises ValueError for invalid values."""
-    instead: Sequence[Instead]
+    instead: Sequence[IgnoredKeys]
 
-    def translate(self, data: bytes, path: Path) -> Translated | None:
+    def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
         """Convert the file to settings, or return None if it is not a property file.
 
         **Raises** ValueError if it is a property file but is invalid.
@@ -125,7 +125,7 @@ class PropertyFormat:
         properties = Properties(entries={entry.key: entry for entry in entries})
         properties.notes += _duplicate_key_notes(entries)
         self._translate(properties)
-        return Translated(given=tuple(properties.given), notes=tuple(properties.notes))
+        return TranslatedFile(given=tuple(properties.given), notes=tuple(properties.notes))
 
     def hint(self, name: str) -> str:
         """Return a hint that names the equivalent of a RocketMQ key used in a TOML file."""
@@ -209,9 +209,9 @@ def words(text: str) -> list[str]:
     return [word.strip() for word in text.split(";") if word.strip()]
 
 
-def instead(reason: str, *patterns: str) -> Instead:
+def instead(reason: str, *patterns: str) -> IgnoredKeys:
     """Declare that keys which fully match one of the patterns have no effect, for this reason."""
-    return Instead("|".join(patterns), reason)
+    return IgnoredKeys("|".join(patterns), reason)
 
 
 def _check_value(entry: Property) -> None:

@@ -57,7 +57,7 @@ NOT_SETTINGS = frozenset(
 for other purposes.
 """
 
-OF_KUBERNETES: Final = re.compile(
+KUBERNETES_VARIABLES: Final = re.compile(
     r"DLEDGER_(\w*_)?"
     r"(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
@@ -94,7 +94,7 @@ def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
 
 
 @frozen(kw_only=True)
-class Loaded(Generic[T]):
+class LoadedSettings(Generic[T]):
     """The loaded settings, and the source of each value that is not a default."""
 
     config: T
@@ -104,7 +104,7 @@ class Loaded(Generic[T]):
 
 
 @frozen(kw_only=True)
-class Given:
+class FileSetting:
     """One setting read from a file that is not TOML."""
 
     key: Key
@@ -115,10 +115,10 @@ class Given:
 
 
 @frozen(kw_only=True)
-class Translated:
+class TranslatedFile:
     """The settings read from a file that is not TOML."""
 
-    given: tuple[Given, ...]
+    given: tuple[FileSetting, ...]
     notes: tuple[str, ...] = ()
 
 
@@ -129,7 +129,7 @@ class FileFormat(Protocol):
     def name(self) -> str:
         """The name of the format in help and messages."""
 
-    def translate(self, data: bytes, path: Path) -> Translated | None:
+    def translate(self, data: bytes, path: Path) -> TranslatedFile | None:
         """Convert the file to settings, or return None if it is not in this format.
 
         **Raises** ValueError if it is in this format but is invalid.
@@ -159,7 +159,7 @@ def load_with_origins(
     environ: Mapping[str, str] | None = None,
     overrides: Sequence[str] = (),
     other_format: FileFormat | None = None,
-) -> Loaded[T]:
+) -> LoadedSettings[T]:
     """Load the settings like `load`, and also return the source of each value."""
     merge = _Merge(cls, other_format)
     notes: list[str] = []
@@ -168,7 +168,7 @@ def load_with_origins(
     notes += merge.take_environment(environ or {})
     for override in overrides:
         merge.take_override(override)
-    return Loaded(config=merge.build(), origins=merge.origins, notes=tuple(notes))
+    return LoadedSettings(config=merge.build(), origins=merge.origins, notes=tuple(notes))
 
 
 def reload(config: T, overrides: Sequence[str]) -> T:
@@ -185,7 +185,7 @@ def reload(config: T, overrides: Sequence[str]) -> T:
     return merge.build(config)
 
 
-def print_config(loaded: Loaded[Any]) -> str:
+def print_config(loaded: LoadedSettings[Any]) -> str:
     """Format the settings as TOML that `load` accepts, with the description and source of each."""
     config = loaded.config
     return "\n".join(_print_class(config, type(config)(), (), loaded.origins)).strip() + "\n"
@@ -231,7 +231,7 @@ class _Merge(Generic[T]):
             if not name.startswith(PREFIX) or name in NOT_SETTINGS:
                 continue
             key = tuple(name.removeprefix(PREFIX).lower().split("__"))
-            if OF_KUBERNETES.fullmatch(name):
+            if KUBERNETES_VARIABLES.fullmatch(name):
                 ignored.append(name)
             elif key in self.fields or self._is_entry(key):
                 self.take_text(key, text, source=f"environment {name}")
@@ -260,7 +260,7 @@ class _Merge(Generic[T]):
 
         `key` may name a single entry of a table setting.
         """
-        text = text_of_os(text, source)
+        text = decode_os_text(text, source)
         if key in self.fields:
             self._put(key, _value_of_text(text, _type(self.fields[key]), source), source)
             return key
@@ -360,7 +360,7 @@ def variable_of(name: str) -> str:
     return PREFIX + name.upper().replace(".", "__")
 
 
-def text_of_os(text: str, source: str) -> str:
+def decode_os_text(text: str, source: str) -> str:
     """Decode an environment value or a command line argument as UTF-8, regardless of the locale.
 
     **Raises** SettingsError if it is not valid UTF-8.

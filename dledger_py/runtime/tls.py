@@ -117,7 +117,7 @@ class TlsFiles:
         dialling = self._member_context(ssl.PROTOCOL_TLS_CLIENT)
         listening = self._member_context(ssl.PROTOCOL_TLS_SERVER)
         listening.num_tickets = 0
-        names = self.shake_hands(dialling, listening)
+        names = self.do_tls_handshake(dialling, listening)
         if name not in names:
             raise ValueError(
                 f"{self._shown('certificate')} is for {listed(names)}: {name!r} must be"
@@ -160,7 +160,9 @@ class TlsFiles:
                 f"{self._shown('ca')}: the file has no certificates in PEM format: {_text(error)}"
             ) from error
 
-    def shake_hands(self, dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[str, ...]:
+    def do_tls_handshake(
+        self, dialling: ssl.SSLContext, listening: ssl.SSLContext
+    ) -> tuple[str, ...]:
         """Run a handshake between the two contexts, and return the names in the certificate.
 
         **Raises** ValueError if the handshake fails, as a handshake with another member would.
@@ -190,7 +192,9 @@ class TlsFiles:
 
 
 class TlsSocket:
-    """A TLS connection with the interface of a plain socket. Call `shake_hands` before using it."""
+    """A TLS connection with the interface of a plain socket. Call `do_tls_handshake` before using
+    it.
+    """
 
     def __init__(self, sock: Socket, context: ssl.SSLContext, *, server_side: bool) -> None:
         self._socket = sock
@@ -209,7 +213,7 @@ class TlsSocket:
         """The DNS names in the peer's certificate."""
         return _names(self._tls)
 
-    async def shake_hands(self, host: Host) -> None:
+    async def do_tls_handshake(self, host: Host) -> None:
         """Perform the handshake, without a timeout. **Raises** TlsError or OSError if it fails."""
         received_any = False
         while True:

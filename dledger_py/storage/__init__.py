@@ -12,19 +12,19 @@ from dledger_py.storage.directory_id import DirectoryId
 from dledger_py.storage.files import DirectoryInUse, FileSystem, RealFiles
 from dledger_py.storage.formats import Corrupt, HardState, Identity, LogFailed, WrongIdentity
 from dledger_py.storage.hard_state import HardStateFile
-from dledger_py.storage.incoming import BadSnapshot, Incoming, begin_incoming, open_incoming
+from dledger_py.storage.incoming import BadSnapshot, IncomingLog, begin_incoming, open_incoming
 from dledger_py.storage.log import Log, LogStatistics, Truncation
 from dledger_py.storage.log_replacement import (
     drop_installation,
     installation_wanted,
     want_installation,
 )
-from dledger_py.storage.recovery import Recovered, TornTail, recover
+from dledger_py.storage.recovery import RecoveryResult, TornTail, recover
 from dledger_py.storage.refusal import drop_refusal_note, note_refusal, refusal_note
-from dledger_py.storage.repair import Contradicted, Repair, SegmentRepair, open_repair
+from dledger_py.storage.repair import ConflictingEntries, Repair, SegmentRepair, open_repair
 from dledger_py.storage.snapshots import (
     NO_SNAPSHOT,
-    SnapshotPlace,
+    SnapshotPoint,
     Snapshots,
     SnapshotSummary,
     StoredSnapshot,
@@ -37,7 +37,7 @@ __all__ = [
     "BadBatch",
     "BadSnapshot",
     "Batch",
-    "Contradicted",
+    "ConflictingEntries",
     "Corrupt",
     "DirectoryId",
     "DirectoryInUse",
@@ -45,15 +45,15 @@ __all__ = [
     "HardState",
     "HardStateFile",
     "Identity",
-    "Incoming",
+    "IncomingLog",
     "Log",
     "LogFailed",
     "LogStatistics",
     "RealFiles",
-    "Recovered",
+    "RecoveryResult",
     "Repair",
     "SegmentRepair",
-    "SnapshotPlace",
+    "SnapshotPoint",
     "SnapshotSummary",
     "Snapshots",
     "StoredEntry",

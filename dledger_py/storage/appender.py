@@ -59,7 +59,7 @@ from dledger_py.storage.formats import (
     encode_header_block,
     encode_successor,
     encode_watermark,
-    peek_place,
+    peek_entry_header,
     segment_name,
     watermark_offset,
 )
@@ -275,6 +275,6 @@ def _end_before(batch: Batch, entry: int) -> End:
     """Return the end of the log just before the batch's entry number `entry`."""
     if not entry:
         return batch.before
-    index, position, crc = peek_place(batch.data, batch.starts[entry])
+    index, position, crc = peek_entry_header(batch.data, batch.starts[entry])
     run = bisect_right(batch.terms, (index - 1, 2**64)) - 1
     return End(index - 1, batch.terms[run][1], position, crc)

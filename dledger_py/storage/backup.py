@@ -72,7 +72,7 @@ from dledger_py.storage.manifest import (
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.scan import (
     SCAN_BYTES,
-    SegmentFound,
+    ScannedSegment,
     check_continues,
     find_segments,
     log_bytes,
@@ -108,7 +108,7 @@ class NotEmpty(Exception):
 
 
 @frozen(kw_only=True)
-class BackedUp:
+class BackupResult:
     """The result of a backup.
 
     `left_out` is the number of entries that were omitted because they are not known to be
@@ -120,7 +120,7 @@ class BackedUp:
 
 
 @frozen(kw_only=True)
-class Checked:
+class BackupCheck:
     """The result of verifying a backup. `damage` has one line for each missing or changed file."""
 
     manifest: Manifest
@@ -138,7 +138,7 @@ def back_up(
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
     whole: bool = False,
-) -> BackedUp:
+) -> BackupResult:
     """Copy a member's committed log to a new or empty directory.
 
     `members_of` extracts the members from the payload of a CONFIG entry. `keep_waiting` is called
@@ -232,7 +232,7 @@ def check_backup(
     backup: str,
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
-) -> Checked:
+) -> BackupCheck:
     """Read a whole backup and compare it with its manifest.
 
     **Raises** the same errors as `read_manifest`.
@@ -245,7 +245,7 @@ def check_backup(
         if reason is not None:
             damage.append(f"{backup}/{expected.name}: {reason}")
         on_file(expected)
-    return Checked(manifest=manifest, damage=tuple(damage))
+    return BackupCheck(manifest=manifest, damage=tuple(damage))
 
 
 def _difference(
@@ -308,7 +308,7 @@ class _BackupJob:
     _copied: list[BackupFile] = field(init=False, factory=list)
     _configuration: bytes | None = field(init=False, default=None)
 
-    def run(self, keep_waiting: Callable[[], bool], *, whole: bool) -> BackedUp:
+    def run(self, keep_waiting: Callable[[], bool], *, whole: bool) -> BackupResult:
         written = self._retry_if_trimmed(self._last_written)
         while (committed := self._retry_if_trimmed(self._committed)) < written and self._running:
             if not keep_waiting():
@@ -319,7 +319,7 @@ class _BackupJob:
         limit = max(committed, written) if whole else committed
         manifest = self._retry_if_trimmed(lambda: self._copy(limit, committed))
         self._finish(manifest)
-        return BackedUp(manifest=manifest, left_out=max(0, written - manifest.end.index))
+        return BackupResult(manifest=manifest, left_out=max(0, written - manifest.end.index))
 
     def _retry_if_trimmed(self, operation: Callable[[], T]) -> T:
         """Call `operation`, and retry if the running member trims a file that was just listed."""
@@ -380,7 +380,7 @@ class _BackupJob:
                 file.close()
         return 0
 
-    def _segments(self) -> list[SegmentFound]:
+    def _segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
         found = find_segments(self._files, self._directory, names)
         if self._running and found and isinstance(found[-1], Corrupt):
@@ -438,7 +438,7 @@ class _BackupJob:
             files=tuple(self._copied),
         )
 
-    def _copy_segment(self, segment: SegmentFound, limit: int, *, starts_log: bool) -> End:
+    def _copy_segment(self, segment: ScannedSegment, limit: int, *, starts_log: bool) -> End:
         end = before = segment.header.before
         target = self._create(segment_name(segment.start))
         target.write(_header_block(segment.header, starts_log=starts_log))

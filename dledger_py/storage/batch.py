@@ -15,10 +15,10 @@ from dledger_py.storage.formats import (
     ENTRY_HEADER,
     ENTRY_HEADER_BYTES,
     KIND_CONFIG,
-    Bad,
     End,
     EntryLike,
     WalkedEntry,
+    WalkError,
     encode_entry,
     walk,
 )
@@ -31,7 +31,7 @@ class BadBatch(ValueError):
     continue.
     """
 
-    def __init__(self, bad: Bad) -> None:
+    def __init__(self, bad: WalkError) -> None:
         self.bad = bad
         super().__init__(f"invalid raw entries at byte {bad.at}: {bad.reason}")
 
@@ -119,7 +119,7 @@ def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
         assert entry.index == end.index + 1
         checked, crc, end = encode_entry(end, entry.term, entry.kind, entry.payload)
         parts += (checked, crc, entry.payload)
-    return of_verified(before, entries, b"".join(parts))
+    return batch_from_verified(before, entries, b"".join(parts))
 
 
 def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
@@ -134,11 +134,13 @@ def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
     if walked.bad is not None:
         raise BadBatch(walked.bad)
     if not walked.entries:
-        raise BadBatch(Bad(at=0, reason="the data contains no entries"))
-    return of_verified(end, stored_entries(memoryview(data), walked.entries, end.position), data)
+        raise BadBatch(WalkError(at=0, reason="the data contains no entries"))
+    return batch_from_verified(
+        end, stored_entries(memoryview(data), walked.entries, end.position), data
+    )
 
 
-def of_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch:
+def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch:
     """Build a batch from entries that are already known to be intact and correctly chained.
 
     **Raises** BadBatch if they do not continue `before`.
@@ -149,7 +151,9 @@ def of_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch
         before.position,
         before.crc,
     ) or term < before.term:
-        raise BadBatch(Bad(at=0, reason=f"entry {index} at {position} does not continue {before}"))
+        raise BadBatch(
+            WalkError(at=0, reason=f"entry {index} at {position} does not continue {before}")
+        )
     starts, terms, configurations, size = [], [(index, term)], [], 0
     for entry in entries:
         starts.append(size)

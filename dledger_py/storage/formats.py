@@ -169,7 +169,7 @@ def encode_entry(
 
 
 @frozen(kw_only=True)
-class Bad:
+class WalkError:
     """The reason why a walk stopped before the end of its buffer.
 
     If `needed` is positive, the buffer ends inside an entry that looks valid so far and needs that
@@ -193,7 +193,7 @@ class Walk(Struct, frozen=True):
     entries: list[WalkedEntry]
     end: End
     at: int
-    bad: Bad | None
+    bad: WalkError | None
 
 
 def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
@@ -206,14 +206,14 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
     size = len(view)
     index, term, position, prev_crc = end.index, end.term, end.position, end.crc
     entries: list[WalkedEntry] = []
-    bad: Bad | None = None
+    bad: WalkError | None = None
     if native.compiled:
         at, index, term, position, prev_crc = native.compiled.walk_entries(
             view, at, index, term, position, prev_crc, entries, crc32c
         )
     while at < size:
         if size - at < ENTRY_HEADER_BYTES:
-            bad = Bad(
+            bad = WalkError(
                 at=at, reason="the data ends inside an entry header", needed=ENTRY_HEADER_BYTES
             )
             break
@@ -221,10 +221,10 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
             ENTRY_HEADER.unpack_from(view, at)
         )
         if magic != ENTRY_MAGIC:
-            bad = Bad(at=at, reason=f"invalid magic {magic:#06x} at the start of an entry")
+            bad = WalkError(at=at, reason=f"invalid magic {magic:#06x} at the start of an entry")
             break
         if length > PAYLOAD_MAX_BYTES:
-            bad = Bad(
+            bad = WalkError(
                 at=at, reason=f"payload length {length} exceeds the limit of {PAYLOAD_MAX_BYTES}"
             )
             break
@@ -234,22 +234,22 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
                 f"but expected entry {index + 1} at position {position} after crc "
                 f"{prev_crc:#010x}"
             )
-            bad = Bad(at=at, reason=reason)
+            bad = WalkError(at=at, reason=reason)
             break
         body = at + ENTRY_HEADER_BYTES
         stop = body + length
         if stop > size:
-            bad = Bad(at=at, reason="the data ends inside an entry", needed=stop - at)
+            bad = WalkError(at=at, reason="the data ends inside an entry", needed=stop - at)
             break
         if crc32c(view[body:stop], crc32c(view[at : body - 4])) != crc:
-            bad = Bad(at=at, reason=f"the crc of entry {own_index} does not match")
+            bad = WalkError(at=at, reason=f"the crc of entry {own_index} does not match")
             break
         if version != ENTRY_VERSION or kind > KIND_MAX:
             reason = f"entry {own_index} has unknown version {version} or kind {kind}"
-            bad = Bad(at=at, reason=reason, foreign=True)
+            bad = WalkError(at=at, reason=reason, foreign=True)
             break
         if own_term < term:
-            bad = Bad(at=at, reason=f"term {own_term} follows the higher term {term}")
+            bad = WalkError(at=at, reason=f"term {own_term} follows the higher term {term}")
             break
         entries.append((own_index, own_term, kind, at, stop))
         index, term, position, prev_crc = own_index, own_term, position + stop - at, crc
@@ -257,7 +257,7 @@ def walk(buffer: bytes | bytearray | memoryview, end: End, at: int = 0) -> Walk:
     return Walk(entries, End(index, term, position, prev_crc), at, bad)
 
 
-def peek_place(buffer: bytes | memoryview, at: int = 0) -> tuple[int, int, int]:
+def peek_entry_header(buffer: bytes | memoryview, at: int = 0) -> tuple[int, int, int]:
     """Return the index, position and previous CRC from the entry header at `at`, unverified."""
     header = ENTRY_HEADER.unpack_from(buffer, at)
     return header[4], header[6], header[7]

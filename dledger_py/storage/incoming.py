@@ -43,7 +43,7 @@ from dledger_py.storage.log_replacement import (
     begin_switch,
     finish_switch,
 )
-from dledger_py.storage.recovery import Recovered, recover
+from dledger_py.storage.recovery import RecoveryResult, recover
 from dledger_py.storage.retention import mark_start
 from dledger_py.storage.snapshot_format import snapshot_name
 from dledger_py.storage.snapshots import SnapshotSummary, open_snapshots
@@ -63,13 +63,13 @@ class BadSnapshot(Exception):
 
 
 @define(eq=False)
-class Incoming:
+class IncomingLog:
     """A log copy in progress, created by `begin_incoming` or `open_incoming`."""
 
     _files: FileSystem
     _directory: str
     _identity: Identity
-    _recovered: Recovered
+    _recovered: RecoveryResult
     _partial: bytes = field(init=False, default=b"")
     _unsynced: int = field(init=False, default=0)
     _closed: bool = field(init=False, default=False)
@@ -226,7 +226,7 @@ def begin_incoming(
     start: End,
     configuration: tuple[int, bytes],
     segment_size_bytes: int,
-) -> Incoming:
+) -> IncomingLog:
     """Start a copy whose first entry continues `start`, replacing any existing copy.
 
     `configuration` is the index and payload of the configuration in effect at `start`, or of a
@@ -252,7 +252,7 @@ def begin_incoming(
 
 def open_incoming(
     files: FileSystem, directory: str, identity: Identity, segment_size_bytes: int
-) -> Incoming | None:
+) -> IncomingLog | None:
     """Resume an existing copy, or return None if there is none. **Raises** OSError if I/O fails."""
     copy_directory = f"{directory}/{INCOMING_NAME}"
     files.make_directory(copy_directory)
@@ -262,7 +262,7 @@ def open_incoming(
         recovered = recover(files, copy_directory, identity, segment_size_bytes)
     except Corrupt:
         return None  # None of its entries was acknowledged, so the copy can start again.
-    return Incoming(files, copy_directory, identity, recovered)
+    return IncomingLog(files, copy_directory, identity, recovered)
 
 
 def _configuration_of(files: FileSystem, directory: str) -> int | None:

@@ -31,12 +31,12 @@ from dledger_py.storage.formats import (
     START_OFFSETS,
     SUCCESSOR_OFFSET,
     WATERMARK_OFFSETS,
-    Bad,
     Corrupt,
     End,
     HardRecord,
     HardState,
     Identity,
+    WalkError,
     Watermark,
     count_hard_copies,
     segment_name,
@@ -47,7 +47,7 @@ from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.scan import (
     SCAN_BYTES,
     LogScan,
-    SegmentFound,
+    ScannedSegment,
     check_continues,
     check_end,
     find_segments,
@@ -57,7 +57,7 @@ from dledger_py.storage.scan import (
     missing_predecessor,
     newest_watermark,
     read_at,
-    survey_segment,
+    scan_segment,
     walks,
 )
 
@@ -175,7 +175,10 @@ def dump(
                 if following is None and _may_be_unfinished(files, segment):
                     return
                 raise segment
-            if isinstance(following, SegmentFound) and following.header.before.index < first_index:
+            if (
+                isinstance(following, ScannedSegment)
+                and following.header.before.index < first_index
+            ):
                 continue
             if before is not None:
                 check_continues(segment, before)
@@ -210,7 +213,7 @@ def _locked_directory(files: FileSystem, directory: str) -> Iterator[list[str]]:
 
 
 def _entries(
-    file: File, segment: SegmentFound, preview_bytes: int
+    file: File, segment: ScannedSegment, preview_bytes: int
 ) -> Iterator[tuple[DumpedEntry, End]]:
     buffer = memoryview(bytearray(SCAN_BYTES))
     end = segment.header.before
@@ -264,7 +267,7 @@ class _Inspector:
         unfinished_segment = self._unfinished_segment(found)
         if unfinished_segment is not None:
             del found[-1]
-        readable = [segment for segment in found if isinstance(segment, SegmentFound)]
+        readable = [segment for segment in found if isinstance(segment, ScannedSegment)]
         record = self._hard_state(anything=bool(found), unfinished_segment=unfinished_segment)
         identity = record.identity if record is not None else None
         if identity is None and readable:
@@ -299,7 +302,7 @@ class _Inspector:
 
     def _segment(
         self,
-        segment: SegmentFound,
+        segment: ScannedSegment,
         before: End | None,
         watermark: Watermark,
         last: tuple[int, int | None] | None,
@@ -345,13 +348,13 @@ class _Inspector:
     def _survey(
         self,
         file: File,
-        segment: SegmentFound,
+        segment: ScannedSegment,
         scan: LogScan,
         last: tuple[int, int | None] | None,
     ) -> bool:
         try:
             buffer = memoryview(bytearray(SCAN_BYTES))
-            survey_segment(file, segment.start, scan, buffer, self._progress)
+            scan_segment(file, segment.start, scan, buffer, self._progress)
             bad = scan.bad
             if bad is not None and (bad.foreign or last is None):
                 advice = ADVICE_UPGRADE if bad.foreign else None
@@ -365,7 +368,7 @@ class _Inspector:
             self._torn(file, bad, scan.end)
         return True
 
-    def _torn(self, file: File, bad: Bad, end: End) -> None:
+    def _torn(self, file: File, bad: WalkError, end: End) -> None:
         self._findings.append(
             Finding(
                 severity=Severity.TORN,
@@ -382,7 +385,7 @@ class _Inspector:
             )
         )
 
-    def _header_notes(self, segment: SegmentFound, *, is_last: bool) -> None:
+    def _header_notes(self, segment: ScannedSegment, *, is_last: bool) -> None:
         if len(segment.watermarks) < len(WATERMARK_OFFSETS):
             reason = "one of the two durable watermarks is unreadable"
             self._note(segment.path, WATERMARK_OFFSETS[0], reason, "the other watermark is used")
@@ -397,7 +400,7 @@ class _Inspector:
             )
             self._note(segment.path, SUCCESSOR_OFFSET, reason, meaning)
 
-    def _identity_of(self, segment: SegmentFound, identity: Identity | None) -> None:
+    def _identity_of(self, segment: ScannedSegment, identity: Identity | None) -> None:
         own = segment.header.identity
         if own != identity:
             reason = (
@@ -408,7 +411,7 @@ class _Inspector:
 
     # -- the hard state and other files
 
-    def _unfinished_segment(self, found: list[SegmentFound | Corrupt]) -> int | None:
+    def _unfinished_segment(self, found: list[ScannedSegment | Corrupt]) -> int | None:
         """Return the start position of a last file that was never used, if there is one."""
         last = found[-1] if found else None
         if not isinstance(last, Corrupt) or not _may_be_unfinished(self._files, last):
@@ -460,7 +463,7 @@ class _Inspector:
             )
             self._note(path, 0, reason, "each slot still has one; the next saves rewrite them")
 
-    def _trimmed(self, readable: list[SegmentFound]) -> None:
+    def _trimmed(self, readable: list[ScannedSegment]) -> None:
         """Report the files that an interrupted trim left before the first segment."""
         first = readable[0].start if readable and readable[0].start_marks else 0
         for name in self._names:

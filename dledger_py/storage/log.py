@@ -33,7 +33,7 @@ from dledger_py.storage.formats import (
     EntryLike,
     Walk,
     WalkedEntry,
-    peek_place,
+    peek_entry_header,
     walk,
 )
 from dledger_py.storage.segment import Segments
@@ -65,7 +65,7 @@ class LogStatistics:
 
 
 @frozen(kw_only=True)
-class Scrubbed:
+class ScrubResult:
     """The range that one call to `Log.scrub` verified.
 
     The next call should start at `stop_position`, or at the log's first position if `at_end` is
@@ -242,7 +242,7 @@ class Log:
 
     def accept_verified(self, entries: Sequence[EntryLike], raw: bytes) -> Batch:
         """Accept entries that `formats.walk` has verified in `raw`, without checking CRCs again."""
-        return self._extend(batches_of.of_verified(self._end, entries, raw))
+        return self._extend(batches_of.batch_from_verified(self._end, entries, raw))
 
     def _extend(self, batch: Batch) -> Batch:
         with self._lock:
@@ -301,10 +301,10 @@ class Log:
         for batch in reversed(self._unwritten):
             if batch.first_index <= index <= batch.last_index:
                 at = batch.position_of(index) - batch.start_position
-                _index, position, crc = peek_place(batch.data, at)
+                _index, position, crc = peek_entry_header(batch.data, at)
                 return End(index - 1, term, position, crc)
         (entry,) = self.read(index, 1)
-        _index, position, crc = peek_place(entry.raw)
+        _index, position, crc = peek_entry_header(entry.raw)
         return End(index - 1, term, position, crc)
 
     def _unknown(self, index: int) -> LookupError:
@@ -488,7 +488,7 @@ class Log:
             f"{self.first_position}, where entry {self.first_index} starts, to {limit})"
         )
 
-    def scrub(self, from_position: int, max_bytes: int) -> Scrubbed:
+    def scrub(self, from_position: int, max_bytes: int) -> ScrubResult:
         """Verify about `max_bytes` of entries, starting near `from_position`.
 
         A background task calls this, at its own pace, to find corruption in old entries while other
@@ -505,7 +505,7 @@ class Log:
                 truncations, start, limit = self._truncations_asked, self._start, self._readable()
                 position = max(from_position, start.position)
                 if position >= limit:
-                    return Scrubbed(start_position=limit, stop_position=limit, at_end=True)
+                    return ScrubResult(start_position=limit, stop_position=limit, at_end=True)
                 floor = self._sparse_index.floor_position(position)
             try:
                 stop = self._scrub(floor, position, max_bytes, limit)
@@ -514,7 +514,9 @@ class Log:
                 if truncations == self._truncations_asked and start is self._start:
                     raise
             else:
-                return Scrubbed(start_position=position, stop_position=stop, at_end=stop == limit)
+                return ScrubResult(
+                    start_position=position, stop_position=stop, at_end=stop == limit
+                )
 
     def _scrub(self, floor: tuple[int, int], position: int, max_bytes: int, limit: int) -> int:
         index, start = floor
@@ -563,7 +565,7 @@ def _walk_from(buffer: memoryview, index: int, position: int) -> Walk:
     """Walk from an indexed entry, taking the previous CRC from that entry's header."""
     if len(buffer) < ENTRY_HEADER_BYTES:
         return walk(buffer, End(index - 1, 0, position, 0))
-    _index, _position, crc = peek_place(buffer)
+    _index, _position, crc = peek_entry_header(buffer)
     return walk(buffer, End(index - 1, 0, position, crc))
 
 

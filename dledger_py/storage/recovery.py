@@ -72,7 +72,7 @@ from dledger_py.storage.retention import mark_start, remove_trimmed
 from dledger_py.storage.scan import (
     SCAN_BYTES,
     LogScan,
-    SegmentFound,
+    ScannedSegment,
     check_continues,
     check_end,
     has_no_entry,
@@ -81,7 +81,7 @@ from dledger_py.storage.scan import (
     newest_watermark,
     read_at,
     read_header_block,
-    survey_segment,
+    scan_segment,
 )
 from dledger_py.storage.segment import Segments
 from dledger_py.storage.start_configuration import read_start_configuration
@@ -113,7 +113,7 @@ class TornTail:
 
 
 @frozen(kw_only=True)
-class Recovered:
+class RecoveryResult:
     """An opened data directory.
 
     `hard_state` is the state that was loaded, and `hard_state_file` has later versions.
@@ -149,7 +149,7 @@ def recover(
     *,
     check_all: bool = False,
     random_bits: Callable[[int], int] = randbits,
-) -> Recovered:
+) -> RecoveryResult:
     """Open or create a member's data directory, lock it, and verify its contents.
 
     With `check_all`, every entry is verified, even in segments that have a summary. Everything in
@@ -190,7 +190,7 @@ class _Recovery:
     _summaries: list[Summary] = field(init=False, factory=list)  # Summaries that must be written.
     _checked_bytes: int = field(init=False, default=0)
 
-    def open(self) -> Recovered:
+    def open(self) -> RecoveryResult:
         found = self._find_segments()
         if not found:
             if self._unfinished_segment:
@@ -216,10 +216,10 @@ class _Recovery:
 
     # -- reading and checking
 
-    def _find_segments(self) -> list[SegmentFound]:
+    def _find_segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
         starts = segment_starts(names)
-        found: list[SegmentFound] = []
+        found: list[ScannedSegment] = []
         for start in reversed(starts):
             if found and found[-1].start_marks:
                 self._trimmed.append(self._path(start))
@@ -229,7 +229,7 @@ class _Recovery:
                 found.append(segment)
         return found[::-1]
 
-    def _read_header(self, start: int, *, is_last: bool) -> SegmentFound | None:
+    def _read_header(self, start: int, *, is_last: bool) -> ScannedSegment | None:
         file = self._files.open(self._path(start))
         try:
             return read_header_block(file, start)
@@ -250,7 +250,7 @@ class _Recovery:
             reason = "the directory has a log, but the file with the term and vote is missing"
             raise Corrupt(path, 0, reason) from error
 
-    def _take_start_configuration(self, first: SegmentFound, scan: LogScan) -> None:
+    def _take_start_configuration(self, first: ScannedSegment, scan: LogScan) -> None:
         if first.start == 0:
             return
         index, payload = read_start_configuration(self._files, self._directory)
@@ -274,7 +274,7 @@ class _Recovery:
                 f"{self._identity}. Nothing was changed; check the data directory setting"
             )
 
-    def _scan(self, found: list[SegmentFound], watermark: Watermark) -> LogScan:
+    def _scan(self, found: list[ScannedSegment], watermark: Watermark) -> LogScan:
         scan = LogScan(watermark, found[0].header.before if found[0].start_marks else EMPTY)
         buffer = memoryview(bytearray(SCAN_BYTES))
         for segment, following in zip_longest(found, found[1:]):
@@ -286,7 +286,7 @@ class _Recovery:
                     if summary is not None:
                         scan.take_summary(summary)
                         continue
-                survey_segment(file, segment.start, scan, buffer)
+                scan_segment(file, segment.start, scan, buffer)
             finally:
                 file.close()
             self._checked_bytes += scan.end.position - segment.start
@@ -299,7 +299,7 @@ class _Recovery:
         return scan
 
     def _summary_of(
-        self, segment: SegmentFound, following: SegmentFound, file: File, watermark: Watermark
+        self, segment: ScannedSegment, following: ScannedSegment, file: File, watermark: Watermark
     ) -> Summary | None:
         """Return a summary that can replace reading the segment, or None if it must be read."""
         before, end = segment.header.before, following.header.before
@@ -319,7 +319,7 @@ class _Recovery:
 
     # -- repairing
 
-    def _repair(self, found: list[SegmentFound], scan: LogScan) -> TornTail | None:
+    def _repair(self, found: list[ScannedSegment], scan: LogScan) -> TornTail | None:
         if self._unfinished_segment is not None:
             self._files.remove(self._path(self._unfinished_segment))
         first = found[0]
@@ -344,14 +344,14 @@ class _Recovery:
                 mark_successor(self._files, segment.path, encode_successor(following.header.before))
         return torn_tail
 
-    def _repair_summaries(self, found: list[SegmentFound]) -> None:
+    def _repair_summaries(self, found: list[ScannedSegment]) -> None:
         full = {segment.start for segment in found[:-1]}
         stale = set(summary_starts(self._files, self._directory)) - full
         remove_summaries(self._files, self._directory, sorted(stale))
         for summary in self._summaries:
             write_summary(self._files, self._directory, summary)
 
-    def _write_again(self, segment: SegmentFound, watermark: int, stop: int) -> None:
+    def _write_again(self, segment: ScannedSegment, watermark: int, stop: int) -> None:
         """Rewrite and sync the bytes that may never have reached the disk."""
         file = self._files.open(segment.path, write=True)
         try:
@@ -368,14 +368,14 @@ class _Recovery:
 
     def _opened(
         self,
-        found: list[SegmentFound],
+        found: list[ScannedSegment],
         scan: LogScan,
         torn_tail: TornTail | None,
         record: HardRecord,
         directory_id: DirectoryId,
         *,
         created: bool,
-    ) -> Recovered:
+    ) -> RecoveryResult:
         end = scan.end
         file = self._files.open(found[-1].path, write=True)
         seq = scan.watermark.seq
@@ -410,7 +410,7 @@ class _Recovery:
             start=found[0].header.before,
             lock=self._lock,
         )
-        return Recovered(
+        return RecoveryResult(
             log=log,
             hard_state=record.state,
             hard_state_file=hard_state_file,
@@ -423,7 +423,7 @@ class _Recovery:
 
     # -- creating
 
-    def _create(self) -> Recovered:
+    def _create(self) -> RecoveryResult:
         """Create an empty log.
 
         The hard state is made durable before the first segment exists. A log without a hard state

@@ -50,10 +50,10 @@ from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
     KIND_CONFIG,
     SUCCESSOR_OFFSET,
-    Bad,
     Corrupt,
     End,
     Identity,
+    WalkError,
     Watermark,
     WrongIdentity,
     encode_watermark,
@@ -66,7 +66,7 @@ from dledger_py.storage.hard_state import HARD_STATE_NAME, HardStateFile, read_h
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.scan import (
     SCAN_BYTES,
-    SegmentFound,
+    ScannedSegment,
     has_no_entry,
     newest_watermark,
     read_at,
@@ -77,7 +77,7 @@ from dledger_py.storage.scan import (
 REPAIR_NAME = "repair"  # The name of the file that is being rebuilt.
 
 
-class Contradicted(Exception):
+class ConflictingEntries(Exception):
     """Refused: committed entries conflict with intact local ones, which were never committed."""
 
 
@@ -100,7 +100,7 @@ class Goal:
             if end == exact:
                 return True
             if end.index >= exact.index or end.position >= exact.position:
-                raise Contradicted(
+                raise ConflictingEntries(
                     f"the file now ends at {end}, but it originally ended at {exact}"
                 )
             return False
@@ -120,7 +120,7 @@ class SegmentRepair:
 
     _files: FileSystem
     _directory: str
-    segment: SegmentFound
+    segment: ScannedSegment
     goal: Goal
     _sources: list[tuple[str, int]]
     place: tuple[str, int]
@@ -173,7 +173,9 @@ class SegmentRepair:
         good = content[: walked.at]
         self._partial = content[walked.at :]
         if exact is not None and self._partial and self.wanted >= exact.position:
-            raise Contradicted(f"an entry spans position {exact.position}, where a file begins")
+            raise ConflictingEntries(
+                f"an entry spans position {exact.position}, where a file begins"
+            )
         if not good:
             return
         self.fetched += len(walked.entries)
@@ -342,10 +344,10 @@ class _Examination:
             if (segment_repair := self._examine(segment, goal)) is not None
         ]
 
-    def _segments(self) -> list[SegmentFound]:
+    def _segments(self) -> list[ScannedSegment]:
         names = self._files.list(self._directory)
         starts = segment_starts(names)
-        found: list[SegmentFound] = []
+        found: list[ScannedSegment] = []
         for start in reversed(starts):
             segment = self._header(start, is_last=start == starts[-1])
             if segment is None:
@@ -372,7 +374,7 @@ class _Examination:
             raise Corrupt(last.path, SUCCESSOR_OFFSET, reason)
         return found
 
-    def _header(self, start: int, *, is_last: bool) -> SegmentFound | None:
+    def _header(self, start: int, *, is_last: bool) -> ScannedSegment | None:
         path = f"{self._directory}/{segment_name(start)}"
         file = self._files.open(path)
         try:
@@ -392,7 +394,7 @@ class _Examination:
         if found != self._identity:
             raise WrongIdentity(f"{self._directory} belongs to {found}, not to {self._identity}")
 
-    def _examine(self, segment: SegmentFound, goal: Goal) -> SegmentRepair | None:
+    def _examine(self, segment: ScannedSegment, goal: Goal) -> SegmentRepair | None:
         end, bad = self._good_end(segment)
         stop = goal.exact.position if goal.exact is not None else None
         lost = [
@@ -403,7 +405,7 @@ class _Examination:
         try:
             if goal.reached(end) and not lost:
                 return None
-        except Contradicted as error:
+        except ConflictingEntries as error:
             raise Corrupt(segment.path, 0, str(error)) from error
         if bad is not None and bad.foreign:
             raise Corrupt(segment.path, bad.at, bad.reason, ADVICE_UPGRADE)
@@ -416,7 +418,7 @@ class _Examination:
             place=(segment.path, HEADER_BLOCK_BYTES + end.position - segment.start),
         )
 
-    def _good_end(self, segment: SegmentFound) -> tuple[End, Bad | None]:
+    def _good_end(self, segment: ScannedSegment) -> tuple[End, WalkError | None]:
         end, stopped = segment.header.before, None
         file = self._files.open(segment.path)
         buffer = memoryview(bytearray(SCAN_BYTES))

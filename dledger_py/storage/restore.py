@@ -44,7 +44,7 @@ from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.retention import mark_start
 from dledger_py.storage.scan import (
     SCAN_BYTES,
-    SegmentFound,
+    ScannedSegment,
     check_continues,
     find_segments,
     walks,
@@ -129,17 +129,17 @@ def _copy_log(
     return end
 
 
-def _segments(files: FileSystem, backup: str) -> list[SegmentFound]:
+def _segments(files: FileSystem, backup: str) -> list[ScannedSegment]:
     good = []
     for segment in find_segments(files, backup, files.list(backup)):
-        if not isinstance(segment, SegmentFound):
+        if not isinstance(segment, ScannedSegment):
             raise segment
         good.append(segment)
     return good
 
 
 def _copy_entries(
-    files: FileSystem, segment: SegmentFound, new: File, progress: ProgressReporter
+    files: FileSystem, segment: ScannedSegment, new: File, progress: ProgressReporter
 ) -> End:
     end = segment.header.before
     file = files.open(segment.path)

@@ -18,11 +18,11 @@ from dledger_py.storage.formats import (
     ENTRY_HEADER_BYTES,
     HEADER_BLOCK_BYTES,
     KIND_CONFIG,
-    Bad,
     Corrupt,
     End,
     SegmentHeader,
     Walk,
+    WalkError,
     Watermark,
     count_starts,
     decode_segment_header,
@@ -42,7 +42,7 @@ SCAN_BYTES = 1024 * 1024
 
 
 @frozen
-class SegmentFound:
+class ScannedSegment:
     """A segment whose header could be read."""
 
     path: str
@@ -57,7 +57,7 @@ class SegmentFound:
         return self.header.before.position
 
 
-def read_header_block(file: File, start: int) -> SegmentFound:
+def read_header_block(file: File, start: int) -> ScannedSegment:
     """Read the header block of a segment whose file name says that it starts at `start`.
 
     **Raises** Corrupt if the block is unreadable or has another start position.
@@ -74,21 +74,21 @@ def read_header_block(file: File, start: int) -> SegmentFound:
         raise Corrupt(path, 0, reason)
     if not watermarks:
         raise Corrupt(path, watermark_offset(0), "no durable watermark is readable")
-    return SegmentFound(
+    return ScannedSegment(
         path, header, watermarks, decode_successor(block), count_starts(block, start)
     )
 
 
-def newest_watermark(segments: Sequence[SegmentFound]) -> Watermark:
+def newest_watermark(segments: Sequence[ScannedSegment]) -> Watermark:
     """Return the watermark with the highest sequence number, which marks the durable end."""
     return max((w for s in segments for w in s.watermarks), key=lambda watermark: watermark.seq)
 
 
 def find_segments(
     files: FileSystem, directory: str, names: Sequence[str]
-) -> list[SegmentFound | Corrupt]:
+) -> list[ScannedSegment | Corrupt]:
     """Return the segments of a log in order, omitting those before a start mark."""
-    found: list[SegmentFound | Corrupt] = []
+    found: list[ScannedSegment | Corrupt] = []
     starts = segment_starts(names)
     for start in reversed(starts):
         file = files.open(f"{directory}/{segment_name(start)}")
@@ -115,7 +115,7 @@ class LogScan:
 
     watermark: Watermark
     end: End = EMPTY
-    bad: Bad | None = None
+    bad: WalkError | None = None
     sparse_index: SparseIndex = field(factory=SparseIndex)
     terms: list[tuple[int, int]] = field(factory=list)
     configurations: list[tuple[int, bytes]] = field(factory=list)
@@ -160,7 +160,7 @@ class LogScan:
                 raise Corrupt(path, offset + start, reason)
 
 
-def survey_segment(
+def scan_segment(
     file: File, start: int, scan: LogScan, buffer: memoryview, progress: ProgressReporter = SILENT
 ) -> None:
     """Walk all entries of a segment. If the walk stops early, `scan.bad` gives the reason."""
@@ -171,7 +171,7 @@ def survey_segment(
             scan.bad = bad
 
 
-def log_bytes(files: FileSystem, segments: Sequence[SegmentFound]) -> int:
+def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
     """Return the approximate size of the entries in these consecutive segments."""
     if not segments:
         return 0
@@ -181,7 +181,7 @@ def log_bytes(files: FileSystem, segments: Sequence[SegmentFound]) -> int:
 
 def walks(
     file: File, start: int, end: End, buffer: memoryview
-) -> Iterator[tuple[Walk, memoryview, int, Bad | None]]:
+) -> Iterator[tuple[Walk, memoryview, int, WalkError | None]]:
     """Walk a segment from `end` on, one buffer at a time, reusing the buffer.
 
     Yield the walk, the buffer that contains its entries, the buffer's offset in the file, and the
@@ -206,7 +206,7 @@ def walks(
         wanted = max(SCAN_BYTES, bad.needed if bad is not None else 0)
 
 
-def check_continues(segment: SegmentFound, end: End) -> None:
+def check_continues(segment: ScannedSegment, end: End) -> None:
     """Raise Corrupt unless this segment continues a log that ends at `end`."""
     before = segment.header.before
     if before.position != end.position:
@@ -222,7 +222,7 @@ def check_continues(segment: SegmentFound, end: End) -> None:
 
 
 def check_end(
-    last: SegmentFound, scan: LogScan, commit: int, unfinished_segment: int | None
+    last: ScannedSegment, scan: LogScan, commit: int, unfinished_segment: int | None
 ) -> None:
     """Raise Corrupt unless everything after the last intact entry may be removed.
 

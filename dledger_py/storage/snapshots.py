@@ -41,7 +41,7 @@ READ_BYTES: Final = 1 << 20
 
 
 @frozen(kw_only=True)
-class SnapshotPlace:
+class SnapshotPoint:
     """The last entry that a snapshot covers, with its CRC and the log position just after it."""
 
     index: int
@@ -54,7 +54,7 @@ class SnapshotPlace:
 class StoredSnapshot:
     """A complete, verified snapshot."""
 
-    place: SnapshotPlace
+    place: SnapshotPoint
     body: bytes
 
 
@@ -62,13 +62,13 @@ class StoredSnapshot:
 class SnapshotSummary:
     """The metadata of a finished snapshot."""
 
-    place: SnapshotPlace
+    place: SnapshotPoint
     body_bytes: int
     body_crc: int
 
 
 NO_SNAPSHOT: Final = SnapshotSummary(
-    place=SnapshotPlace(index=0, term=0, position=0, crc=0), body_bytes=0, body_crc=0
+    place=SnapshotPoint(index=0, term=0, position=0, crc=0), body_bytes=0, body_crc=0
 )
 
 
@@ -93,7 +93,7 @@ class Snapshots:
         """The indices of all finished snapshots, in ascending order."""
         return tuple(self._indices)
 
-    def write(self, place: SnapshotPlace, chunks: Iterable[bytes]) -> None:
+    def write(self, place: SnapshotPoint, chunks: Iterable[bytes]) -> None:
         """Store a snapshot.
 
         **Durability**: the snapshot is on disk on return. **Raises** OSError if I/O fails, and
@@ -186,7 +186,7 @@ class Snapshots:
             file.close()
         return header, piece
 
-    def _write_file(self, file: File, place: SnapshotPlace, chunks: Iterable[bytes]) -> None:
+    def _write_file(self, file: File, place: SnapshotPoint, chunks: Iterable[bytes]) -> None:
         length = crc = 0
         for chunk in chunks:
             file.pwrite(chunk, HEADER_BLOCK_BYTES + length)
@@ -217,8 +217,8 @@ class Snapshots:
         return f"{self._directory}/{snapshot_name(index)}"
 
 
-def _place(header: SnapshotHeader) -> SnapshotPlace:
-    return SnapshotPlace(
+def _place(header: SnapshotHeader) -> SnapshotPoint:
+    return SnapshotPoint(
         index=header.index, term=header.term, position=header.position, crc=header.entry_crc
     )
 

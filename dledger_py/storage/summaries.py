@@ -49,7 +49,7 @@ from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
     SEGMENT_SUFFIX,
     End,
-    peek_place,
+    peek_entry_header,
     segment_name,
     segment_start,
     walk,
@@ -208,7 +208,7 @@ def fits(summary: Summary, before: End, end: End, segment: File) -> bool:
     content = segment.pread(end.position - position, at)
     if len(content) < ENTRY_HEADER_BYTES:
         return False
-    _index, _position, crc = peek_place(content)
+    _index, _position, crc = peek_entry_header(content)
     found = walk(content, End(index - 1, 0, position, crc))
     return found.bad is None and found.end == end
 

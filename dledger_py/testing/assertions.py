@@ -12,7 +12,7 @@ from dledger_py.client import Message
 from dledger_py.client.messages import checked_body, checked_topic
 from dledger_py.embedded.clock import span_ms
 from dledger_py.embedded.journal import destination, failures, is_for
-from dledger_py.testing.backends import Backend, Stored
+from dledger_py.testing.backends import Backend, ClusterSnapshot
 from dledger_py.testing.message_history import describe
 
 
@@ -53,19 +53,19 @@ class _MessageFilter:
 class Assertions:
     """The fixture's queries and assertions. They run in the fixture's thread."""
 
-    site: Backend
+    backend: Backend
     _timeout_s: float
     _has_failed: bool = field(default=False, init=False)
 
     async def messages(self, topic: str) -> list[Message]:
         """Return the messages that consumers can currently read from *topic*, oldest first."""
         wanted = _MessageFilter(topic, None)
-        stored = await self.site.read(topic, None)
+        stored = await self.backend.read(topic, None)
         return _kept(_delivered(wanted, stored), stored)
 
     async def dead_letters(self, group: str | None = None) -> list[Message]:
         """Return the dead letters of consumer group *group*, or of all groups, oldest first."""
-        stored = await self.site.read(None, group)
+        stored = await self.backend.read(None, group)
         return _kept(_dead(_MessageFilter(None, group), stored), stored)
 
     async def assert_delivered(
@@ -111,7 +111,7 @@ class Assertions:
         **Raises** AssertionError if a message matches.
         """
         wanted = _MessageFilter(topic, to, body, key, tag)
-        stored = await self.site.read(topic, to)
+        stored = await self.backend.read(topic, to)
         if _delivered(wanted, stored):
             raise self._failure(f"a {wanted} {_delivery(topic, to)}", wanted, stored)
 
@@ -134,40 +134,42 @@ class Assertions:
         return await self._wait(wanted, partial(_dead, wanted), claim, within, timeout_s)
 
     async def report(self) -> str:
-        if self._has_failed or self.site.cluster is None:
+        if self._has_failed or self.backend.cluster is None:
             return ""
-        stored = await self.site.read(None, None)
+        stored = await self.backend.read(None, None)
         return describe(stored.copies, stored)
 
     async def _wait(
         self,
         wanted: _MessageFilter,
-        find: Callable[[Stored], list[Message]],
+        find: Callable[[ClusterSnapshot], list[Message]],
         claim: str,
         within: timedelta,
         timeout_s: float | None,
     ) -> Message:
-        left_ms, cluster = span_ms(within), self.site.cluster
+        left_ms, cluster = span_ms(within), self.backend.cluster
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         if not timeout_s >= 0:
             raise ValueError(f"timeout_s must be 0 or greater, not {timeout_s}")
         deadline = trio.current_time() + timeout_s
         while True:
             is_last = trio.current_time() >= deadline
-            stored = await self.site.read(wanted.topic, wanted.group)
+            stored = await self.backend.read(wanted.topic, wanted.group)
             if found := find(stored):
                 return found[0]
             if left_ms and cluster and await cluster.clock.wait_for_step(left_ms):
                 # Do not advance the clock if a client's reaction has produced the message.
-                if not find(await self.site.read(wanted.topic, wanted.group)):
+                if not find(await self.backend.read(wanted.topic, wanted.group)):
                     left_ms -= await cluster.clock.advance_to_next(left_ms)
                 deadline = trio.current_time() + timeout_s
             elif is_last:
                 raise self._failure(f"{claim} after {timeout_s:g} s", wanted, stored)
             else:
-                await trio.sleep(self.site.poll_s)
+                await trio.sleep(self.backend.poll_s)
 
-    def _failure(self, claim: str, wanted: _MessageFilter, stored: Stored) -> AssertionError:
+    def _failure(
+        self, claim: str, wanted: _MessageFilter, stored: ClusterSnapshot
+    ) -> AssertionError:
         self._has_failed = True
         shown = list(filter(wanted.matches, stored.copies))
         if stored.copies and not shown:
@@ -179,7 +181,7 @@ def _delivery(topic: str, group: str | None) -> str:
     return f"of {topic} was acknowledged by {group}" if group else f"was delivered to {topic}"
 
 
-def _delivered(wanted: _MessageFilter, stored: Stored) -> list[Message]:
+def _delivered(wanted: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
     found = filter(wanted.matches, stored.copies)
     if not (group := wanted.group):
         return [copy for copy in found if copy.queue.topic == wanted.topic]
@@ -193,7 +195,7 @@ def _delivered(wanted: _MessageFilter, stored: Stored) -> list[Message]:
     ]
 
 
-def _dead(wanted: _MessageFilter, stored: Stored) -> list[Message]:
+def _dead(wanted: _MessageFilter, stored: ClusterSnapshot) -> list[Message]:
     return [
         copy
         for copy in filter(wanted.matches, stored.copies)
@@ -202,5 +204,5 @@ def _dead(wanted: _MessageFilter, stored: Stored) -> list[Message]:
     ]
 
 
-def _kept(copies: list[Message], stored: Stored) -> list[Message]:
+def _kept(copies: list[Message], stored: ClusterSnapshot) -> list[Message]:
     return [copy for copy in copies if copy.offset_message_id not in stored.deleted]

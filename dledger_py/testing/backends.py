@@ -26,7 +26,7 @@ from dledger_py.remoting.wire.message import parse_offset_message_id
 
 
 @frozen(kw_only=True)
-class Stored:
+class ClusterSnapshot:
     """A snapshot of a cluster's messages. Copies are identified by their `offset_message_id`."""
 
     copies: list[Message]
@@ -52,7 +52,7 @@ class Backend(ABC):
         self.began = as_datetime(time.time_ns() // 1_000_000)
 
     @abstractmethod
-    async def read(self, topic: str | None, group: str | None) -> Stored:
+    async def read(self, topic: str | None, group: str | None) -> ClusterSnapshot:
         """Return a snapshot that covers at least *topic* and the progress of *group*.
 
         If *topic* is None, the snapshot covers at least the dead letters.
@@ -98,11 +98,11 @@ class EmbeddedBackend(Backend):
     poll_s = 0.002
     cluster: Cluster
 
-    async def read(self, topic: str | None, group: str | None) -> Stored:
+    async def read(self, topic: str | None, group: str | None) -> ClusterSnapshot:
         clock = self.cluster.clock
         broker = (await clock.wait_arrived()).context
         copies = list(clock.journal.copies)
-        stored = Stored(
+        stored = ClusterSnapshot(
             copies=copies,
             began=self.began,
             now=clock.now(),
@@ -121,7 +121,7 @@ class EmbeddedBackend(Backend):
         return stored
 
 
-def _add_progress(stored: Stored, progress: ConsumerProgress) -> None:
+def _add_progress(stored: ClusterSnapshot, progress: ConsumerProgress) -> None:
     group = progress.group
     passed = stored.passed[group] = set()
     for copy in stored.copies:
@@ -150,7 +150,7 @@ class ExternalBackend(Backend):
         self._client = client
         self._admin = Admin(address, TIMEOUT_S)
 
-    async def read(self, topic: str | None, group: str | None) -> Stored:
+    async def read(self, topic: str | None, group: str | None) -> ClusterSnapshot:
         existing = await self._admin.topic_list()
         topics = [topic] if topic else list(filter(names.is_dead_letter_topic, existing))
         offsets = {}
@@ -174,7 +174,7 @@ class ExternalBackend(Backend):
             for copy in copies
             if copy.queue_offset < (offsets.get(copy.queue) or 0)
         }
-        return Stored(
+        return ClusterSnapshot(
             copies=copies,
             began=self.began,
             now=datetime.now(UTC),

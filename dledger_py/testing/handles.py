@@ -17,7 +17,7 @@ class _Fixture(Handle):
 
     def _bound(self, name: str) -> Any:
         __tracebackhide__ = True
-        site = self._target.site
+        site = self._target.backend
         for owner in (self._target, site, site.cluster):
             if (found := getattr(owner, name, None)) is not None:
                 return found

@@ -10,13 +10,13 @@ from dledger_py.client import ClientError, Message
 from dledger_py.client.messages import as_datetime
 from dledger_py.embedded.journal import destination, failures
 from dledger_py.remoting.wire import properties as props
-from dledger_py.testing.backends import Stored
+from dledger_py.testing.backends import ClusterSnapshot
 
 SHOWN_MAX: Final = 10
 BODY_BYTES_MAX: Final = 60
 
 
-def describe(chosen: Sequence[Message], stored: Stored) -> str:
+def describe(chosen: Sequence[Message], stored: ClusterSnapshot) -> str:
     """Return the history of the newest *chosen* messages, with times relative to the test start."""
     ids = list(dict.fromkeys(copy.message_id for copy in chosen))
     lines = [] if ids else ["No messages are stored."]
@@ -31,7 +31,7 @@ def describe(chosen: Sequence[Message], stored: Stored) -> str:
     return "\n".join(lines)
 
 
-def _history_lines(copies: Sequence[Message], stored: Stored) -> Iterator[str]:
+def _history_lines(copies: Sequence[Message], stored: ClusterSnapshot) -> Iterator[str]:
     yield _heading(copies[0])
     last: list[str] = []
     for copy in copies:
@@ -61,7 +61,7 @@ def _heading(message: Message) -> str:
     return f"{', '.join(parts)}, id {message.message_id}"
 
 
-def _step(copy: Message, stored: Stored) -> str:
+def _step(copy: Message, stored: ClusterSnapshot) -> str:
     topic, target = copy.queue.topic, destination(copy)
     if topic in WAITING_TOPICS:
         what = f"retry {copy.reconsume_times}" if names.is_retry_topic(target) else "delayed,"
@@ -82,5 +82,5 @@ def _due(copy: Message) -> datetime:
     return copy.stored_at + timedelta(milliseconds=LEVELS_MS[level])
 
 
-def _time(moment: datetime, stored: Stored) -> str:
+def _time(moment: datetime, stored: ClusterSnapshot) -> str:
     return f"+{timedelta(seconds=max(0, int((moment - stored.began).total_seconds())))}"

@@ -10,7 +10,7 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, forwarded_fields
 from dledger_py.access.refusals import FAILURES_MAX, LINES_MAX
 from dledger_py.access.settings import AccessSettings
-from dledger_py.broker.state.snapshot import Place, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.client.credentials import Credentials
 from dledger_py.remoting.commands.access import (
     CreateAcl,
@@ -268,8 +268,8 @@ def test_a_refused_or_repeated_change_leaves_the_users_as_they_are(
 
 def test_answers_log_and_snapshot_hold_the_user_without_its_secret(broker):
     shop = user(broker, "Allow Pub Topic:orders 10.0.0.0/8")
-    snapshot = encode_snapshot(broker.machine, Place(index=1, term=1, position=1))
-    broker.machine.become(restore_snapshot(snapshot)[0])
+    snapshot = encode_snapshot(broker.machine, SnapshotPoint(index=1, term=1, position=1))
+    broker.machine.replace_with(restore_snapshot(snapshot)[0])
 
     def ask(request):
         return json.loads(broker.ask(request).body)

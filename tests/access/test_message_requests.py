@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from dledger_py.access.permissions import MESSAGE_RULES
-from dledger_py.broker.store.key_search import Found, KeySearch
+from dledger_py.broker.store.key_search import KeySearch, SearchResult
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.commands.relays import SendReplyMessage
 from dledger_py.remoting.commands.send_back import SendBack
@@ -84,7 +84,7 @@ async def test_no_request_shows_a_message_of_a_denied_topic(broker, monkeypatch)
     async def scan(search, wanted, found):  # the harness has no key index
         places = payroll.stored_places(broker)
         await search._collect([place[3] for place in places if place[0] == wanted.topic], found)
-        return Found(records=tuple(found.records), complete=True)
+        return SearchResult(records=tuple(found.records), complete=True)
 
     monkeypatch.setattr(KeySearch, "_find", scan)
     await payroll.fill(broker)

@@ -13,7 +13,7 @@ from dledger_py.access.permissions import RULES, permissions_page
 from dledger_py.access.policies import Policies, parse_acl
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.remoting.wire.signatures import signature_of
+from dledger_py.remoting.wire.signatures import compute_signature
 from tests.access.acls import acl
 
 
@@ -92,7 +92,7 @@ def test_a_signature_is_the_hmac_of_the_standard_library(length):
     secret = bytes(range(length))
 
     assert hmac.digest(secret, b"vbody", "sha1") == b64decode(
-        signature_of(secret, {"k": "v"}, b"body")
+        compute_signature(secret, {"k": "v"}, b"body")
     )
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.admin.dead_letters import send_again
+from dledger_py.admin.dead_letters import resend_dead_letter
 
 
 @pytest.mark.parametrize("to", [None, "elsewhere"])
@@ -18,6 +18,6 @@ async def test_a_committed_message_is_not_half_again(to) -> None:
     own = {"TRAN_MSG": "true", "PGROUP": "payers", "__transactionId__": "U1", "colour": "red"}
     letter: Any = SimpleNamespace(properties=own, body=b"pay", tag=None, keys=())
     client: Any = SimpleNamespace(send=send)
-    await send_again(client, letter, "shop", to)
+    await resend_dead_letter(client, letter, "shop", to)
 
     assert [{"colour": "red"}] == sent

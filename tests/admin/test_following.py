@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.admin.topic_tail import following
+from dledger_py.admin.topic_tail import open_tail
 from dledger_py.client import ClientError, PullStatus, Queue, ResponseError
 from dledger_py.remoting.wire.codes import ResponseCode
 
@@ -43,7 +43,7 @@ def _not_told(error: ClientError) -> None:
 
 
 async def read(client: Any, ending: type[BaseException] | None = None) -> None:
-    async with following(client, "T", start=START, on_failure=_not_told) as messages:
+    async with open_tail(client, "T", start=START, on_failure=_not_told) as messages:
         async for _ in messages:
             if ending is not None:
                 raise ending

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.admin.health import Health, Severity, judge
+from dledger_py.admin.health import Health, Severity, evaluate_health
 from dledger_py.admin.membership import identified, merged, unregistered
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, NameServerState
 from dledger_py.client.errors import Unreachable
@@ -60,7 +60,7 @@ def silent(address: str) -> NameServerState:
 
 
 def judged(*members: MemberState, at: tuple[NameServerState, ...] = (), **more: Any) -> Health:
-    return judge(at or (name_server(0, 1, 2),), identified(members), **more)
+    return evaluate_health(at or (name_server(0, 1, 2),), identified(members), **more)
 
 
 LEARNER = f"{VOTERS},n3:learner"
@@ -154,7 +154,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
         ],
     ),
     "no name server": (
-        judge((silent("ns1"), silent("ns2")), ()),
+        evaluate_health((silent("ns1"), silent("ns2")), ()),
         Severity.UNAVAILABLE,
         ["name server ns1 cannot be reached: refused"],
     ),
@@ -164,7 +164,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
         ["name server ns1 cannot be reached: refused"],
     ),
     "an empty name server": (
-        judge((name_server(),), ()),
+        evaluate_health((name_server(),), ()),
         Severity.UNAVAILABLE,
         ["no broker is registered with ns1"],
     ),
@@ -224,8 +224,8 @@ def test_a_broker_without_raft_is_judged_by_its_master() -> None:
         for each in (0, 1)
     )
 
-    assert judge((name_server(0, 1),), (master, slave)).healthy
-    assert not judge((name_server(0, 1),), (down(0), slave)).serves
+    assert evaluate_health((name_server(0, 1),), (master, slave)).healthy
+    assert not evaluate_health((name_server(0, 1),), (down(0), slave)).serves
 
 
 def test_members_that_no_name_server_knows_are_found_in_the_log() -> None:

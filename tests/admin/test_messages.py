@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from dledger_py.admin import Admin, messages
-from dledger_py.admin.messages import Standing, Track
+from dledger_py.admin.messages import ConsumeStatus, Track
 from dledger_py.client.errors import MalformedAnswer, NoRoute, ResponseError
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.message import offset_message_id, pack_host
@@ -89,13 +89,13 @@ async def test_a_malformed_message_in_an_answer_is_an_error(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     "offset, standing, detail",
     [
-        (6, Standing.CONSUMED, "offset 7 in its queue"),
-        (7, Standing.NOT_CONSUME_YET, "0 messages before it in its queue"),
-        (9, Standing.NOT_CONSUME_YET, "2 messages before it in its queue"),
+        (6, ConsumeStatus.CONSUMED, "offset 7 in its queue"),
+        (7, ConsumeStatus.NOT_CONSUME_YET, "0 messages before it in its queue"),
+        (9, ConsumeStatus.NOT_CONSUME_YET, "2 messages before it in its queue"),
     ],
 )
 async def test_who_has_consumed_a_message(
-    tmp_path: Path, offset: int, standing: Standing, detail: str
+    tmp_path: Path, offset: int, standing: ConsumeStatus, detail: str
 ) -> None:
     async with fake_cluster(tmp_path) as fake:
         fake.broker.put("Orders", "k1", b"x", queue_offset=offset)

@@ -8,8 +8,8 @@ import trio
 from attrs import define, frozen
 
 from dledger_py.admin import Admin, MembersOutOfReach, Severity, groups, messages, settings
-from dledger_py.admin.requester import decoded
-from dledger_py.broker.statistics.histories import NOTED_EVERY_S
+from dledger_py.admin.requester import decode_response
+from dledger_py.broker.statistics.histories import HISTORY_UPDATE_S
 from dledger_py.client import connect
 from dledger_py.client.errors import Unreachable
 from dledger_py.cluster.ports import PortReservations
@@ -140,10 +140,10 @@ async def test_a_machine_that_reaches_only_a_follower_gets_the_results_of_the_gr
                 progress = await admin.consumer_progress("billing", topic="Orders")
         assert (1, 1) == (progress.lag, progress.inflight)
         for member in group.members.values():  # as each member does every few seconds
-            list(member.broker.context.rates.sampling(int(trio.current_time()) + NOTED_EVERY_S))
+            list(member.broker.context.rates.sampling(int(trio.current_time()) + HISTORY_UPDATE_S))
         for name, key in (("TOPIC_PUT_NUMS", "Orders"), ("GROUP_GET_NUMS", "Orders@billing")):
             reply = await admin.ask(balancer.address, ViewStatistic(stats_name=name, stats_key=key))
-            assert 1 == decoded(StatisticReply, reply.body, "").stats_day.sum
+            assert 1 == decode_response(StatisticReply, reply.body, "").stats_day.sum
 
         _, port, position = parse_offset_message_id(receipt.offset_message_id)
         assert balancer.port == port
@@ -161,6 +161,6 @@ async def test_a_machine_that_reaches_only_a_follower_gets_the_results_of_the_gr
         for call in (admin.cluster_list, admin.events):
             with pytest.raises(MembersOutOfReach, match="responds at its stable address"):
                 await call()
-        for call in (partial(admin.transfer_leader, "n1"), partial(settings.of_brokers, admin)):
+        for call in (partial(admin.transfer_leader, "n1"), partial(settings.read_settings, admin)):
             with pytest.raises(Unreachable, match="connects to individual members"):
                 await call()

@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from dledger_py.admin.health import Severity, judge
+from dledger_py.admin.health import Severity, evaluate_health
 from dledger_py.admin.membership import identified, merged
 from dledger_py.admin.records import StableAddressState
 from dledger_py.admin.stable_addresses import addresses_of, describe_failure, wrong_destination
@@ -97,7 +97,7 @@ CASES = {
 def test_each_situation_has_its_findings_and_severities(case):
     name_servers, group, stable, expected = CASES[case]
 
-    findings = judge(name_servers, group, stable=stable).findings
+    findings = evaluate_health(name_servers, group, stable=stable).findings
 
     assert [severity for severity, _ in expected] == [finding.severity for finding in findings]
     for (_, text), finding in zip(expected, findings, strict=True):

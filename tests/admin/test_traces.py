@@ -5,10 +5,10 @@ from hypothesis import strategies as st
 
 from dledger_py.admin.traces import (
     Consumed,
-    Finished,
+    DeliveryFinished,
+    DeliveryStarted,
     Recalled,
     Sent,
-    TakenUp,
     TransactionEnded,
     parse,
     trace_of,
@@ -86,11 +86,13 @@ def test_other_records() -> None:
 
     assert 0 == found.unreadable
     assert [
-        TakenUp(**begun, keys="", client_host=""),
-        TakenUp(**begun, keys="k1", client_host="10.0.0.8"),
-        Finished(**ended, success=True, outcome="success", at_ms=1_700_000_000_017, group="cg"),
-        Finished(**ended, success=False, outcome="exception", at_ms=0, group=""),
-        Finished(**ended, success=False, outcome="failed", at_ms=0, group=""),
+        DeliveryStarted(**begun, keys="", client_host=""),
+        DeliveryStarted(**begun, keys="k1", client_host="10.0.0.8"),
+        DeliveryFinished(
+            **ended, success=True, outcome="success", at_ms=1_700_000_000_017, group="cg"
+        ),
+        DeliveryFinished(**ended, success=False, outcome="exception", at_ms=0, group=""),
+        DeliveryFinished(**ended, success=False, outcome="failed", at_ms=0, group=""),
         TransactionEnded(
             at_ms=1_700_000_000_020,
             group="pg",

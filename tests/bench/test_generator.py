@@ -20,7 +20,7 @@ import trio
 from dledger_py.client import Client, Message, NoRoute, Queue, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.wire.frame import Framer
-from dledger_py.remoting.wire.signatures import signature_of
+from dledger_py.remoting.wire.signatures import compute_signature
 from tests.polling import wait_next_poll
 
 DEADLINE_S = 180
@@ -188,7 +188,7 @@ async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch
 
     assert {(310, "alice"), (320, "alice")} == {(f.code, f.fields["AccessKey"]) for f in frames}
     for frame in frames:
-        assert signature_of(b"secret", frame.fields, frame.body) == frame.fields["Signature"]
+        assert compute_signature(b"secret", frame.fields, frame.body) == frame.fields["Signature"]
 
 
 async def test_a_server_that_falls_silent_is_reported(generator: Path) -> None:

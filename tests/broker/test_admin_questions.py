@@ -9,7 +9,7 @@ import trio
 from attrs import define
 
 from dledger_py.admin import Admin, UnknownName, groups, messages, settings
-from dledger_py.admin.messages import Standing
+from dledger_py.admin.messages import ConsumeStatus
 from dledger_py.admin.topic_reader import stored_between
 from dledger_py.client import Client, connect
 from dledger_py.client.errors import ResponseError
@@ -104,7 +104,7 @@ async def test_groups_are_made_moved_and_removed(tmp_path: Path) -> None:
     assert [(0, 2), (1, 2)] == [(each.queue_id, each.offset) for each in to_the_end]
     assert [(0, 0), (1, 0)] == [(each.queue_id, each.offset) for each in to_the_begin]
     assert 0 == progress.lag
-    assert {"shop": Standing.CONSUMED, "audit": Standing.CONSUMED} == tracks
+    assert {"shop": ConsumeStatus.CONSUMED, "audit": ConsumeStatus.CONSUMED} == tracks
 
 
 async def test_who_is_connected(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ async def test_settings_and_permissions(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         admin = at.admin
         (address,) = await settings.update(admin, {"maxMessageSize": "4"}, cluster="DefaultCluster")
-        ((_, shown),) = await settings.of_brokers(admin, broker_address=address)
+        ((_, shown),) = await settings.read_settings(admin, broker_address=address)
         with pytest.raises(ResponseError, match="brokerName"):
             await settings.update(admin, {"brokerName": "b"}, broker_address=address)
         await admin.update_topic_perm("orders", 4, cluster="DefaultCluster")

@@ -9,7 +9,7 @@ import pytest
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.runtime.interfaces import own_address
-from dledger_py.runtime.settings import Loaded, SettingsError, load_with_origins
+from dledger_py.runtime.settings import LoadedSettings, SettingsError, load_with_origins
 
 ALONE = """
 # one of two masters
@@ -62,7 +62,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 
 
 def test_every_supported_key_of_broker_conf_takes_effect(load) -> None:
-    loaded: Loaded[BrokerConfig] = load(ALONE)
+    loaded: LoadedSettings[BrokerConfig] = load(ALONE)
     config = loaded.config
 
     assert ("Orders", "orders-1") == (config.cluster_name, config.broker_name)

@@ -10,7 +10,7 @@ from dledger_py.broker.consume import topic_queues
 from dledger_py.broker.consume.assignments import shared_by_pop
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.state.topics import TopicConfig, Topics
-from dledger_py.client.consume.rebalance import averaged
+from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.assignments import (
@@ -59,7 +59,7 @@ async def test_assignments_for_pulls_equal_those_that_clients_compute(harness) -
     queues = await harness.topic_queues.of("orders")
 
     for client in ("c1", "c2", "c3"):
-        expected = averaged(queues, ("c1", "c2", "c3"), client)
+        expected = allocate_evenly(queues, ("c1", "c2", "c3"), client)
         assert sorted((q.broker, q.queue_id, "PULL") for q in expected) == await share(
             harness, client
         )
@@ -87,7 +87,7 @@ async def test_an_unknown_client_keeps_its_queues(harness) -> None:
 
 def test_a_queue_is_popped_by_its_consumer_and_those_before_it() -> None:
     def one_each(queues, consumers, consumer):
-        return averaged(queues, consumers, consumer)
+        return allocate_evenly(queues, consumers, consumer)
 
     def shares(queues: int, consumers: int, shared: int) -> list[list[int]]:
         all_queues = [Queue("orders", "b", number) for number in range(queues)]
@@ -189,7 +189,7 @@ async def test_name_servers_supply_the_queues_of_other_broker_groups() -> None:
     assert [("a", 0), ("b", 0), ("b", 1)] == told(await queues.of("orders"))
     assert [("a", 0), ("b", 0), ("b", 1)] == told(await queues.of("orders"))
     assert 1 == server.asked
-    server.now_ms += topic_queues.BELIEVED_MS
+    server.now_ms += topic_queues.ROUTE_CACHE_TTL_MS
     server.said = [route(b=1)]
     assert [("a", 0), ("b", 0)] == told(await queues.of("orders"))
 

@@ -10,7 +10,7 @@ from attrs import define, field
 
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
-from dledger_py.broker.state.transactions import Half
+from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.transaction import check_back
 from dledger_py.broker.transaction.check_back import CheckBack, CheckTimes
 from dledger_py.ledger.errors import LedgerError, NotLeader
@@ -56,7 +56,7 @@ class Asking:
         """Look once, so much later; the number of checks that were sent."""
         self.harness.now_ms += int(seconds * 1000)
         before = self.harness.rates.transaction_checks.total
-        await self.actor.look()
+        await self.actor.check()
         self.harness.ledger.complete()
         return self.harness.rates.transaction_checks.total - before
 
@@ -254,10 +254,10 @@ async def test_a_half_message_that_ended_while_its_check_was_counted_is_not_chec
     connection = asking.producer()
     harness.now_ms += 6_000
     asking.meanwhile = lambda: harness.ask(verdict(reply, ROLLBACK))
-    await asking.actor.look()
+    await asking.actor.check()
 
     assert [] == connection.told
-    assert {} == asking.actor._known
+    assert {} == asking.actor._details
 
 
 async def test_a_verdict_in_flight_precedes_expiry(asking) -> None:
@@ -265,7 +265,7 @@ async def test_a_verdict_in_flight_precedes_expiry(asking) -> None:
     reply = prepared(harness)
     harness.now_ms += 72 * HOUR_MS
     harness.put(verdict(reply))
-    await asking.actor.look()
+    await asking.actor.check()
     harness.end_iteration()
     await asking.after(30)
 
@@ -295,7 +295,7 @@ async def test_a_failed_expiry_is_tried_again(asking) -> None:
     harness = asking.harness
     prepared(harness)
     harness.now_ms += 72 * HOUR_MS
-    await asking.actor.look()
+    await asking.actor.check()
     harness.ledger.refuse(NotLeader(None))
     await asking.after(30)
 
@@ -344,11 +344,11 @@ async def test_half_messages_are_checked_each_second_while_leading(asking, autoj
         while_following = len(connection.told)
         harness.leadership.leads = True
         harness.free_bytes = 50
-        harness.disk.look()
+        harness.disk.check()
         await trio.sleep(2)
         while_the_disk_is_full = len(connection.told)
         harness.free_bytes = 1000
-        harness.disk.look()
+        harness.disk.check()
         await trio.sleep(2)
         nursery.cancel_scope.cancel()
 
@@ -384,17 +384,17 @@ async def test_ended_half_messages_are_forgotten(asking) -> None:
         harness.ask(verdict(reply, ROLLBACK))
     await asking.after(30)
 
-    assert (0, {}) == (len(asking.actor._due), asking.actor._known)
+    assert (0, {}) == (len(asking.actor._due), asking.actor._details)
     assert 3 == len(stored(harness, HALF_TOPIC, 0))
 
 
 @pytest.mark.parametrize(
     "half, expected",
     [
-        (Half(0, 1, 1000), 7_000),
-        (Half(0, 1, 1000, checks=1, checked_ms=50_000), 80_000),
-        (Half(0, 1, 1000, checks=6, checked_ms=50_000), 110_000),
-        (Half(0, 1, 1000, checks=14, checked_ms=72 * HOUR_MS), 1000 + 72 * HOUR_MS),
+        (PendingHalfMessage(0, 1, 1000), 7_000),
+        (PendingHalfMessage(0, 1, 1000, checks=1, checked_ms=50_000), 80_000),
+        (PendingHalfMessage(0, 1, 1000, checks=6, checked_ms=50_000), 110_000),
+        (PendingHalfMessage(0, 1, 1000, checks=14, checked_ms=72 * HOUR_MS), 1000 + 72 * HOUR_MS),
     ],
 )
 def test_the_times_at_which_half_messages_are_checked(half, expected) -> None:

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from dledger_py.broker.clients import client_table
 from dledger_py.broker.clients.client_table import SILENCE_MS
-from dledger_py.broker.clients.subscriptions import spelt
+from dledger_py.broker.clients.subscriptions import normalise_expression
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.clients import (
     CheckClientConfig,
@@ -404,8 +404,8 @@ def test_a_deployment_that_changes_a_subscription_is_not_logged(harness) -> None
 def test_equal_subscriptions_in_other_words_do_not_differ() -> None:
     pairs = [("TAG", "A||B", "B || A ||A"), ("TAG", "", "*"), ("", "A", "A"), ("TAG", "*", "A||*")]
     for kind, one, other in pairs:
-        assert spelt(kind, one) == spelt("TAG", other)
-    assert spelt("SQL92", "a = 1") != spelt("SQL92", "a = 2")
+        assert normalise_expression(kind, one) == normalise_expression("TAG", other)
+    assert normalise_expression("SQL92", "a = 1") != normalise_expression("SQL92", "a = 2")
 
 
 # --- limits ---

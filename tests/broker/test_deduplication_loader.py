@@ -97,7 +97,7 @@ async def test_the_cache_starts_with_the_term_and_is_complete_once_loaded() -> N
         kept.loader.role_changed(view())
         await kept.next_read()
         assert [(1, 7)] == kept.threads.read
-        assert (True, False) == (kept.cache.kept, kept.loader.loaded)
+        assert (True, False) == (kept.cache.enabled, kept.loader.loaded)
         kept.loader.role_changed(view(ready=True))
         kept.threads.may_end.set()
         await kept.on_loaded.wait()
@@ -111,7 +111,7 @@ async def test_the_cache_is_cleared_when_leadership_ends() -> None:
         kept.loader.role_changed(view())
         await kept.on_loaded.wait()
         kept.loader.role_changed(view("follower", 4))
-        assert (False, False, 0) == (kept.cache.kept, kept.loader.loaded, len(kept.cache))
+        assert (False, False, 0) == (kept.cache.enabled, kept.loader.loaded, len(kept.cache))
         kept.loader.role_changed(view("candidate", 5))
         await trio.testing.wait_all_tasks_blocked()
     assert 1 == len(kept.threads.read)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.errors import LASTING
+from dledger_py.broker.errors import PERMANENT_FIELD
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
@@ -23,7 +23,7 @@ def harness(tmp_path) -> BrokerHarness:
 
 def with_free(harness: BrokerHarness, free_bytes: int) -> BrokerHarness:
     harness.free_bytes = free_bytes
-    harness.disk.look()
+    harness.disk.check()
     return harness
 
 
@@ -32,7 +32,7 @@ def test_below_the_floor_sends_are_refused_with_the_figures(harness) -> None:
 
     assert 14 == answer.code  # every client tries again, later
     assert "disk is nearly full" in answer.remark
-    assert LASTING in answer.fields
+    assert PERMANENT_FIELD in answer.fields
     assert 1 == harness.machine.queues.next_offset("orders", 0)
 
 

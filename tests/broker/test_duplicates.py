@@ -232,7 +232,7 @@ def test_a_follower_forwards_duplicates(harness) -> None:
 def test_a_nearly_full_disk_refuses_duplicates_too(harness) -> None:
     asked(harness, send())
     harness.free_bytes = 1
-    harness.disk.look()
+    harness.disk.check()
     assert 0 != harness.ask(send(), b"body", code=V2).code
 
 
@@ -445,7 +445,7 @@ def test_duplicates_of_a_half_message_in_flight_count_once(harness) -> None:
     harness.end_iteration()
     first, second = answers(harness, 2)
     assert first == second
-    assert (1, 0) == (len(harness.machine.transactions), harness.halves._beginning)
+    assert (1, 0) == (len(harness.machine.transactions), harness.halves._being_stored)
 
 
 # --- batches --------------------------------------------------------------------------------------

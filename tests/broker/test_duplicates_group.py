@@ -128,7 +128,7 @@ async def test_deduplication_is_off_if_the_settings_say_so(tmp_path) -> None:
 
 async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, monkeypatch) -> None:
     """The others have trimmed what it lacked, so it copies log and state; then it leads."""
-    monkeypatch.setattr(retention, "LOOK_S", 0.01)
+    monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(retention, "HELD_BYTES_MAX", 0)
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.01)
     small = {"retention_bytes": 40_000, "retention_hours": 0}

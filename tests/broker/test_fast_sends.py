@@ -210,7 +210,7 @@ def test_the_fast_path_is_off_on_followers_and_on_full_disks(pair) -> None:
     pair.fast_path.leadership.leads = True
     for harness in (pair.fast_path, pair.plain):
         harness.free_bytes = 1
-        harness.disk.look()
+        harness.disk.check()
     pair.send(common_send())
     assert 0 == pair.taken
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dledger_py.broker.filters.conditions import DEPTH_MAX, PARTS_MAX
 from dledger_py.broker.filters.errors import FilterError
-from dledger_py.broker.filters.sql import KEPT_MAX, LENGTH_MAX, compile_sql
+from dledger_py.broker.filters.sql import CACHE_CHARACTERS_MAX, LENGTH_MAX, compile_sql
 from tests.broker import filter_model
 from tests.broker.filter_model import Number
 
@@ -252,7 +252,7 @@ def test_a_repeated_mistake_has_the_same_error() -> None:
 def test_filters_are_shared_and_the_oldest_are_dropped() -> None:
     long = "n = {} --" + "x" * 8_000
     first, used = compile_sql(long.format(0)), compile_sql("n = 5")
-    for number in range(1, KEPT_MAX // 8_000 + 1):
+    for number in range(1, CACHE_CHARACTERS_MAX // 8_000 + 1):
         compile_sql(long.format(number))
         assert compile_sql("n = 5") is used
 

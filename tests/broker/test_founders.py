@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
-from dledger_py.broker.settings.group_identity import WrongSettings, check_founders, note_founders
+from dledger_py.broker.settings.group_identity import WrongSettings, check_founders, record_founders
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.storage import Identity, RealFiles, recover
@@ -44,7 +44,7 @@ def test_a_group_of_one_does_not_become_one_of_several_by_its_settings(tmp_path:
 
 
 def test_a_group_of_several_that_was_killed_in_its_first_moments_goes_on(tmp_path: Path) -> None:
-    note_founders(settings(tmp_path))
+    record_founders(settings(tmp_path))
     write_log(tmp_path, Kind.NOOP, Kind.COMMAND)
 
     check_founders(settings(tmp_path))
@@ -57,7 +57,7 @@ def test_a_member_that_voted_for_another_did_not_found_its_group_alone(tmp_path:
 
 
 def test_a_folder_that_names_members_in_its_log_belongs_to_a_group(tmp_path: Path) -> None:
-    note_founders(settings(tmp_path, ALONE))
+    record_founders(settings(tmp_path, ALONE))
     write_log(
         tmp_path, Kind.NOOP, Kind.COMMAND, Kind.CONFIG
     )  # others were added, or it was rescued
@@ -67,7 +67,7 @@ def test_a_folder_that_names_members_in_its_log_belongs_to_a_group(tmp_path: Pat
 
 def test_the_founders_are_updated_when_the_settings_change(tmp_path: Path) -> None:
     for members in (MEMBERS, ALONE):
-        note_founders(settings(tmp_path, members))
+        record_founders(settings(tmp_path, members))
     write_log(tmp_path, Kind.NOOP)
 
     with pytest.raises(WrongSettings):

@@ -32,7 +32,7 @@ def test_what_passed_grows_old(later_s, passed) -> None:
     history.add(1, START_S)
     history.add(2, START_S)
 
-    assert passed == history.passed(START_S + later_s)
+    assert passed == history.recent(START_S + later_s)
 
 
 def test_slots_of_the_past_are_dropped() -> None:
@@ -41,14 +41,14 @@ def test_slots_of_the_past_are_dropped() -> None:
         history.add(1, START_S + second)
 
     assert [6, 6, 24] == [len(counts) for counts in history._counts]
-    assert TrafficWindows(minute=6, hour=360, day=8640) == history.passed(START_S + 3 * DAY_S - 10)
+    assert TrafficWindows(minute=6, hour=360, day=8640) == history.recent(START_S + 3 * DAY_S - 10)
 
 
 def test_what_had_nothing_for_a_day_is_forgotten_within_an_hour() -> None:
     table: TrafficHistories[str] = TrafficHistories()
     table.add("old", 1, START_S)
     table.add("new", 1, START_S + DAY_S)
-    list(table.sweeping(START_S + DAY_S))
+    list(table.sweep_steps(START_S + DAY_S))
 
     assert ["new"] == list(table)
 
@@ -60,7 +60,7 @@ def test_so_many_and_no_more(monkeypatch) -> None:
         table.add(name, 1, START_S)
 
     assert ["a", "b"] == list(table)
-    assert TrafficWindows(minute=2, hour=2, day=2) == table.passed("a", START_S)
+    assert TrafficWindows(minute=2, hour=2, day=2) == table.recent("a", START_S)
 
 
 def test_a_meter_that_is_dropped_has_been_noted() -> None:
@@ -71,8 +71,8 @@ def test_a_meter_that_is_dropped_has_been_noted() -> None:
         list(rates.sampling(START_S + second))
 
     assert "orders" not in rates.put_by_topic.meters
-    assert TrafficWindows(minute=5, hour=5, day=5) == rates.put_by_topic.passed("orders")
-    assert TrafficWindows(minute=500, hour=500, day=500) == rates.put_bytes_by_topic.passed(
+    assert TrafficWindows(minute=5, hour=5, day=5) == rates.put_by_topic.recent("orders")
+    assert TrafficWindows(minute=500, hour=500, day=500) == rates.put_bytes_by_topic.recent(
         "orders"
     )
 
@@ -88,18 +88,18 @@ def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
     list(steps)
 
     assert ["a", "c", "d"] == list(rates.put_by_topic.meters)
-    assert rates.put_by_topic.passed("b") is None
-    assert TrafficWindows(minute=1, hour=1, day=1) == rates.put_by_topic.passed("c")
+    assert rates.put_by_topic.recent("b") is None
+    assert TrafficWindows(minute=1, hour=1, day=1) == rates.put_by_topic.recent("c")
 
 
 def test_a_new_day_notes_what_there_was_in_its_morning() -> None:
     rates = Rates()
     for day, put in ((1, 5), (1, 2), (2, 4), (3, 0)):
-        rates.day_is((2026, 12, day))
+        rates.set_date((2026, 12, day))
         rates.put.total += put
 
-    assert (7, 11) == (rates.put_mornings.yesterday, rates.put_mornings.today)
-    assert (0, 0) == (rates.got_mornings.yesterday, rates.got_mornings.today)
+    assert (7, 11) == (rates.stored_baselines.yesterday, rates.stored_baselines.today)
+    assert (0, 0) == (rates.delivered_baselines.yesterday, rates.delivered_baselines.today)
 
 
 # --- as the tools ask for it ---
@@ -111,8 +111,8 @@ def harness(tmp_path) -> BrokerHarness:
     harness.ask(CreateTopic(topic="orders", read_queue_nums=1, write_queue_nums=1, perm=6))
     for _ in range(6):
         harness.ask(SendMessage(producer_group="p", topic="orders", queue_id=0), b"x")
-    harness.rates.handed_out("orders", "shop", 3, 300)
-    harness.rates.handed_out("orders", "audit", 1, 100)
+    harness.rates.count_delivered("orders", "shop", 3, 300)
+    harness.rates.count_delivered("orders", "audit", 1, 100)
     harness.rates.sent_back_by_group.of(("orders", "shop")).total += 2
     list(harness.rates.sampling(START_S))
     return harness

@@ -30,7 +30,7 @@ def index_of(log: ListLog, folder, *, applied: int | None = None) -> KeyIndex:
     ledger = SimpleNamespace(log=log, wait_replayed=partial(at_once, list))
     broker = SimpleNamespace(
         ledger=ledger,
-        applied_place=place,
+        applied_index_and_position=place,
         run_in_thread=at_once,
         log_reader=Bytes(log),
         queues=AnyQueue(),
@@ -120,7 +120,7 @@ async def test_an_index_that_retention_overtakes_restarts_at_the_first_entry(
     log.first_index = 11
     await index._advance()
     begun = (index.next_index, index.files[:], index.ranges[:])
-    index.broker.applied_place = lambda: (log.end.index, log.end.position)
+    index.broker.applied_index_and_position = lambda: (log.end.index, log.end.position)
     await index.catch_up()
     again = index_of(log, tmp_path)
     await again.open()
@@ -148,15 +148,15 @@ async def test_a_log_that_cannot_be_read_is_tried_again(
 ) -> None:
     log = log_of(11)
     index = await indexed(log, tmp_path, applied=5)
-    index.broker.applied_place = lambda: (log.end.index, log.end.position)
+    index.broker.applied_index_and_position = lambda: (log.end.index, log.end.position)
     log.error = error
     async with trio.open_nursery() as nursery:
         nursery.start_soon(index.work)
-        await trio.sleep(key_index.PUT_OFF_S / 2)
+        await trio.sleep(key_index.ERROR_PAUSE_S / 2)
         with pytest.raises(LogUnreadable):
             await search_of(index).find(wanted("k1"), 1)
         log.error = None
-        await trio.sleep(key_index.PUT_OFF_S)
+        await trio.sleep(key_index.ERROR_PAUSE_S)
         nursery.cancel_scope.cancel()
 
     assert [(1, 4), (5, 8)] == spans(index)
@@ -198,7 +198,7 @@ async def test_an_incomplete_search_says_so(tmp_path, small, monkeypatch) -> Non
     """If the index is far behind, only the newest entries and the indexed ones are searched."""
     log = log_of(41)
     index = await indexed(log, tmp_path, applied=12)
-    index.broker.applied_place = lambda: (log.end.index, log.end.position)
+    index.broker.applied_index_and_position = lambda: (log.end.index, log.end.position)
     monkeypatch.setattr(key_search, "UNINDEXED_BYTES_MAX", 3000)
     search = search_of(index)
     results = {key: await search.find(wanted(key), 1) for key in ("k1", "k20", "k40", "none")}

@@ -59,7 +59,10 @@ async def wait_indexed(member) -> None:
     """Wait until less than a range is not indexed."""
     index, broker = member.broker.key_index, member.broker
     with trio.fail_after(PATIENCE_S):
-        while broker.context.applied_place()[1] - index.next_position >= 1000 or not index.files:
+        while (
+            broker.context.applied_index_and_position()[1] - index.next_position >= 1000
+            or not index.files
+        ):
             await wait_next_poll()
 
 

@@ -204,7 +204,7 @@ async def test_a_request_whose_outcome_is_unknown_is_never_sent_again() -> None:
 
 
 async def test_silence_of_the_leader_is_an_unknown_outcome(monkeypatch) -> None:
-    monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 2.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
         async with gate(leader) as made:
@@ -215,7 +215,7 @@ async def test_silence_of_the_leader_is_an_unknown_outcome(monkeypatch) -> None:
 
 
 async def test_a_deposed_leader_that_falls_silent_is_not_waited_for(monkeypatch) -> None:
-    monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 10 * PATIENCE_S)
     async with server() as leader, server() as next_leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
         next_leader.handlers[FORWARD] = answering(0)
@@ -233,7 +233,7 @@ async def test_a_deposed_leader_that_falls_silent_is_not_waited_for(monkeypatch)
 
 
 async def test_the_last_word_of_a_deposed_leader_is_handed_back(monkeypatch) -> None:
-    monkeypatch.setattr(module, "LAST_ANSWERS_S", PATIENCE_S)
+    monkeypatch.setattr(module, "DEPOSED_GRACE_S", PATIENCE_S)
     async with server() as leader, server() as next_leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
         async with gate(leader, next_leader) as made:
@@ -249,7 +249,7 @@ async def test_the_last_word_of_a_deposed_leader_is_handed_back(monkeypatch) -> 
 
 
 async def test_a_leader_that_was_only_lost_sight_of_keeps_its_time(monkeypatch) -> None:
-    monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 2.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
         async with gate(leader) as made:
@@ -261,7 +261,7 @@ async def test_a_leader_that_was_only_lost_sight_of_keeps_its_time(monkeypatch) 
             await made.wait_idle()
             waited = trio.current_time() - start
 
-    assert waited >= module.ANSWER_TIMEOUT_S
+    assert waited >= module.RESPONSE_TIMEOUT_S
 
 
 async def test_dialling_a_deposed_leader_ends_soon_and_the_next_one_is_asked(monkeypatch) -> None:

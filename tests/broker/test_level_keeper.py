@@ -70,13 +70,13 @@ async def test_the_level_rises_once_all_members_know_it(monkeypatch, members, re
     (silent,) = await trio.open_tcp_listeners(0, host="127.0.0.1")  # it accepts nothing
     addresses["silent"] = f"127.0.0.1:{silent.socket.getsockname()[1]}"
     if "silent" in members:
-        monkeypatch.setattr(level_keeper, "ASK_S", 0.05)
+        monkeypatch.setattr(level_keeper, "QUERY_INTERVAL_S", 0.05)
     async with silent, trio.open_nursery() as nursery:
         for name, server in servers.items():
             ((host, port),) = await nursery.start(server.run)
             addresses[name] = f"{host}:{port}"
         group = Group({f"{kind}{at}": addresses[kind] for at, kind in enumerate(members)})
-        await group.keeper.look()
+        await group.keeper.check()
         nursery.cancel_scope.cancel()
 
     assert reached == group.level.number

@@ -5,9 +5,9 @@ from typing import Any
 import trio
 import trio.testing
 
-from dledger_py.broker.consume.long_polls import RUN_AT_ONCE_MAX, HeldPull, LongPolls
+from dledger_py.broker.consume.long_polls import RESUME_BATCH_MAX, HeldPull, LongPolls
 
-COUNT = 10 * RUN_AT_ONCE_MAX
+COUNT = 10 * RESUME_BATCH_MAX
 
 
 def hold(polls: LongPolls, ran: list[int], count: int = COUNT, **more: Any) -> list[HeldPull]:
@@ -37,14 +37,14 @@ async def test_many_pulls_woken_at_once_run_a_few_at_a_time_and_in_order() -> No
         flushed: list[int] = []
         hold(polls, ran)
         end(polls)
-        assert len(ran) == RUN_AT_ONCE_MAX, name
+        assert len(ran) == RESUME_BATCH_MAX, name
         async with trio.open_nursery() as nursery:
             nursery.start_soon(polls.run, lambda ran=ran, flushed=flushed: flushed.append(len(ran)))
             await trio.testing.wait_all_tasks_blocked()
             nursery.cancel_scope.cancel()
 
         assert ran == [*range(COUNT)]
-        assert flushed == [*range(2 * RUN_AT_ONCE_MAX, COUNT + 1, RUN_AT_ONCE_MAX)]
+        assert flushed == [*range(2 * RESUME_BATCH_MAX, COUNT + 1, RESUME_BATCH_MAX)]
         statistics = polls.statistics()
         assert (statistics.held, statistics.woken + statistics.expired) == (0, COUNT)
         assert (statistics.expired > 0) == (name == "time")
@@ -80,7 +80,7 @@ def test_a_postponed_pull_is_held_again_if_its_message_is_gone() -> None:
     there[0] = False
     polls.run_postponed()
     assert polls.busy
-    assert len(ran) == RUN_AT_ONCE_MAX
+    assert len(ran) == RESUME_BATCH_MAX
 
     there[0] = True
     polls.wake("T", 0, [0])

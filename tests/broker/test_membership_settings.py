@@ -5,7 +5,7 @@ import re
 import pytest
 
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings
-from dledger_py.broker.settings.membership import same_place
+from dledger_py.broker.settings.membership import normalise_address
 from dledger_py.runtime.settings import load_with_origins, print_config
 
 MEMBERS = {"n0": "10.0.0.1:10911", "n1": "10.0.0.2:10911", "n2": "10.0.0.3:10911"}
@@ -232,6 +232,6 @@ def test_settings_that_make_sense_are_accepted(settings) -> None:
 
 
 def test_two_spellings_of_one_address_are_the_same_place() -> None:
-    assert same_place("[2001:DB8:0::1]:1") == same_place("[2001:db8::1]:1")
-    assert same_place("[::ffff:10.0.0.1]:1") == same_place("10.0.0.1:1")
-    assert same_place("10.0.0.1:1") != same_place("10.0.0.1:2")
+    assert normalise_address("[2001:DB8:0::1]:1") == normalise_address("[2001:db8::1]:1")
+    assert normalise_address("[::ffff:10.0.0.1]:1") == normalise_address("10.0.0.1:1")
+    assert normalise_address("10.0.0.1:1") != normalise_address("10.0.0.1:2")

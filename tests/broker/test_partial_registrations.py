@@ -18,7 +18,7 @@ from tests.client.fake_servers import FakeServer, running
 
 @pytest.fixture(autouse=True)
 def _patient_registrar(monkeypatch):
-    monkeypatch.setattr(registrar, "KNOWN_S", PATIENCE_S)
+    monkeypatch.setattr(registrar, "PROPAGATION_TIMEOUT_S", PATIENCE_S)
 
 
 def names_in(body):

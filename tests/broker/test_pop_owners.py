@@ -92,7 +92,7 @@ def test_messages_of_an_undelivered_answer_are_available_at_once(harness) -> Non
 
 
 def test_ended_pops_are_forgotten(harness, monkeypatch) -> None:
-    monkeypatch.setattr(pop_owners, "PRUNED_FROM", 4)
+    monkeypatch.setattr(pop_owners, "PRUNE_THRESHOLD", 4)
     for number in range(20):
         harness.send(b"%d" % number)
         harness.ack(harness.pop().handles[0])

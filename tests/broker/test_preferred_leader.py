@@ -11,7 +11,7 @@ from attrs import define, evolve, field
 
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.leadership.preferred_leader import (
-    BEGINNING_S,
+    INITIAL_PAUSE_S,
     LAG_ENTRIES_MAX,
     LOST_PAUSE_S,
     PAUSE_MAX_S,
@@ -35,7 +35,7 @@ NO_LEADER = Observation(leader=None, leads=False, in_step=False)
 def waits(policy: HandoverPolicy, observation: Observation, from_s: float) -> float:
     """How long the same has to be seen before leadership is handed over."""
     for tenths in range(100_000):
-        if policy.look(observation, from_s + tenths / 10):
+        if policy.update(observation, from_s + tenths / 10):
             return tenths / 10
     raise AssertionError("never")
 
@@ -44,13 +44,13 @@ def waits(policy: HandoverPolicy, observation: Observation, from_s: float) -> fl
 
 
 def test_in_a_group_that_has_just_begun_the_pause_is_short() -> None:
-    assert BEGINNING_S == waits(HandoverPolicy("n0"), LEADS, 100)
+    assert INITIAL_PAUSE_S == waits(HandoverPolicy("n0"), LEADS, 100)
 
 
 def test_after_the_preferred_member_fell_leadership_must_have_completed() -> None:
     policy = HandoverPolicy("n0")
-    policy.look(FOLLOWS, 0)
-    policy.look(NO_LEADER, 10)
+    policy.update(FOLLOWS, 0)
+    policy.update(NO_LEADER, 10)
 
     assert LOST_PAUSE_S == waits(policy, LEADS, 11)
 
@@ -66,15 +66,15 @@ def test_after_the_preferred_member_fell_leadership_must_have_completed() -> Non
 )
 def test_the_pause_begins_again_when_not_all_is_well(interruption) -> None:
     policy = HandoverPolicy("n0")
-    assert not policy.look(LEADS, 0)
-    assert not policy.look(interruption, BEGINNING_S - 0.1)
+    assert not policy.update(LEADS, 0)
+    assert not policy.update(interruption, INITIAL_PAUSE_S - 0.1)
 
-    assert BEGINNING_S == waits(policy, LEADS, BEGINNING_S)
+    assert INITIAL_PAUSE_S == waits(policy, LEADS, INITIAL_PAUSE_S)
 
 
 def test_each_hand_over_that_fails_makes_the_pause_longer_up_to_a_bound() -> None:
     policy = HandoverPolicy("n0")
-    policy.look(FOLLOWS, 0)
+    policy.update(FOLLOWS, 0)
     pauses = []
     now_s = 10.0
     for _ in range(6):
@@ -94,7 +94,7 @@ def test_a_preferred_member_that_gives_leadership_back_again_and_again_gets_it_l
     pauses = []
     now_s = 0.0
     for _ in range(5):
-        policy.look(FOLLOWS, now_s)
+        policy.update(FOLLOWS, now_s)
         now_s += 1
         pause_s = waits(policy, LEADS, now_s)
         now_s += pause_s
@@ -106,8 +106,8 @@ def test_a_preferred_member_that_gives_leadership_back_again_and_again_gets_it_l
 def test_every_member_counts_how_often_the_preferred_one_fell_not_only_who_took_over() -> None:
     policy = HandoverPolicy("n0")
     for start_s in (0, 10):
-        policy.look(FOLLOWS, start_s)
-        policy.look(Observation(leader="n2", leads=False, in_step=False), start_s + 5)
+        policy.update(FOLLOWS, start_s)
+        policy.update(Observation(leader="n2", leads=False, in_step=False), start_s + 5)
 
     assert 20 == waits(policy, LEADS, 30)
 
@@ -115,9 +115,9 @@ def test_every_member_counts_how_often_the_preferred_one_fell_not_only_who_took_
 def test_an_election_that_the_preferred_member_wins_is_no_fall() -> None:
     policy = HandoverPolicy("n0")
     for now_s in range(10):
-        policy.look(FOLLOWS, now_s)
-        policy.look(NO_LEADER, now_s + 0.5)
-    policy.look(FOLLOWS, 10)
+        policy.update(FOLLOWS, now_s)
+        policy.update(NO_LEADER, now_s + 0.5)
+    policy.update(FOLLOWS, 10)
 
     assert LOST_PAUSE_S == waits(policy, LEADS, 11)
 
@@ -125,7 +125,7 @@ def test_an_election_that_the_preferred_member_wins_is_no_fall() -> None:
 @pytest.mark.parametrize("led_s, pause_s", [(STEADY_S - 1, 80), (STEADY_S, LOST_PAUSE_S)])
 def test_steady_leading_makes_the_past_forgotten(led_s, pause_s) -> None:
     policy = HandoverPolicy("n0", failures=2)
-    policy.look(FOLLOWS, 1000)
+    policy.update(FOLLOWS, 1000)
 
     assert pause_s == waits(policy, LEADS, 1000 + led_s)
 
@@ -244,7 +244,7 @@ async def test_leadership_is_handed_over_once_and_that_is_it(autojump_clock) -> 
 
     ((to, at_s),) = member.transfers
     assert "n0" == to
-    assert BEGINNING_S <= at_s - start_s <= BEGINNING_S + 1
+    assert INITIAL_PAUSE_S <= at_s - start_s <= INITIAL_PAUSE_S + 1
 
 
 async def test_a_member_with_a_wrong_clock_is_not_given_leadership(autojump_clock) -> None:
@@ -271,7 +271,7 @@ async def test_leadership_that_is_lost_between_two_looks_counts(autojump_clock) 
     member = Member([None, None, None])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(member.lives, 60)
-        await trio.sleep(BEGINNING_S + 0.6)
+        await trio.sleep(INITIAL_PAUSE_S + 0.6)
         member.become("n1")  # n0 had it for a moment
         await trio.sleep(LOST_PAUSE_S + 1.1)
         member.become("n0")  # an operator, say: no look in between

@@ -28,10 +28,10 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
+from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.rebuild import index_again
+from dledger_py.broker.store.rebuild import rebuild_queues
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send
@@ -142,7 +142,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
                 firsts.setdefault((effect.topic, effect.queue_id), effect.first_offset)
     log = log_of(payloads)
     again = ConsumeQueues.create(folder / "again")
-    index_again(again, machine, lambda: log[kept:])
+    rebuild_queues(again, machine, lambda: log[kept:])
 
     for topic in machine.topics.names():
         for queue_id in machine.queues.written(topic):
@@ -187,10 +187,10 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     log = log_of(payloads)
     for entry in log:
         perform(queues, machine.apply(entry).effects)
-    body = b"".join(capture(machine, Place(index=9, term=1, position=9)).chunks())
+    body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
     again = ConsumeQueues.create(folder / "again")
-    index_again(again, restored, lambda: log[kept:])
+    rebuild_queues(again, restored, lambda: log[kept:])
 
     for queue_id in machine.queues.written("a"):
         reached = machine.queues.next_offset("a", queue_id)
@@ -237,10 +237,10 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
     log = log_of(payloads)
     for entry in log:
         perform(queues, machine.apply(entry).effects)
-    body = b"".join(capture(machine, Place(index=9, term=1, position=9)).chunks())
+    body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
     again = ConsumeQueues.create(folder / "again")
-    index_again(again, restored, lambda: log[kept:])
+    rebuild_queues(again, restored, lambda: log[kept:])
 
     for queue_id in machine.queues.written("a"):
         reached = machine.queues.next_offset("a", queue_id)
@@ -261,7 +261,7 @@ def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
         machine.apply(entry)
 
     with pytest.raises(FailStop, match=r"2 messages for queue 0 of topic 'a', .* a total of 1;"):
-        index_again(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
+        rebuild_queues(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
 
 
 def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_path) -> None:
@@ -282,7 +282,7 @@ def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_pa
     for entry in log[4:]:
         machine.apply(entry)
     queues = ConsumeQueues.create(tmp_path)
-    index_again(queues, machine, lambda: log[3:])
+    rebuild_queues(queues, machine, lambda: log[3:])
 
     assert (1, 4) == (queues.min_offset("a", 0), queues.next_offset("a", 0))
     position, size, _code = UNIT.unpack(units_of(queues, "a", 0, 2)[: UNIT.size])
@@ -297,10 +297,10 @@ def test_a_restored_state_is_enough(tmp_path) -> None:
     )
     for entry in log:
         machine.apply(entry)
-    body = b"".join(capture(machine, Place(index=6, term=1, position=999)).chunks())
+    body = b"".join(capture(machine, SnapshotPoint(index=6, term=1, position=999)).chunks())
     restored, _at = restore_snapshot(body)
     queues = ConsumeQueues.create(tmp_path)
-    index_again(queues, restored, lambda: log[4:])
+    rebuild_queues(queues, restored, lambda: log[4:])
 
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
 
@@ -314,7 +314,7 @@ def test_queues_that_were_trimmed_begin_where_the_state_says(tmp_path) -> None:
     for entry in log:
         machine.apply(entry)
     queues = ConsumeQueues.create(tmp_path)
-    index_again(queues, machine, lambda: log[3:])
+    rebuild_queues(queues, machine, lambda: log[3:])
 
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
     assert (5, 5) == (queues.min_offset("a", 4), queues.next_offset("a", 4))

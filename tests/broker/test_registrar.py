@@ -144,7 +144,7 @@ CREATING = {
 async def test_a_topic_creation_is_answered_once_the_name_server_knows_it(
     tmp_path, topic, monkeypatch
 ) -> None:
-    monkeypatch.setattr(registrar, "KNOWN_S", PATIENCE_S)
+    monkeypatch.setattr(registrar, "PROPAGATION_TIMEOUT_S", PATIENCE_S)
     server = HeldNameServer()
     answered: list[str] = []
     async with running(server), brokers(tmp_path, 1, namesrv=(server.address,)) as group:
@@ -170,7 +170,7 @@ async def test_a_topic_creation_is_answered_once_the_name_server_knows_it(
 async def test_a_name_server_that_is_silent_holds_up_one_answer_and_no_other(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(registrar, "KNOWN_S", 0.01)
+    monkeypatch.setattr(registrar, "PROPAGATION_TIMEOUT_S", 0.01)
     server = HeldNameServer()
     async with running(server), brokers(tmp_path, 1, namesrv=(server.address,)) as group:
         await group.start()
@@ -179,7 +179,7 @@ async def test_a_name_server_that_is_silent_holds_up_one_answer_and_no_other(
         server.holds = True
         async with dial(member) as client:
             await client.call(*CREATING["made"], timeout_s=PATIENCE_S)
-            monkeypatch.setattr(registrar, "KNOWN_S", 10 * PATIENCE_S)
+            monkeypatch.setattr(registrar, "PROPAGATION_TIMEOUT_S", 10 * PATIENCE_S)
             await client.call(*CREATING["%RETRY%new"], timeout_s=PATIENCE_S)
 
 

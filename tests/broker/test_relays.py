@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from dledger_py.broker.admin import relays
-from dledger_py.broker.clients.client_calls import ANSWER_S
+from dledger_py.broker.clients.client_calls import CLIENT_TIMEOUT_S
 from dledger_py.broker.errors import CLIENT_UNKNOWN
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.relays import (
@@ -111,7 +111,7 @@ async def test_a_silent_consumer_is_waited_for_so_long(
     with pytest.raises(Refused, match="c1") as raised:
         await harness.ask_async(RUNNING if question == "running" else directly(stored))
 
-    assert (207, ANSWER_S) == (raised.value.code, trio.current_time() - began)
+    assert (207, CLIENT_TIMEOUT_S) == (raised.value.code, trio.current_time() - began)
     assert {} == consumer.awaited
 
 
@@ -221,7 +221,7 @@ async def test_a_table_is_bounded(harness, consumer, monkeypatch) -> None:
     monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(where(5)) - 1)
     async with asked(harness, STATUS) as answer:
         consumer.say(0, where(5))
-    monkeypatch.setattr(relays, "ASKED_MAX", 0)
+    monkeypatch.setattr(relays, "QUERIED_CONSUMERS_MAX", 0)
     with pytest.raises(Refused, match="1 consumers") as raised:
         await harness.ask_async(STATUS)
 

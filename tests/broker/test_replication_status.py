@@ -57,7 +57,7 @@ async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
 
 
 async def test_expired_messages_go_as_soon_as_any_member_is_asked(tmp_path, monkeypatch):
-    monkeypatch.setattr("dledger_py.broker.retention.retention.LOOK_S", 1e9)
+    monkeypatch.setattr("dledger_py.broker.retention.retention.CHECK_INTERVAL_S", 1e9)
     async with brokers(tmp_path, 2, retention_bytes=20_000, retention_hours=0) as group:
         await group.start(ledger=evolve(group.config("n0").ledger, segment_size_bytes=10_000))
         leader = await group.wait_leader()

@@ -10,7 +10,7 @@ import trio.testing
 
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.broker.clients import client_calls
-from dledger_py.broker.clients.client_calls import ANSWER_S
+from dledger_py.broker.clients.client_calls import CLIENT_TIMEOUT_S
 from dledger_py.broker.errors import CLIENT_UNKNOWN
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
@@ -122,7 +122,7 @@ async def test_a_silent_requester_costs_the_replier_ten_seconds(
         await harness.ask_async(reply())
 
     assert 1 == raised.value.code
-    assert ANSWER_S == trio.current_time() - began == 10
+    assert CLIENT_TIMEOUT_S == trio.current_time() - began == 10
     assert {} == requester.awaited
 
 

@@ -82,10 +82,10 @@ async def test_resuming_is_refused_like_any_send(asking) -> None:
     harness = asking.harness
     kept = await expired(asking)
     harness.free_bytes = 1
-    harness.disk.look()
+    harness.disk.check()
     full = resume(asking, kept.offset_message_id)
     harness.free_bytes = 1000
-    harness.disk.look()
+    harness.disk.check()
     harness.put(ResumeCheck(msg_id=kept.offset_message_id))
     harness.batch.propose()
     harness.ledger.refuse(NotLeader(None))

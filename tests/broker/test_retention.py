@@ -12,7 +12,7 @@ from dledger_py.broker.retention.retention import (
     Retention,
     RetentionLimits,
     choose,
-    held_back,
+    last_safe_boundary,
 )
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import LedgerSettings
@@ -77,7 +77,7 @@ def test_wrong_stamps_neither_expire_young_files_nor_keep_old_ones(stamps_h, ind
 
 @pytest.mark.parametrize("needed,index", [(35, 20), (20, 20), (19, 10), (9, None)])
 def test_a_member_that_is_behind_holds_the_log_back(needed, index):
-    kept = held_back(BOUNDARIES, BOUNDARIES[1], needed)
+    kept = last_safe_boundary(BOUNDARIES, BOUNDARIES[1], needed)
 
     assert index == (kept and kept.index)
 
@@ -139,7 +139,7 @@ class Around:
 
 async def test_the_command_names_the_queues_that_begin_later():
     around = Around(log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000))
-    await around.make(RetentionLimits(age_ms=0, bytes=1000)).look()
+    await around.make(RetentionLimits(age_ms=0, bytes=1000)).check()
 
     assert around.proposed == [
         TrimLog(stamped_ms=1, index=10, position=7000, queues=(("a", 0, 7), ("a", 1, 7)))
@@ -152,19 +152,19 @@ async def test_many_queues_take_several_commands_and_the_entries_go_with_the_las
         log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000),
         queues=tuple(("a", number) for number in range(5)),
     )
-    await around.make(RetentionLimits(age_ms=0, bytes=1000)).look()
+    await around.make(RetentionLimits(age_ms=0, bytes=1000)).check()
 
     assert [(0, 2), (0, 2), (10, 1)] == [(each.index, len(each.queues)) for each in around.proposed]
 
 
 async def test_a_member_behind_is_waited_for_and_then_passed_over(monkeypatch, capsys):
     around = Around(behind=("n2", 12))
-    await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
+    await around.make(RetentionLimits(age_ms=0, bytes=100)).check()
     assert [10] == [each.index for each in around.proposed]
     assert "retention.waits_for_a_member" in capsys.readouterr().out
 
     monkeypatch.setattr(retention, "HELD_BYTES_MAX", 2999)
-    await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
+    await around.make(RetentionLimits(age_ms=0, bytes=100)).check()
     assert [10, 30] == [each.index for each in around.proposed]
     assert "retention.passed_a_member" in capsys.readouterr().out
 
@@ -172,14 +172,14 @@ async def test_a_member_behind_is_waited_for_and_then_passed_over(monkeypatch, c
 @pytest.mark.parametrize("held, trimmed", [(999, []), (1000, [10]), (2500, [20]), (3500, [30])])
 async def test_what_waits_for_its_time_is_kept(held, trimmed, capsys):
     around = Around(held=held)
-    await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
+    await around.make(RetentionLimits(age_ms=0, bytes=100)).check()
 
     assert trimmed == [each.index for each in around.proposed]
     assert (trimmed != [30]) == ("retention.waits_for_messages" in capsys.readouterr().out)
 
 
 async def test_a_leader_that_is_none_any_more_lets_it_be(capsys):
-    await Around(refuse=True).make(RetentionLimits(age_ms=0, bytes=100)).look()
+    await Around(refuse=True).make(RetentionLimits(age_ms=0, bytes=100)).check()
 
     assert "retention.put_off" in capsys.readouterr().out
 
@@ -195,7 +195,7 @@ async def test_a_log_that_cannot_be_read_stops_the_member_as_for_any_reader(erro
 
     around = Around(log=Broken())
     with pytest.raises(FailStop, match="the log cannot be read") as looking:
-        await around.make(RetentionLimits(age_ms=1, bytes=0)).look()
+        await around.make(RetentionLimits(age_ms=1, bytes=0)).check()
     with pytest.raises(FailStop, match="the log cannot be read") as asking:
         first_message(around.log, 1)
 
@@ -208,7 +208,7 @@ def test_a_log_without_entries_has_no_first_message():
 
 @pytest.fixture
 def often(monkeypatch):
-    monkeypatch.setattr(retention, "LOOK_S", 0.01)
+    monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.01)
 
 

@@ -258,7 +258,7 @@ def test_a_dead_letter_whose_topic_goes_meanwhile_is_not_acknowledged(harness) -
 def test_a_nearly_full_disk_refuses_retries(harness) -> None:
     record = consumed(harness)
     harness.free_bytes = 1
-    harness.disk.look()
+    harness.disk.check()
 
     assert 14 == send_back(harness, record).code
 

@@ -452,4 +452,6 @@ async def test_a_prepared_member_drops_its_cache_if_no_handover_follows(tmp_path
         async with dial(follower) as leader:
             await leader.call(PrepareToLead())
 
-        assert await group.wait_until(lambda: not follower.broker.context.deduplication_cache.kept)
+        assert await group.wait_until(
+            lambda: not follower.broker.context.deduplication_cache.enabled
+        )

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
 from dledger_py.broker.formats import UNIT, queue_file_name
-from dledger_py.broker.store.checkpoints import CannotResume, QueueCheckpoint, Reached
+from dledger_py.broker.store.checkpoints import CannotResume, OffsetRange, QueueCheckpoint
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.queue_files import ASIDE, QueueFiles
 
@@ -104,7 +104,7 @@ class Saved:
     """The data of the caller's snapshot."""
 
     model: dict[Key, list[int]]
-    reached: dict[Key, Reached]
+    reached: dict[Key, OffsetRange]
     below: int
     log: int
 
@@ -132,7 +132,7 @@ class Life:
         return Saved(
             {key: list(positions) for key, positions in self.model.items()},
             {
-                key: Reached(min_offset=0, next_offset=len(positions))
+                key: OffsetRange(min_offset=0, next_offset=len(positions))
                 for key, positions in self.model.items()
             },
             self.position,
@@ -342,7 +342,7 @@ def test_a_queue_may_begin_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     queues = small(tmp_path / "q")
     queues.index("orders", 0, 7, units([70, 80, 90, 100]))
     finish(queues, queues.checkpoint())
-    reached = {("orders", 0): Reached(min_offset=7, next_offset=11)}
+    reached = {("orders", 0): OffsetRange(min_offset=7, next_offset=11)}
 
     again = ConsumeQueues.open(tmp_path / "q", reached, below=110)
 
@@ -351,7 +351,7 @@ def test_a_queue_may_begin_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_an_empty_queue_needs_no_file(tmp_path: Path) -> None:
-    reached = {("orders", 0): Reached(min_offset=7, next_offset=7)}
+    reached = {("orders", 0): OffsetRange(min_offset=7, next_offset=7)}
 
     again = ConsumeQueues.open(tmp_path / "q", reached, below=110)
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dledger_py.actors import FailStop
 from dledger_py.broker import formats
-from dledger_py.broker.formats import UNIT, place_in_file, queue_file_name
+from dledger_py.broker.formats import UNIT, position_in_file, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.consume_queues import FULL_TAILS_PER_ENTRY, Boundary, ConsumeQueues
 from dledger_py.broker.store.queue_files import QueueFiles
@@ -107,7 +107,10 @@ def test_files_are_where_rocketmqs_tools_expect_them(tmp_path: Path) -> None:
 
     path = tmp_path / "orders" / "3" / "00000000000006000000"
     assert bytes(20) + dense(300_001, 1) == path.read_bytes()
-    assert ("00000000000000000000", 5_999_980) == (queue_file_name(299_999), place_in_file(299_999))
+    assert ("00000000000000000000", 5_999_980) == (
+        queue_file_name(299_999),
+        position_in_file(299_999),
+    )
 
 
 def test_units_across_a_file_boundary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,14 +15,19 @@ from dledger_py.broker.state.commands.transactions import (
 )
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.store import key_files
-from dledger_py.broker.store.key_files import DamagedFile, KeyFile, likely, write_key_file
+from dledger_py.broker.store.key_files import (
+    DamagedFile,
+    KeyFile,
+    candidate_ranges_in_file,
+    write_key_file,
+)
 from dledger_py.broker.store.key_ranges import (
     STAMP_SLACK_MS,
     KeyRange,
+    find_hash,
     hash_of,
     hashes_in,
     is_key,
-    places,
     read_range,
 )
 from dledger_py.broker.store.stored_records import matches
@@ -63,15 +68,15 @@ def test_no_key_of_a_record_is_missed_whatever_its_body_is(pairs, bodies, ended)
 
     hashes = hashes_in(put(one, record("other", topic="t"), topic="t"))
 
-    assert [key for key in keys if not places(hashes, hash_of(key))] == []
+    assert [key for key in keys if not find_hash(hashes, hash_of(key))] == []
 
 
 def test_a_hash_is_found_where_it_is_and_not_across_two() -> None:
     hashes = bytes.fromhex("000000010000010000000001")
 
-    assert [0, 2] == places(hashes, bytes.fromhex("00000001"))
-    assert [1] == places(b"?" + hashes, bytes.fromhex("00000100"), start=1)
-    assert [] == places(hashes, bytes.fromhex("00000000"))
+    assert [0, 2] == find_hash(hashes, bytes.fromhex("00000001"))
+    assert [1] == find_hash(b"?" + hashes, bytes.fromhex("00000100"), start=1)
+    assert [] == find_hash(hashes, bytes.fromhex("00000000"))
 
 
 def test_a_range_ends_at_the_given_entry_and_has_its_times() -> None:
@@ -150,7 +155,7 @@ def test_a_file_names_the_likely_ranges_newest_first(tmp_path) -> None:
     )
 
     def of(key, begin_ms=FOR_EVER[0], end_ms=FOR_EVER[1]):
-        return likely(file, hash_of(key), begin_ms, end_ms)
+        return candidate_ranges_in_file(file, hash_of(key), begin_ms, end_ms)
 
     assert [(10, 11), (8, 9), (5, 6)] == of("a")
     assert [(5, 6)] == of("b")
@@ -201,7 +206,9 @@ def test_a_changed_byte_is_noticed(tmp_path, at) -> None:
     file.path.write_bytes(raw)
 
     with pytest.raises(DamagedFile):
-        likely(file if at in (64, -1) else headed(tmp_path, file), hash_of("a"), *FOR_EVER)
+        candidate_ranges_in_file(
+            file if at in (64, -1) else headed(tmp_path, file), hash_of("a"), *FOR_EVER
+        )
 
 
 def headed(folder, file: KeyFile) -> KeyFile:
@@ -247,7 +254,7 @@ def test_a_moved_message_is_found_where_it_was_stored() -> None:
     key_range = read_range(log, 1, 1)
 
     assert key_range is not None
-    assert (NOW_MS, True) == (key_range.first_ms, bool(places(key_range.hashes, hash_of("b"))))
+    assert (NOW_MS, True) == (key_range.first_ms, bool(find_hash(key_range.hashes, hash_of("b"))))
     assert [log.end.position - len(records[1])] == matches(log.entries, wanted("b"))
 
 
@@ -260,7 +267,7 @@ def test_a_redelivered_message_is_found_where_it_was_stored() -> None:
     key_range = read_range(log, 1, 1)
 
     assert key_range is not None
-    assert (NOW_MS, True) == (key_range.first_ms, bool(places(key_range.hashes, hash_of("b"))))
+    assert (NOW_MS, True) == (key_range.first_ms, bool(find_hash(key_range.hashes, hash_of("b"))))
     assert [log.end.position - len(records[1])] == matches(log.entries, wanted("b"))
 
 
@@ -274,7 +281,7 @@ def test_a_committed_message_is_found_where_its_transaction_ended() -> None:
     key_range = read_range(log, 1, 2)
 
     assert key_range is not None
-    assert places(key_range.hashes, hash_of("a"))
+    assert find_hash(key_range.hashes, hash_of("a"))
     assert [log.end.position - len(first)] == matches(log.entries, wanted("a"))
 
 

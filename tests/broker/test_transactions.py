@@ -487,11 +487,11 @@ def test_a_half_message_of_a_removed_queue_is_committed_to_another(harness) -> N
 def test_while_the_disk_is_nearly_full_nothing_is_committed(harness) -> None:
     reply, other = prepared(harness), prepared(harness)
     harness.free_bytes = 50
-    harness.disk.look()
+    harness.disk.check()
     refused = harness.ask(verdict(reply))
     rolled_back = harness.ask(verdict(other, ROLLBACK))
     harness.free_bytes = 1000
-    harness.disk.look()
+    harness.disk.check()
     again = harness.ask(verdict(reply))
 
     assert (14, 0, 0) == (refused.code, rolled_back.code, again.code)

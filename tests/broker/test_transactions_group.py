@@ -104,7 +104,7 @@ def answer_to(check: CheckTransactionState) -> EndTransaction:
 
 
 async def test_the_answer_to_a_check_counts_with_the_next_leader(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(check_back, "LOOK_S", 0.02)
+    monkeypatch.setattr(check_back, "SCAN_INTERVAL_S", 0.02)
     times = {"transaction_timeout_ms": 1, "transaction_check_interval_ms": 50}
     async with brokers(tmp_path, 3, **times) as group:
         await group.start()

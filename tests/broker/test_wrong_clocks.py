@@ -28,7 +28,7 @@ class SkewedHost(RealHost):
 @pytest.fixture(autouse=True)
 def quick_rounds(monkeypatch):
     monkeypatch.setattr(clock_monitor, "ROUND_S", 0.02)
-    monkeypatch.setattr(monitor, "LOOK_S", 0.02)
+    monkeypatch.setattr(monitor, "CHECK_INTERVAL_S", 0.02)
     monkeypatch.setattr(group_clock, "GROUP_PATIENCE_MS", 100)
 
 
@@ -62,7 +62,7 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await fill_some_files(leader)
 
         hosts[leader.node].error_ms = FOUR_DAYS_MS
-        assert await leader.broker.retention.look() is None
+        assert await leader.broker.retention.check() is None
         assert error_s(leader) < 1
         await group.wait_until(lambda: not leader.leads and events_of(leader, "clock.went_wrong"))
         assert await group.wait_leader() is not leader
@@ -88,7 +88,7 @@ async def test_messages_expire_when_the_clocks_of_a_majority_say_so(tmp_path):
         await group.wait_until(lambda: all(events_of(m, "clock.stepped") for m in members))
         leader = await group.wait_leader()
 
-        assert await leader.broker.retention.look() is not None
+        assert await leader.broker.retention.check() is not None
 
 
 async def test_a_single_node_deletes_nothing_after_a_jump_or_a_start_with_a_wrong_clock(tmp_path):
@@ -100,11 +100,11 @@ async def test_a_single_node_deletes_nothing_after_a_jump_or_a_start_with_a_wron
 
         hosts["n0"].error_ms = FOUR_DAYS_MS
         await group.wait_until(lambda: events_of(node, "clock.went_wrong"))
-        assert await node.broker.retention.look() is None
+        assert await node.broker.retention.check() is None
 
         await group.stop("n0")
         await group.start()
-        assert await (await group.wait_leader()).broker.retention.look() is None
+        assert await (await group.wait_leader()).broker.retention.check() is None
 
 
 async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_log(
@@ -127,4 +127,4 @@ async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_l
 
         assert error_s(leader) < 60
         assert not leader.broker.context.clock.agreed
-        assert await leader.broker.retention.look() is None
+        assert await leader.broker.retention.check() is None

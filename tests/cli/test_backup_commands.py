@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dledger_py.raft.membership import Configuration, encode
-from dledger_py.storage import RealFiles, Recovered, recover
+from dledger_py.storage import RealFiles, RecoveryResult, recover
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES
 from tests.cli.test_log_commands import WHOSE, Entry, flip, opened
 
@@ -207,5 +207,5 @@ def test_a_rescue_is_done_when_the_loss_is_accepted(dledger: Any, member: Path) 
     assert (False, ["n1"]) == (told["rescued"], told["reach"][0]["members"])
 
 
-def reopened(directory: Path) -> Recovered:
+def reopened(directory: Path) -> RecoveryResult:
     return recover(RealFiles(), str(directory), WHOSE, 700)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.admin.definitions import EVERY_BROKERS_GROUPS
+from dledger_py.admin.definitions import BUILT_IN_GROUPS
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
 from dledger_py.cli.admin_group import admin
 from dledger_py.cli.connection import saved_address
@@ -81,7 +81,7 @@ def test_a_wrong_beginning_is_refused_by_the_name_of_its_option(dledger) -> None
 
 
 def test_groups_of_every_broker_stay_out_of_exported_files() -> None:
-    assert set(PREDEFINED_GROUPS) == EVERY_BROKERS_GROUPS
+    assert set(PREDEFINED_GROUPS) == BUILT_IN_GROUPS
 
 
 def test_a_saved_address_may_have_been_edited_on_windows(monkeypatch, tmp_path) -> None:

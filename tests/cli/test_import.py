@@ -105,7 +105,7 @@ def test_nothing_is_changed_if_the_topics_do_not_fit(run_import, dledger, monkey
 def test_a_refusal_by_a_broker_that_cannot_validate_says_what_may_have_happened(
     run_import, monkeypatch
 ):
-    monkeypatch.setattr("dledger_py.broker.admin.topics.rehearse_topics", lambda *_: None)
+    monkeypatch.setattr("dledger_py.broker.admin.topics.dry_run_topics", lambda *_: None)
 
     ended = run_import(topics={"Alerts": {}, "Re funds": {}})
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from dledger_py.storage import Identity, RealFiles, Recovered, recover
+from dledger_py.storage import Identity, RealFiles, RecoveryResult, recover
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES, segment_name
 
 WHOSE = Identity(cluster="shop", group="broker-a", member="n1")
@@ -24,7 +24,7 @@ class Entry:
     payload: bytes
 
 
-def opened(directory: Path) -> Recovered:
+def opened(directory: Path) -> RecoveryResult:
     return recover(RealFiles(), str(directory), WHOSE, 700)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import click
 import pytest
 
-from dledger_py.cli.timestamps import MOMENT
+from dledger_py.cli.timestamps import TIMESTAMP
 from tests.admin.fake_cluster import FakeCluster
 
 UNIQUE_ID = "0A000009162E18B4AAC2000000000000"
@@ -170,15 +170,15 @@ def test_moments_are_of_this_machines_zone(text: str, monkeypatch: Any) -> None:
     monkeypatch.setenv("TZ", "UTC-1")  # an hour east of Greenwich
     time.tzset()
     try:
-        assert 1_769_863_500_000 == MOMENT.convert(text, None, None)
+        assert 1_769_863_500_000 == TIMESTAMP.convert(text, None, None)
     finally:
         monkeypatch.undo()
         time.tzset()
 
 
 def test_moments_in_milliseconds_and_others() -> None:
-    assert [17, -1] == [MOMENT.convert(text, None, None) for text in ("17", "-1")]
-    assert MOMENT.convert("now", None, None) > 1_700_000_000_000
+    assert [17, -1] == [TIMESTAMP.convert(text, None, None) for text in ("17", "-1")]
+    assert TIMESTAMP.convert("now", None, None) > 1_700_000_000_000
     for text in ("soon", "", "9" * 30, "2026-13-01"):
         with pytest.raises(click.BadParameter, match="milliseconds since 1970"):
-            MOMENT.convert(text, None, None)
+            TIMESTAMP.convert(text, None, None)

@@ -8,7 +8,7 @@ import pytest
 
 from dledger_py.client import ClientIdTaken, connect
 from dledger_py.client.consume import advice
-from dledger_py.client.consume.advice import LoopLag, Matches
+from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.transport import heartbeats
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import BEAT, FakeBroker, connected, running_cluster
@@ -54,19 +54,19 @@ def test_a_consumer_that_acknowledges_nothing_logs_a_warning(
 def test_a_subscription_that_matches_nothing_logs_one_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    matches = Matches("g", "t", "payed")
-    matches.passed_over(advice.UNMATCHED_MAX - 1)
+    matches = FilterMonitor("g", "t", "payed")
+    matches.record_skipped(advice.UNMATCHED_MAX - 1)
     assert not caplog.records
-    matches.passed_over(1)
-    matches.passed_over(5000)
+    matches.record_skipped(1)
+    matches.record_skipped(5000)
     (warning,) = warnings(caplog, "'payed'")
     assert "none of 1000 messages in topic 't'" in warning
 
 
 def test_a_subscription_that_matched_once_is_right(caplog: pytest.LogCaptureFixture) -> None:
-    matches = Matches("g", "t", "paid")
+    matches = FilterMonitor("g", "t", "paid")
     matches.found()
-    matches.passed_over(advice.UNMATCHED_MAX)
+    matches.record_skipped(advice.UNMATCHED_MAX)
     assert not caplog.records
 
 

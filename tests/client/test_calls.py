@@ -10,7 +10,7 @@ from tests.client.fake_servers import on_both_loops
 
 @on_both_loops
 async def test_an_answer_wakes_who_waits() -> None:
-    kind, now = pending_call.of_this_loop()
+    kind, now = pending_call.for_running_loop()
     call = kind(now(), now() + 1)
     got: list[Frame] = []
 
@@ -27,7 +27,7 @@ async def test_an_answer_wakes_who_waits() -> None:
 
 @on_both_loops
 async def test_a_failure_is_raised_where_it_is_waited_for() -> None:
-    kind, now = pending_call.of_this_loop()
+    kind, now = pending_call.for_running_loop()
     call = kind(now(), now() + 1)
 
     async def wait() -> None:
@@ -42,7 +42,7 @@ async def test_a_failure_is_raised_where_it_is_waited_for() -> None:
 
 @on_both_loops
 async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
-    kind, now = pending_call.of_this_loop()
+    kind, now = pending_call.for_running_loop()
     ended: list[str] = []
 
     async def wait(call: pending_call.PendingCall) -> None:
@@ -66,7 +66,7 @@ async def test_what_comes_for_a_cancelled_call_is_dropped() -> None:
 
 @on_both_loops
 async def test_the_clock_is_the_loops() -> None:
-    _, now = pending_call.of_this_loop()
+    _, now = pending_call.for_running_loop()
 
     before, between, after = now(), anyio.current_time(), now()
 

@@ -286,7 +286,7 @@ async def test_one_way_requests_leave_before_the_connection_closes() -> None:
     server = make_server()
     async with running(server):
         async with open_connection("127.0.0.1", server.port) as connection:
-            await connection.tell_encoded(encode_request(ECHO, 1, one_way=True))
+            await connection.send_oneway_encoded(encode_request(ECHO, 1, one_way=True))
         await server.wait_for(lambda: len(server.requests) == 1)
 
     assert server.requests[0].is_one_way

@@ -19,7 +19,7 @@ from dledger_py.client.errors import is_denial
 from dledger_py.client.shared import SharedClient
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import encode_response
-from dledger_py.remoting.wire.signatures import signature_of
+from dledger_py.remoting.wire.signatures import compute_signature
 from tests.client.fake_broker import (
     BEAT,
     MAX_OFFSET,
@@ -93,7 +93,9 @@ async def test_every_request_is_signed():
             (await anext(messages)).ack()
     for frame in cluster.names.requests + cluster.broker.requests:
         assert frame.fields["AccessKey"] == '%s"ü'
-        assert frame.fields["Signature"] == signature_of(SECRET.encode(), frame.fields, frame.body)
+        assert frame.fields["Signature"] == compute_signature(
+            SECRET.encode(), frame.fields, frame.body
+        )
 
 
 def test_a_closed_topic_is_no_denial():

@@ -1,10 +1,10 @@
 """One message of each queue is handed out at a time."""
 
-from dledger_py.client.consume.in_order import InOrder
+from dledger_py.client.consume.in_order import OrderedBuffer
 
 
 def test_the_next_of_a_queue_waits_for_the_one_before() -> None:
-    in_order: InOrder[str, int] = InOrder()
+    in_order: OrderedBuffer[str, int] = OrderedBuffer()
 
     assert in_order.add("a", [1, 2]) == 1
     assert in_order.add("a", [3]) is None
@@ -16,7 +16,7 @@ def test_the_next_of_a_queue_waits_for_the_one_before() -> None:
 
 
 def test_what_is_forgotten_is_not_handed_out() -> None:
-    in_order: InOrder[str, int] = InOrder()
+    in_order: OrderedBuffer[str, int] = OrderedBuffer()
     in_order.add("a", [1, 2])
     in_order.forget("a")
 

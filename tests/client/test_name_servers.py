@@ -9,7 +9,7 @@ import pytest
 
 from dledger_py.client import ClientError, InvalidAddress, NoNameServer, Unreachable, connect
 from dledger_py.client.transport import name_servers
-from dledger_py.client.transport.other_protocols import spoken
+from dledger_py.client.transport.other_protocols import detect_protocol
 from dledger_py.client.transport.routes import parse_name_servers
 from tests.client.fake_broker import FakeBroker, FakeNameServer
 from tests.client.fake_servers import FakeServer, on_both_loops, running
@@ -125,4 +125,4 @@ def test_addresses_may_be_separated_by_either_sign_and_blanks() -> None:
     "data, name", [(b"HTTP/1.1 400", "HTTP"), (b"\x15\x03\x01\x00\x02", "TLS"), (b"??", None)]
 )
 def test_common_protocols_are_recognised(data: bytes, name: str | None) -> None:
-    assert spoken(data) == name
+    assert detect_protocol(data) == name

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.client.consume.rebalance import averaged, change
+from dledger_py.client.consume.rebalance import allocate_evenly, change
 from dledger_py.client.queues import Queue
 
 
@@ -27,7 +27,7 @@ def queues_of(count: int, topic: str = "orders", broker: str = "broker-a") -> li
 def test_shares_are_those_of_java(queues: int, members: int, shares: list[list[int]]) -> None:
     names = [f"client-{place}" for place in range(members)]
 
-    found = [averaged(queues_of(queues), names, name) for name in names]
+    found = [allocate_evenly(queues_of(queues), names, name) for name in names]
 
     assert found == [tuple(queues_of(queues)[number] for number in share) for share in shares]
 
@@ -40,15 +40,15 @@ def test_queues_are_ordered_by_topic_then_broker_then_number() -> None:
         Queue("a", "broker-a", 2),
     ]
 
-    assert averaged(queues, ["c1", "c2"], "c1") == (
+    assert allocate_evenly(queues, ["c1", "c2"], "c1") == (
         Queue("a", "broker-a", 2),
         Queue("a", "broker-a", 10),
     )
 
 
 def test_a_client_that_is_not_a_member_keeps_its_queues() -> None:
-    assert averaged(queues_of(4), ["other"], "me") is None
-    assert averaged(queues_of(4), [], "me") is None
+    assert allocate_evenly(queues_of(4), ["other"], "me") is None
+    assert allocate_evenly(queues_of(4), [], "me") is None
 
 
 @given(
@@ -65,7 +65,7 @@ def test_every_queue_has_exactly_one_reader_whatever_the_order(
         shuffled, names = list(queues), list(members)
         order.shuffle(shuffled)  # type: ignore[attr-defined]
         order.shuffle(names)  # type: ignore[attr-defined]
-        share = averaged(shuffled, names, member)
+        share = allocate_evenly(shuffled, names, member)
         assert share is not None
         shares.append(share)
 

@@ -27,7 +27,7 @@ from dledger_py.client.transport.retry import BackOff, RetryDecision
     ],
 )
 def test_a_send_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None:
-    assert retry.judge_send(code) is verdict
+    assert retry.classify_send(code) is verdict
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_a_send_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None
     ],
 )
 def test_a_read_is_judged_by_its_code(code: int, verdict: RetryDecision) -> None:
-    assert retry.judge_read(code) is verdict
+    assert retry.classify_read(code) is verdict
 
 
 def test_another_member_is_asked_after_some_codes_only() -> None:

@@ -11,7 +11,7 @@ from dledger_py.admin import Event
 from dledger_py.client.errors import Unreachable
 from dledger_py.console import bodies, charts, history, sessions
 from dledger_py.console.connections import ConsoleConnections
-from dledger_py.console.pages.cluster import standing_warnings
+from dledger_py.console.pages.cluster import active_warnings
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.wire.message import COMPRESSED
 
@@ -29,7 +29,7 @@ BODIES = {
 
 @pytest.mark.parametrize("stored, flag, view, start", list(BODIES.values()), ids=list(BODIES))
 def test_a_body_gets_its_view_and_is_bounded(stored, flag, view, start):
-    body = bodies.shown(SimpleNamespace(stored_body=stored, sys_flag=flag), "auto")
+    body = bodies.format_body(SimpleNamespace(stored_body=stored, sys_flag=flag), "auto")
 
     assert (view, start) == (body.view, body.text[: len(start)])
     assert len(body.text) <= bodies.TEXT_BYTES_MAX
@@ -88,7 +88,7 @@ def test_a_stuck_consumer_needs_attention_until_it_resumes():
         event(4, "consumer.resumed", "billing", 2),
     ]
 
-    assert [events[2]] == standing_warnings(events, SimpleNamespace(groups=[group]))
+    assert [events[2]] == active_warnings(events, SimpleNamespace(groups=[group]))
 
 
 def test_messages_that_expired_unread_need_attention_for_a_day():
@@ -98,7 +98,7 @@ def test_messages_that_expired_unread_need_attention_for_a_day():
         event(now_ms - 3_600_000, "retention.deleted_unread", "billing", 1),
     ]
 
-    assert [events[1]] == standing_warnings(events, SimpleNamespace(groups=[]))
+    assert [events[1]] == active_warnings(events, SimpleNamespace(groups=[]))
 
 
 async def test_sessions_are_bounded_and_expire(nursery, mock_clock, reserved_port):

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dledger_py.admin.dead_letters import send_again
+from dledger_py.admin.dead_letters import resend_dead_letter
 from dledger_py.client import ClientError, connect
 from dledger_py.testing import AsyncRocketMQ
 
@@ -19,7 +19,9 @@ async def test_a_resent_dead_letter_is_delivered(rocketmq: AsyncRocketMQ, kind, 
             consume = getattr(mq, kind)
             async with consume("shop", "Orders", from_="first", ordered=ordered) as messages:
                 (await anext(messages)).reject()
-                await send_again(mq, await rocketmq.assert_dead_letter("shop"), "shop", None)
+                await resend_dead_letter(
+                    mq, await rocketmq.assert_dead_letter("shop"), "shop", None
+                )
                 again = await anext(messages)
                 again.ack()
 
@@ -52,7 +54,9 @@ async def test_a_resent_letter_does_not_displace_messages_that_wait_in_order(roc
             async with mq.pop_consumer("shop", "Orders", from_="first", ordered=True) as messages:
                 (await anext(messages)).reject()
                 first = await anext(messages)
-                await send_again(mq, await rocketmq.assert_dead_letter("shop"), "shop", None)
+                await resend_dead_letter(
+                    mq, await rocketmq.assert_dead_letter("shop"), "shop", None
+                )
                 (await anext(messages)).ack()
                 first.ack()
                 second = await anext(messages)
@@ -67,11 +71,13 @@ async def test_a_popped_letter_that_moves_to_a_pulling_group_is_resent_to_it(roc
             await mq.send("Orders", b"bad")
             async with mq.pop_consumer("pops", "Orders", from_="first") as messages:
                 (await anext(messages)).reject()
-            await send_again(mq, await rocketmq.assert_dead_letter("pops"), "pops", "Repairs")
+            await resend_dead_letter(
+                mq, await rocketmq.assert_dead_letter("pops"), "pops", "Repairs"
+            )
             async with mq.consumer("pulls", "Repairs", from_="first") as messages:
                 (await anext(messages)).reject()
                 letter = await rocketmq.assert_dead_letter("pulls")
-            await send_again(mq, letter, "pulls", None)
+            await resend_dead_letter(mq, letter, "pulls", None)
             async with mq.consumer("pulls", "Repairs") as messages:
                 again = await anext(messages)
                 again.ack()
@@ -89,4 +95,4 @@ async def test_a_letter_that_its_group_would_never_pop_is_refused(rocketmq) -> N
                 letter = await rocketmq.assert_dead_letter(group)
 
             with pytest.raises(ClientError, match="it pops dead letters"):
-                await send_again(mq, letter, "audit", None)
+                await resend_dead_letter(mq, letter, "audit", None)

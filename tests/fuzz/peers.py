@@ -82,7 +82,12 @@ def check_other_frames(header: bytes, body: bytes) -> None:
     with suppress(PeerFrameError):
         assert header == fetch_frames.encode_request(fetch_frames.decode_request(header, body))[8:]
     with suppress(PeerFrameError):
-        assert header == fetch_frames.encode_answer(fetch_frames.decode_answer(header, body))[0][8:]
+        assert (
+            header
+            == fetch_frames.encode_fetch_response(fetch_frames.decode_fetch_response(header, body))[
+                0
+            ][8:]
+        )
 
 
 def seeds() -> list[bytes]:

@@ -15,7 +15,7 @@ import pytest
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.wire.frame import FrameError, Framer, encode_request
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
-from dledger_py.remoting.wire.signatures import SIGNATURE, signature_of
+from dledger_py.remoting.wire.signatures import SIGNATURE, compute_signature
 from tests.broker.harness import BrokerHarness
 from tests.broker.test_fast_sends import COMMON, SPECIAL, V2, common_send
 from tests.fuzz import inputs
@@ -83,7 +83,7 @@ def with_signature(header: bytes, body: bytes) -> bytes:
     with suppress(FrameError):
         fields = Framer().feed(framed(header, body))[0].fields
         if old := fields.get(SIGNATURE):
-            new = signature_of(ALICE.secret_key.encode(), fields, body)
+            new = compute_signature(ALICE.secret_key.encode(), fields, body)
             return header.replace(old.encode(), new.encode(), 1)
     return header
 

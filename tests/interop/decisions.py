@@ -27,7 +27,7 @@ from dledger_py.remoting.commands.access import AclInfo
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.remoting.wire.signatures import signature_of
+from dledger_py.remoting.wire.signatures import compute_signature
 
 DECISIONS, SIGNATURES, REQUESTS_PER_CODE = 10_000, 3_000, 100
 PROBLEMS_MAX = 20
@@ -147,6 +147,6 @@ def _wrong_signatures(apache: Apache, random: Random) -> Iterator[str]:
     questions = [cases.signature(random) for _ in range(SIGNATURES)]
     for question, (sent, expected) in zip(questions, apache.ask(questions), strict=True):
         fields = question["fields"] | {"Signature": sent}
-        ours = signature_of(question["secret"].encode(), fields, b64decode(question["body"]))
+        ours = compute_signature(question["secret"].encode(), fields, b64decode(question["body"]))
         if not ours == sent == expected:
             yield f"ours is {ours}, the client's {sent}, the broker's {expected}: {question}"

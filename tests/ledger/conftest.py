@@ -171,7 +171,9 @@ class Group:
     async def wait_heard(self) -> None:
         """Until every running member has heard every other's hello."""
         running = [m.ledger for m in self.members.values() if not m.ended.is_set()]
-        await self.wait_until(lambda: all(ledger.members.all_heard for ledger in running))
+        await self.wait_until(
+            lambda: all(ledger.members.all_voters_connected for ledger in running)
+        )
 
     async def wait_applied(self, count: int, *names: str) -> None:
         """Until these members (or all running) have applied `count` commands."""

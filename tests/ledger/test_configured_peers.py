@@ -6,12 +6,12 @@ import trio
 from dledger_py.actors import fail_stop_in
 from dledger_py.ledger.configured_peers import (
     INITIAL_MEMBERS_MAX_BYTES,
-    Side,
+    MembershipView,
     contradiction,
-    decode_side,
+    decode_membership_view,
     encode_initial_members,
+    is_settings_conflict,
     other_addresses,
-    says_settings_differ,
 )
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage.refusal import REFUSAL_NAME
@@ -20,11 +20,11 @@ from tests.ledger.test_group import commands, commit_all, wait_written_down
 
 def initial_member(node, *names, **addresses):
     told = {name: f"{name}:1" for name in (node, *names)}
-    return Side(node=node, initial_members={**told, **addresses}, members=())
+    return MembershipView(node=node, initial_members={**told, **addresses}, members=())
 
 
 def member(node, *members):
-    return Side(node=node, initial_members={}, members=(node, *members))
+    return MembershipView(node=node, initial_members={}, members=(node, *members))
 
 
 @pytest.mark.parametrize(
@@ -52,13 +52,13 @@ def member(node, *members):
         (initial_member("n1", "n0", "n2"), member("n3", "n1", "n2"), None),
         (member("n0", "n1"), member("n1", "n0", "n2"), None),
         # A member that joins, or an older version, lists no initial members.
-        (initial_member("n0"), Side(node="n1", initial_members={}, members=()), None),
+        (initial_member("n0"), MembershipView(node="n1", initial_members={}, members=()), None),
     ],
 )
 def test_initial_members_need_the_same_list_and_changed_groups_do_not(one, other, reason):
     for found in (contradiction(one, other), contradiction(other, one)):
         assert (found is None) == (reason is None)
-        assert found is None or says_settings_differ(found)
+        assert found is None or is_settings_conflict(found)
     assert reason is None or contradiction(one, other) == f"the settings differ: {reason}"
 
 
@@ -72,12 +72,14 @@ def test_a_hello_has_space_for_the_names_of_many_initial_members():
     few = {"n0": "h0:1", "n1": "h1:1"}
     many = {f"node-{number}": f"{'h' * 100}:{number}" for number in range(9)}
 
-    assert few == decode_side("n0", 0, encode_initial_members(few)).initial_members
-    assert set(many) == set(decode_side("n0", 0, encode_initial_members(many)).initial_members)
+    assert few == decode_membership_view("n0", 0, encode_initial_members(few)).initial_members
+    assert set(many) == set(
+        decode_membership_view("n0", 0, encode_initial_members(many)).initial_members
+    )
     assert len(encode_initial_members(many)) <= INITIAL_MEMBERS_MAX_BYTES
     assert b"" == encode_initial_members({})
     written = encode(Configuration(voters=("n0", "n1")))
-    assert ("n0", "n1") == decode_side("n0", 7, written).members
+    assert ("n0", "n1") == decode_membership_view("n0", 7, written).members
 
 
 def told(group, *names):

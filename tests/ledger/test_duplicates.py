@@ -6,7 +6,12 @@ import trio
 
 from dledger_py.actors import fail_stop_in
 from dledger_py.ledger import duplicates
-from dledger_py.ledger.duplicates import PeerConnection, PeerConnections, Process, says_duplicate
+from dledger_py.ledger.duplicates import (
+    PeerConnection,
+    PeerConnections,
+    Process,
+    is_duplicate_rejection,
+)
 from dledger_py.ledger.peer_frames import Hello
 from dledger_py.storage.refusal import REFUSAL_NAME
 from tests.ledger.conftest import Group
@@ -121,7 +126,11 @@ async def test_a_member_that_was_started_again_takes_the_place_of_the_dead_proce
 
     assert await refusal(connections, connection(2)) is None
     assert old.scope.cancel_called
-    assert duplicates.ANSWER_S <= trio.current_time() <= duplicates.ANSWER_S + duplicates.ENDS_S
+    assert (
+        duplicates.RECONNECT_TIMEOUT_S
+        <= trio.current_time()
+        <= duplicates.RECONNECT_TIMEOUT_S + duplicates.CLOSE_WAIT_S
+    )
 
 
 async def test_a_connection_that_has_just_broken_is_not_taken_for_a_dead_process(autojump_clock):
@@ -131,7 +140,7 @@ async def test_a_connection_that_has_just_broken_is_not_taken_for_a_dead_process
     connections.ended(LINE, broken)
     told = await refusal(connections, connection(2), after=connection(1))
 
-    assert says_duplicate(told)
+    assert is_duplicate_rejection(told)
     connections.ended(LINE, connections.get(LINE))
     assert await refusal(connections, connection(3)) is None
     assert trio.current_time() < 1
@@ -145,7 +154,7 @@ async def test_the_second_live_process_is_refused_and_the_first_asked_only_once(
     again = await refusal(connections, connection(2))
 
     assert told == again == "another process is already running as 'n1' at there:1"
-    assert says_duplicate(told)
+    assert is_duplicate_rejection(told)
     assert connections.get(LINE) is back
     assert not back.scope.cancel_called
 
@@ -154,10 +163,10 @@ async def test_the_first_process_may_come_back_from_another_address(autojump_clo
     connections = PeerConnections()
     connections.replace(LINE, connection(1))
 
-    assert says_duplicate(
+    assert is_duplicate_rejection(
         await refusal(connections, connection(2), after=connection(1, machine="its other address"))
     )
-    assert says_duplicate(await refusal(connections, connection(2)))
+    assert is_duplicate_rejection(await refusal(connections, connection(2)))
 
 
 async def test_a_process_that_dials_again_by_itself_is_asked_nothing(autojump_clock):
@@ -173,4 +182,4 @@ async def test_a_virtual_machine_resumed_elsewhere_is_a_second_process(autojump_
     connections.replace(LINE, connection(1))
     told = await refusal(connections, connection(1, machine="elsewhere"), after=connection(1))
 
-    assert says_duplicate(told)
+    assert is_duplicate_rejection(told)

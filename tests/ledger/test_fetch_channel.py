@@ -8,7 +8,7 @@ import trio
 from dledger_py.ledger import fetch_server
 from dledger_py.ledger.fetch_client import FetchFailed, open_fetch
 from dledger_py.ledger.fetch_frames import PIECE_MAX_BYTES, decode_refusal
-from dledger_py.ledger.fetch_server import Pace
+from dledger_py.ledger.fetch_server import FetchRateLimiter
 from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.raft.membership import decode
 from dledger_py.runtime.host import RealHost
@@ -178,7 +178,7 @@ async def test_invalid_frames_on_the_fetch_channel_close_only_their_connection(o
 
 
 async def test_all_who_fetch_share_one_rate(autojump_clock):
-    pace = Pace(1000)
+    pace = FetchRateLimiter(1000)
     ends = []
 
     async def fetch(count):

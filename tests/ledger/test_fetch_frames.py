@@ -19,10 +19,10 @@ from dledger_py.ledger.fetch_frames import (
     ReadSnapshot,
     SnapshotRead,
     Unavailable,
-    decode_answer,
+    decode_fetch_response,
     decode_refusal,
     decode_request,
-    encode_answer,
+    encode_fetch_response,
     encode_refusal,
     encode_request,
 )
@@ -58,7 +58,9 @@ def test_an_answer_survives_the_wire(number, body):
         Unavailable(reason=f"number {number}"),
     ]
 
-    assert answers == [decode_answer(*frame(b"".join(encode_answer(each)))) for each in answers]
+    assert answers == [
+        decode_fetch_response(*frame(b"".join(encode_fetch_response(each)))) for each in answers
+    ]
 
 
 def test_the_bytes_are_these_for_ever():
@@ -67,12 +69,12 @@ def test_the_bytes_are_these_for_ever():
         "DescribeLog": encode_request(DescribeLog()),
         "ReadLog": encode_request(ReadLog(position=4096, max_bytes=10)),
         "ReadSnapshot": encode_request(ReadSnapshot(index=9, offset=3, max_bytes=10)),
-        "LogDescribed": b"".join(encode_answer(SEVENS)),
-        "LogRead": b"".join(encode_answer(LogRead(position=1, raw=b"raw"))),
+        "LogDescribed": b"".join(encode_fetch_response(SEVENS)),
+        "LogRead": b"".join(encode_fetch_response(LogRead(position=1, raw=b"raw"))),
         "SnapshotRead": b"".join(
-            encode_answer(SnapshotRead(index=9, offset=3, crc=crc32c(piece), piece=piece))
+            encode_fetch_response(SnapshotRead(index=9, offset=3, crc=crc32c(piece), piece=piece))
         ),
-        "Unavailable": b"".join(encode_answer(Unavailable(reason="no"))),
+        "Unavailable": b"".join(encode_fetch_response(Unavailable(reason="no"))),
     }
 
     assert {
@@ -135,13 +137,13 @@ def test_what_is_no_request_is_refused(header, body):
     ],
 )
 def test_what_is_no_answer_is_refused(header, body):
-    assert b"abc" == decode_answer(cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abc").piece
+    assert b"abc" == decode_fetch_response(cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abc").piece
     with pytest.raises(PeerFrameError):
-        decode_answer(header, body)
+        decode_fetch_response(header, body)
 
 
 def test_a_reason_is_shortened_to_a_line():
-    head, body = encode_answer(Unavailable(reason="ü" * 1000))
+    head, body = encode_fetch_response(Unavailable(reason="ü" * 1000))
 
     assert 512 == len(body)
-    assert decode_answer(*frame(head + body)).reason.startswith("üü")
+    assert decode_fetch_response(*frame(head + body)).reason.startswith("üü")

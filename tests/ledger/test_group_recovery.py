@@ -10,8 +10,8 @@ from dledger_py.ledger.details import decode as decode_details
 from dledger_py.ledger.details import encode as encode_details
 from dledger_py.ledger.group_recovery import (
     InvalidMembers,
+    log_extent,
     members_of,
-    reach,
     rescue_member,
     restore_member,
 )
@@ -74,7 +74,7 @@ def entry(index, kind, payload):
 def test_the_reach_of_a_log_is_read_without_changes():
     files, _directory_id = disk_with_a_log()
     files.trace.clear()
-    found = reach(files, "data")
+    found = log_extent(files, "data")
 
     assert (ME, 3, 8, 6, ALL) == (
         found.identity,
@@ -85,7 +85,7 @@ def test_the_reach_of_a_log_is_read_without_changes():
     )
     assert (("n0", "n2"), []) == (found.others, files.trace)
     with pytest.raises(NoLog):
-        reach(files, "nowhere")
+        log_extent(files, "nowhere")
 
 
 def test_a_rescue_keeps_the_log_and_makes_its_member_the_only_one():

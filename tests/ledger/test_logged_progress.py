@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from dledger_py.ledger.logged_progress import EVERY_S, LOOK_TICKS, CatchUpWatch
+from dledger_py.ledger.logged_progress import EVERY_S, POLL_TICKS, CatchUpWatch
 
 
 @pytest.mark.parametrize(("end", "percents"), [("streaming", [25, 100]), ("probing", [25])])
@@ -16,7 +16,7 @@ async def test_only_a_follower_that_has_caught_up_reaches_100_percent(mock_clock
     with capture_logs() as logs:
         for state, match in (("catching-up", 100), ("catching-up", 200), (end, 490), (end, 490)):
             peer.state, peer.match = state, match
-            for _ in range(LOOK_TICKS):
+            for _ in range(POLL_TICKS):
                 watch.tick()
             mock_clock.jump(EVERY_S)
 

@@ -5,7 +5,7 @@ from attrs import evolve
 
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.details import Details, encode
-from dledger_py.ledger.members import PLACED, Members
+from dledger_py.ledger.members import LOCATION_HASH_BIT, Members
 from dledger_py.ledger.peer_frames import Hello, PeerFrameError
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import encode as encode_configuration
@@ -193,10 +193,10 @@ def test_changed_details_are_to_be_written_to_the_log():
     one.record_hello(hello(sender="n7"))
     told = Details(address="h1:1", directory_id=101, contact="c1")
     assert (("n0", OWN), ("n1", told)) == one.outdated_details()
-    assert not one.all_heard
+    assert not one.all_voters_connected
 
     one.record_hello(hello(sender="n2", address="h2:1", directory_id=102))
-    assert one.all_heard
+    assert one.all_voters_connected
     described = (("n0", encode(OWN)), ("n1", encode(told)))
     one.use(Configuration(voters=tuple(PEERS), details=described), 6)
     assert ["n2"] == [name for name, _ in one.outdated_details()]
@@ -220,7 +220,7 @@ def test_where_a_member_is_comes_from_the_settings_first_and_then_from_the_log()
 
 
 def places(one):
-    return {each for each in one.folders() if each >= PLACED}
+    return {each for each in one.folders() if each >= LOCATION_HASH_BIT}
 
 
 def test_a_copied_group_has_the_folders_of_the_original_at_other_places():

@@ -11,7 +11,7 @@ from dledger_py.actors import fail_stop_in
 from dledger_py.ledger import scrubber
 from dledger_py.ledger.errors import Reopen
 from dledger_py.storage import sparse_index
-from dledger_py.storage.log import Scrubbed
+from dledger_py.storage.log import ScrubResult
 from tests.ledger.test_group import commands, commit_all
 from tests.ledger.test_repair import Disks, places
 from tests.polling import wait_next_poll
@@ -127,7 +127,9 @@ async def test_how_fast_the_log_is_read(autojump_clock, monkeypatch):
         def scrub(self, position, size):
             begins.append(trio.current_time())
             stop = position + size
-            return Scrubbed(start_position=position, stop_position=stop, at_end=stop == 40 * size)
+            return ScrubResult(
+                start_position=position, stop_position=stop, at_end=stop == 40 * size
+            )
 
     class Host:
         async def run_in_thread(self, fn, *args, abandon_on_cancel):

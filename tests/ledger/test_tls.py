@@ -194,7 +194,7 @@ async def dialled(listener, context):
     """A dialling side that accepts any certificate, after its part of the handshake."""
     sock = await HOST.dial(*listener.getsockname())
     tls = TlsSocket(sock, context, server_side=False)
-    await tls.shake_hands(HOST)
+    await tls.do_tls_handshake(HOST)
     return tls
 
 
@@ -398,18 +398,18 @@ async def test_a_dialler_shows_its_renewed_certificate(certified):
     async with listening(certified) as (listener, inbox, _logs):
         own = credentials("a", a)
         sock = await HOST.dial(*listener.getsockname())
-        (await own.meet(sock, "b", HOST)).close()
+        (await own.connect_tls(sock, "b", HOST)).close()
         certified("a", ca=FOREIGN_CA)  # refused by all, which shows that it is in use
         sock = await HOST.dial(*listener.getsockname())
         with pytest.raises(OSError, match="the peer's certificate failed verification"):
-            await own.meet(sock, "b", HOST)
+            await own.connect_tls(sock, "b", HOST)
 
     assert -1 == sock.fileno()
     assert [] == inbox.events
 
 
 async def test_a_member_without_new_connections_warns_of_its_expiry(certified, monkeypatch):
-    monkeypatch.setattr("dledger_py.runtime.certificates.LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("dledger_py.runtime.certificates.CHECK_INTERVAL_S", 0.01)
     soon = datetime.now(UTC) + timedelta(days=9, hours=12)
     async with listening(lambda name: certified(name, not_after=soon)) as (_, _, logs):
         await until(lambda: any(each["event"] == "tls.certificate_expiring" for each in logs))

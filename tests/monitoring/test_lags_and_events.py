@@ -131,7 +131,7 @@ def test_a_handover_is_told_from_a_lost_leader(events, views, expected) -> None:
 def test_a_member_is_reported_once_for_each_outage(events) -> None:
     group = GroupEvents(events)
     for up in (True, False, False, True, True):
-        group.followers_are({"n1": True, "n2": up})
+        group.update_followers({"n1": True, "n2": up})
 
     assert ["member.went_down n2", "member.came_back n2"] == told(events)
 

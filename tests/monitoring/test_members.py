@@ -15,8 +15,8 @@ from tests.monitoring.scraping import PATIENCE_S, scrape
 @pytest.fixture(autouse=True)
 def _patient_and_quick(monkeypatch) -> None:
     monkeypatch.setattr("tests.broker.running_brokers.PATIENCE_S", PATIENCE_S)
-    monkeypatch.setattr("dledger_py.broker.monitoring.monitor.PART_S", PATIENCE_S)
-    monkeypatch.setattr("dledger_py.broker.monitoring.monitor.LOOK_S", 0.05)
+    monkeypatch.setattr("dledger_py.broker.monitoring.monitor.SCRAPE_STEP_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr("dledger_py.broker.monitoring.monitor.CHECK_INTERVAL_S", 0.05)
 
 
 @pytest.fixture

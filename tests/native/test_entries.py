@@ -49,6 +49,6 @@ def test_verified_entries_must_still_continue_the_log(field) -> None:
     entries = [Entry(8, 2, 1, b"abc")]
 
     with pytest.raises(BadBatch, match="does not continue"):
-        batch.of_verified(
+        batch.batch_from_verified(
             replace(BEFORE, **{field: 9}), entries, batch.encode(BEFORE, entries).data
         )

@@ -18,7 +18,7 @@ from tests.proxy.sites import message, open_site, publishing, signed, subscribin
 
 @pytest.fixture
 async def site(tmp_path, monkeypatch):
-    monkeypatch.setattr("dledger_py.broker.transaction.check_back.LOOK_S", 0.01)
+    monkeypatch.setattr("dledger_py.broker.transaction.check_back.SCAN_INTERVAL_S", 0.01)
     async with open_site(tmp_path, secured=True, transaction_timeout_ms=100) as site:
         for user, topic in (("shop", "orders"), ("payroll", "wages")):
             await site.create_topic(topic)

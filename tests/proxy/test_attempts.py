@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.admin.dead_letters import dead_letters, send_again
+from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.client import connect
 from dledger_py.proxy.proto import service_pb2 as rpc
 from tests.proxy.consumers import GROUP, TOPIC, ack, change, forward, handles, receive, seen, send
@@ -86,7 +86,7 @@ async def test_a_dead_letter_that_is_sent_again_reaches_its_group(site, is_fifo,
     await wait_registered(site.group)
     async with connect(site.name_server) as operator:
         async for letter in dead_letters(operator, "shop"):
-            await send_again(operator, letter, "shop", None)
+            await resend_dead_letter(operator, letter, "shop", None)
 
     again = await receive(client, 20)
     assert [(b"a", 1)] == seen(again)

@@ -11,7 +11,7 @@ from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GetGroup
-from dledger_py.remoting.wire.codes import LASTING, OUTCOME_UNKNOWN, RequestCode
+from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, RequestCode
 from dledger_py.remoting.wire.frame import Framer, encode_response
 
 SENDER = SimpleNamespace(deadline=float("inf"), signed=lambda fields, body: fields)
@@ -43,7 +43,7 @@ async def test_only_what_a_change_of_leader_causes_is_tried_again(nursery):
     answers = [
         {"code": 14},
         {"code": 1, "remark": OUTCOME_UNKNOWN},
-        {"code": 14, "remark": "disk full", "fields": {LASTING: "true"}},
+        {"code": 14, "remark": "disk full", "fields": {PERMANENT_FIELD: "true"}},
         {"code": 1, "remark": "wrong"},
     ]
     brokers = brokers_of(nursery, {"a": await start_member(nursery, answers, trio.Event())})

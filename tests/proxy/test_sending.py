@@ -7,7 +7,7 @@ import trio
 from attrs import evolve
 
 from dledger_py.grpc.calls import GrpcError
-from dledger_py.proxy.messages import PRIORITY, message_of
+from dledger_py.proxy.messages import PRIORITY, to_grpc_message
 from dledger_py.proxy.produce.send_handler import MESSAGES_MAX, consistent_hash
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -42,7 +42,7 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
     assert route == await client.route()
 
     (record,) = await site.stored(queue_id=consistent_hash(tags_code("order-1"), 4))
-    got = message_of(record)
+    got = to_grpc_message(record)
     for field, value in sent.system_properties.ListFields():
         assert value == getattr(got.system_properties, field.name)
     visible = {"colour": "grün", "__SHARDINGKEY": "order-1", "TRACE_CONTEXT": "00-ab"}
@@ -50,7 +50,7 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
     assert "9DD4E461268C8034F5C8564E155C67A6" == got.system_properties.body_digest.checksum
     for odd in ("²", "9" * 18, "9" * 5000):  # remoting producers may store anything
         odd_record = evolve(record, born_timestamp_ms=2**63 - 1)
-        assert b"x" == message_of(odd_record, {PRIORITY: odd, "TIMER_DELIVER_MS": odd}).body
+        assert b"x" == to_grpc_message(odd_record, {PRIORITY: odd, "TIMER_DELIVER_MS": odd}).body
 
 
 def test_message_groups_are_hashed_as_by_guava():

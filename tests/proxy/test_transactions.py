@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.proxy.messages import message_of
+from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import OK
 from tests.proxy.sites import message, open_site, publishing, subscribing
@@ -24,7 +24,7 @@ async def test_a_transaction_ends_once_through_any_proxy(site):
         assert OK == await client.end(kept) == await client.end(kept)
         assert "it is rolled back" in (await client.end(dropped)).message
         committed.append(kept)
-    stored = map(message_of, await site.stored())
+    stored = map(to_grpc_message, await site.stored())
     assert committed == [each.user_properties["__transactionId__"] for each in stored]
     assert pb.INVALID_TRANSACTION_ID == (await here.end(" ")).code
     assert "cannot found transaction data" == (await here.end("unknown")).message
@@ -32,7 +32,7 @@ async def test_a_transaction_ends_once_through_any_proxy(site):
 
 @pytest.mark.parametrize("asked", ["sender", "producer at another proxy"])
 async def test_an_orphaned_transaction_is_checked_back(tmp_path, monkeypatch, asked):
-    monkeypatch.setattr("dledger_py.broker.transaction.check_back.LOOK_S", 0.01)
+    monkeypatch.setattr("dledger_py.broker.transaction.check_back.SCAN_INTERVAL_S", 0.01)
     times = {"transaction_timeout_ms": 100, "transaction_check_interval_ms": 100}
     async with open_site(tmp_path, transaction_check_max=1000, **times) as site:
         await site.create_topic()

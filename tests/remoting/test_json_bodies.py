@@ -35,9 +35,9 @@ from dledger_py.remoting.commands.json_bodies import (
 from dledger_py.remoting.commands.registrations import (
     INFLATED_SIZE_MAX,
     RegisterBody,
-    crc_of,
     decode_registration,
     encode_registration,
+    registration_crc,
 )
 from dledger_py.remoting.commands.relays import ConsumerStatus
 from dledger_py.remoting.commands.routes import (
@@ -464,7 +464,7 @@ def test_javas_plain_registration_has_the_published_crc() -> None:
     )
 
     assert len(body) == 449
-    assert crc_of(body) == 1779474218
+    assert registration_crc(body) == 1779474218
     found = decode_registration(body).topic_config_serialize_wrapper
     assert found.topic_config_table == TOPICS.topic_config_table
 

@@ -72,10 +72,10 @@ def test_those_lose_that_hold_the_most_for_the_longest() -> None:
         budget.count(connection)
 
     assert budget.exceeded
-    assert budget.losers(idle_s.items()) == [hangs]
+    assert budget.choose_victims(idle_s.items()) == [hangs]
     budget.forget(hangs)
     budget.count(Connection(20 * MB))
-    assert budget.losers(idle_s.items()) == [hangs, trickles]
+    assert budget.choose_victims(idle_s.items()) == [hangs, trickles]
 
 
 @pytest.mark.parametrize(

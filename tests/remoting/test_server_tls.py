@@ -188,7 +188,7 @@ async def test_client_certificates_are_verified_if_asked_for(serve, asked, signe
 
 
 async def test_a_replaced_certificate_is_used_and_connections_stay(serve, tmp_path, monkeypatch):
-    monkeypatch.setattr(certificates, "LOOK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(certificates, "CHECK_INTERVAL_S", 0.01)
     async with serve() as served:
         old = encrypted(await plain(served))
         await old.works()

@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import (
-    OF_KUBERNETES,
-    Loaded,
+    KUBERNETES_VARIABLES,
+    LoadedSettings,
     SettingsError,
     load,
     load_with_origins,
@@ -245,7 +245,7 @@ def test_no_setting_has_the_name_of_a_variable_of_kubernetes(config: type) -> No
     names = [variable_of(name) for name in setting_names(config)]
 
     assert "DLEDGER_LISTEN" in names
-    assert [] == [name for name in names if OF_KUBERNETES.fullmatch(name)]
+    assert [] == [name for name in names if KUBERNETES_VARIABLES.fullmatch(name)]
 
 
 def test_text_is_utf8_whatever_the_locale(tmp_path: Path) -> None:
@@ -352,7 +352,7 @@ def test_what_is_printed_is_read_back(name: str, members: dict[str, str], ratio:
     config = Config(
         name=name, members=members, ratio=ratio, colour=Colour.BLUE, limit=4, sheds=sheds
     )
-    printed = print_config(Loaded(config=config, origins={}))
+    printed = print_config(LoadedSettings(config=config, origins={}))
 
     with tempfile.NamedTemporaryFile("w", suffix=".toml", encoding="utf-8", newline="") as file:
         file.write(printed)

@@ -97,8 +97,8 @@ async def shaken(one: Wire, other: Wire, tmp_path) -> tuple[TlsSocket, TlsSocket
     listener = TlsSocket(other, there.listening, server_side=True)
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(dialler.shake_hands, YieldingEnvironment())
-            nursery.start_soon(listener.shake_hands, YieldingEnvironment())
+            nursery.start_soon(dialler.do_tls_handshake, YieldingEnvironment())
+            nursery.start_soon(listener.do_tls_handshake, YieldingEnvironment())
     return dialler, listener
 
 
@@ -174,7 +174,7 @@ async def test_what_comes_with_the_end_of_the_handshake_is_there_to_be_read(tmp_
     dialler.push()
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(listener.shake_hands, YieldingEnvironment())
+            nursery.start_soon(listener.do_tls_handshake, YieldingEnvironment())
             while not one.arrived:
                 await trio.lowlevel.checkpoint()
             dialler._received.write(one.recv(100_000))
@@ -254,7 +254,9 @@ async def test_a_peer_without_tls_is_recognised(tmp_path, content):
     files = TlsFiles(**write_files(tmp_path, "n0")).load("n0")
     other.arrived += content
     with pytest.raises(NotTls, match="the peer does not speak TLS"):
-        await TlsSocket(other, files.listening, server_side=True).shake_hands(YieldingEnvironment())
+        await TlsSocket(other, files.listening, server_side=True).do_tls_handshake(
+            YieldingEnvironment()
+        )
 
 
 async def test_older_versions_are_refused(tmp_path):
@@ -266,7 +268,7 @@ async def test_older_versions_are_refused(tmp_path):
 
     async def shake(sock):
         try:
-            await sock.shake_hands(YieldingEnvironment())
+            await sock.do_tls_handshake(YieldingEnvironment())
         except TlsError as error:
             reasons.append(str(error))
 

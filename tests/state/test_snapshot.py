@@ -27,7 +27,7 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Moves, Recall
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.pops import Checkpoint, Held, Order, PopQueue, Pops
+from dledger_py.broker.state.pops import Checkpoint, Order, OrderedMessage, PopQueue, Pops
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.queues import QueueRange, Queues
 from dledger_py.broker.state.recalls import Minute, Recalls
@@ -36,18 +36,18 @@ from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.snapshot import (
     HEADER,
     SECTION,
-    Place,
     SectionKind,
+    SnapshotPoint,
     capture,
     encode_snapshot,
     restore_snapshot,
 )
 from dledger_py.broker.state.topics import TopicConfig, Topics
-from dledger_py.broker.state.transactions import Half, Transactions
+from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
 from tests.state.example_commands import EXAMPLES, MESSAGES, MOVE, Entry, log_of, payloads
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "state" / "snapshots"
-AT = Place(index=7, term=3, position=4096)
+AT = SnapshotPoint(index=7, term=3, position=4096)
 
 
 def machine_of(log: list[bytes]) -> ReplicatedState:
@@ -143,7 +143,7 @@ def snapshot_of(*parts: tuple[int, object]) -> bytes:
 
 logs = st.lists(payloads, max_size=15)
 places = st.builds(
-    Place,
+    SnapshotPoint,
     index=st.integers(0, 2**63),
     term=st.integers(0, 2**63),
     position=st.integers(0, 2**63),
@@ -152,7 +152,7 @@ places = st.builds(
 
 @given(logs, logs, places)
 def test_a_restored_machine_goes_on_like_the_original(
-    before: list[bytes], after: list[bytes], at: Place
+    before: list[bytes], after: list[bytes], at: SnapshotPoint
 ) -> None:
     original = machine_of(before)
 
@@ -172,7 +172,7 @@ def test_a_machine_takes_over_a_restored_state_and_keeps_its_tables(
     original, member = machine_of(before), machine_of(overgrown)
     held = tables_of(member)
 
-    member.become(restore_snapshot(encode_snapshot(original, AT))[0])
+    member.replace_with(restore_snapshot(encode_snapshot(original, AT))[0])
 
     assert original.state() == member.state()
     for entry in log_of(after):
@@ -234,9 +234,11 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     }
     fields[DeclinedPuts] = {f.name for f in attrs.fields(DeclinedPuts)}
     fields[Resets] = {f.name for f in attrs.fields(Resets)}
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Transactions, Half)}
+    fields |= {
+        kind: {f.name for f in attrs.fields(kind)} for kind in (Transactions, PendingHalfMessage)
+    }
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Pops, PopQueue, Order)}
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Checkpoint, Held)}
+    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Checkpoint, OrderedMessage)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (RequestModes, RequestMode)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Deletions, Deletion)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Recalls, Minute)}
@@ -270,7 +272,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         DeclinedPuts: {"_positions"},
         Resets: {"_groups", "_keys", "count"},
         Transactions: {"_pending"},
-        Half: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
+        PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
         Pops: {"count", "_queues"},
         PopQueue: {
             *("next_offset", "checkpoints", "order"),
@@ -279,7 +281,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Order: {"attempt_id", "held"},
         # `changed` is in no snapshot: only the clock of an embedded cluster reads it
         Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended"},
-        Held: {"pop_ms", "until_ms", "count", "changed", "suspended"},
+        OrderedMessage: {"pop_ms", "until_ms", "count", "changed", "suspended"},
         RequestModes: {"_modes"},
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},

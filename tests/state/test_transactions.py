@@ -10,11 +10,11 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined, Done
-from dledger_py.broker.state.snapshot import Place, encode_snapshot, restore_snapshot
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from tests.state.example_commands import Entry
 
-AT = Place(index=1, term=1, position=1)
+AT = SnapshotPoint(index=1, term=1, position=1)
 TOPICS = tuple(TopicConfig(name=name) for name in (HALF_TOPIC, "orders"))
 
 # Each step: a new half, or a verdict on one of the first five, or a start from a snapshot.

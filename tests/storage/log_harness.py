@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from attrs import define, field, frozen
 
-from dledger_py.storage import HardState, Identity, Log, Recovered, recover
+from dledger_py.storage import HardState, Identity, Log, RecoveryResult, recover
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.files import FileSystem
 from dledger_py.storage.formats import INITIAL_HARD_STATE
@@ -51,7 +51,7 @@ def all_entries(log: Log) -> Entries:
 
 def open_log(
     files: FileSystem, directory: str = DIRECTORY, segment_size_bytes: int = 700
-) -> Recovered:
+) -> RecoveryResult:
     """Small segments, so that short tests roll."""
     return recover(files, directory, ME, segment_size_bytes)
 
@@ -66,7 +66,7 @@ class Life:
     """
 
     files: FaultyFiles
-    opened: Recovered = field(init=False)
+    opened: RecoveryResult = field(init=False)
     states: list[Entries] = field(factory=lambda: [()])
     hard_states: list[HardState] = field(factory=lambda: [INITIAL_HARD_STATE])
     starts: tuple[int, int] = (1, 1)
@@ -75,7 +75,7 @@ class Life:
         self.opened = open_log(self.files)
         self.check(self.opened)
 
-    def check(self, opened: Recovered) -> None:
+    def check(self, opened: RecoveryResult) -> None:
         """What was recovered is allowed; from here on it is what is known to be durable."""
         log = opened.log
         first = log.first_index

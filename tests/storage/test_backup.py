@@ -4,7 +4,7 @@ import pytest
 
 from dledger_py.storage import Corrupt, recover
 from dledger_py.storage.backup import (
-    BackedUp,
+    BackupResult,
     NotBackedUp,
     NotEmpty,
     back_up,
@@ -16,7 +16,7 @@ from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage.formats import KIND_CONFIG, End
 from dledger_py.storage.inspection import NoLog, dump
 from dledger_py.storage.manifest import MANIFEST_NAME, UNFINISHED_NAME, BadBackup
-from dledger_py.storage.snapshots import SnapshotPlace, open_snapshots
+from dledger_py.storage.snapshots import SnapshotPoint, open_snapshots
 from tests.storage.log_harness import (
     CONFIGURATION,
     DIRECTORY,
@@ -54,7 +54,7 @@ def save(life: Life, commit: int) -> None:
 
 def take_snapshot(life: Life, index: int) -> None:
     (entry,) = life.opened.log.read(index, 1)
-    place = SnapshotPlace(
+    place = SnapshotPoint(
         index=index,
         term=entry.term,
         position=entry.position + len(entry.raw),
@@ -69,7 +69,7 @@ def end_at(life: Life, index: int) -> End:
     return End(index, entry.term, entry.position + len(entry.raw), crc)
 
 
-def taken(life: Life, **more) -> BackedUp:
+def taken(life: Life, **more) -> BackupResult:
     options = {"taken": TAKEN, "members_of": lambda payload: ("n0", "n1")} | more
     return back_up(life.files, DIRECTORY, TO, **options)
 

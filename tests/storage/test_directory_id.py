@@ -4,7 +4,7 @@ once the directory is emptied."""
 import pytest
 from crc32c import crc32c
 
-from dledger_py.storage import Corrupt, DirectoryId, Identity, Recovered, recover
+from dledger_py.storage import Corrupt, DirectoryId, Identity, RecoveryResult, recover
 from dledger_py.storage.directory_id import (
     DIRECTORY_ID_NAME,
     decode_directory_id,
@@ -17,7 +17,7 @@ from dledger_py.storage.hard_state import HARD_STATE_NAME
 WHOSE = Identity(cluster="c", group="g", member="n1")
 
 
-def opened(files: FaultyFiles, chosen: int = 7) -> Recovered:
+def opened(files: FaultyFiles, chosen: int = 7) -> RecoveryResult:
     return recover(files, "data", WHOSE, random_bits=lambda bits: chosen)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from dledger_py.storage import Corrupt, DirectoryInUse, RealFiles, Recovered, WrongIdentity
+from dledger_py.storage import Corrupt, DirectoryInUse, RealFiles, RecoveryResult, WrongIdentity
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
@@ -46,7 +46,7 @@ def segments_of(files: FaultyFiles) -> list[str]:
     return [f"{DIRECTORY}/{n}" for n in files.list(DIRECTORY) if n.endswith(".log")]
 
 
-def opened_or_refused(files: FaultyFiles) -> Recovered | Corrupt:
+def opened_or_refused(files: FaultyFiles) -> RecoveryResult | Corrupt:
     try:
         return open_log(files)
     except Corrupt as error:

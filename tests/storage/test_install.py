@@ -22,7 +22,7 @@ from dledger_py.storage.log_replacement import (
     installation_wanted,
     want_installation,
 )
-from dledger_py.storage.snapshots import SnapshotPlace, SnapshotSummary
+from dledger_py.storage.snapshots import SnapshotPoint, SnapshotSummary
 from tests.storage.log_harness import DIRECTORY, ME, Life, all_entries, open_log
 
 BEFORE = (3, b"others")
@@ -45,7 +45,7 @@ class Source:
         self.raw = bytes(log.read_bytes(log.first_position, log.end_position - log.first_position))
         (entry,) = log.read(25, 1)
         (following,) = log.read(26, 1)
-        place = SnapshotPlace(
+        place = SnapshotPoint(
             index=25,
             term=entry.term,
             position=following.position,
@@ -70,7 +70,7 @@ def behind(seed: int | str = 0) -> FaultyFiles:
     life.append(2, 10, 11)
     life.idle()
     snapshots = open_snapshots(life.files, f"{DIRECTORY}/snapshots", ME)
-    snapshots.write(SnapshotPlace(index=2, term=1, position=261, crc=7), [b"old"])
+    snapshots.write(SnapshotPoint(index=2, term=1, position=261, crc=7), [b"old"])
     want_installation(life.files, DIRECTORY)
     life.opened.close()
     return life.files

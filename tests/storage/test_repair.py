@@ -9,7 +9,7 @@ from dledger_py.storage.formats import (
     Identity,
     segment_name,
 )
-from dledger_py.storage.repair import REPAIR_NAME, Contradicted, open_repair
+from dledger_py.storage.repair import REPAIR_NAME, ConflictingEntries, open_repair
 from tests.storage.log_harness import DIRECTORY, ME, Life, all_entries, open_log
 from tests.storage.test_recovery import segments_of, small_life
 
@@ -256,7 +256,7 @@ def test_committed_entries_that_do_not_lead_to_the_next_file_are_a_contradiction
     repair = open_repair(files, DIRECTORY, ME)
     (segment_repair,) = repair.segment_repairs
     segment_repair.begin()
-    with pytest.raises(Contradicted):
+    with pytest.raises(ConflictingEntries):
         segment_repair.take(of_another_term(1, 600, 20, 300)[segment_repair.wanted :])
     repair.close()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.storage import Corrupt, HardState, Identity, Recovered, recover
+from dledger_py.storage import Corrupt, HardState, Identity, RecoveryResult, recover
 from dledger_py.storage.backup import NotEmpty
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage.formats import KIND_CONFIG, SEGMENT_HEADER_BYTES
@@ -30,7 +30,7 @@ def backed_up(
     return life.files, manifest, entries
 
 
-def opened(files: FaultyFiles, folder: str = FOLDER, identity: Identity = NEW) -> Recovered:
+def opened(files: FaultyFiles, folder: str = FOLDER, identity: Identity = NEW) -> RecoveryResult:
     return recover(files, folder, identity, 700)
 
 

@@ -9,7 +9,7 @@ from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES, snapshot_name
 from dledger_py.storage.snapshots import (
     KEPT,
-    SnapshotPlace,
+    SnapshotPoint,
     Snapshots,
     StoredSnapshot,
     open_snapshots,
@@ -20,8 +20,8 @@ FOLDER = "disk/snapshots"
 SEEDS = 60  # a crash that tears both copies of the header is rare
 
 
-def place(index: int) -> SnapshotPlace:
-    return SnapshotPlace(index=index, term=3, position=index * 100, crc=index ^ 0xFFFF)
+def place(index: int) -> SnapshotPoint:
+    return SnapshotPoint(index=index, term=3, position=index * 100, crc=index ^ 0xFFFF)
 
 
 def body(index: int) -> bytes:

@@ -5,7 +5,7 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.storage import Corrupt, Recovered, forget_summaries, recover
+from dledger_py.storage import Corrupt, RecoveryResult, forget_summaries, recover
 from dledger_py.storage.fault_injection import FaultyFiles
 from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
@@ -54,7 +54,7 @@ SUMMARIES = st.builds(
 )
 
 
-def opened(files: FaultyFiles, *, check_all: bool = False) -> Recovered:
+def opened(files: FaultyFiles, *, check_all: bool = False) -> RecoveryResult:
     return recover(files, DIRECTORY, ME, SEGMENT_BYTES, check_all=check_all)
 
 
@@ -71,7 +71,7 @@ def large_life() -> FaultyFiles:
     return files
 
 
-def contents(of: Recovered) -> tuple[Entries, object, object, object]:
+def contents(of: RecoveryResult) -> tuple[Entries, object, object, object]:
     """All that an opening learns of a log."""
     log = of.log
     terms = [log.term_at(index) for index in range(log.first_index - 1, log.last_index + 1)]
@@ -132,7 +132,7 @@ def test_segments_without_a_summary_are_read_and_get_one() -> None:
     assert contents(opened_copy(files)) == contents(again)
 
 
-def opened_copy(files: FaultyFiles) -> Recovered:
+def opened_copy(files: FaultyFiles) -> RecoveryResult:
     copy = files.copy(1)
     copy.kill()
     return opened(copy, check_all=True)

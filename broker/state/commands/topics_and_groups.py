@@ -7,7 +7,7 @@ from attrs import frozen
 from dledger_py.broker.state import groups as group_settings
 from dledger_py.broker.state import names
 from dledger_py.broker.state import topics as topic_settings
-from dledger_py.broker.state.attributes import Change, InvalidAttributes, altered
+from dledger_py.broker.state.attributes import Change, InvalidAttributes, apply_changes
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.effects import (
     BeginQueues,
@@ -69,7 +69,9 @@ class PutTopic:
     def apply(self, tables: Tables, position: int) -> Applied:
         before = tables.topics.get(self.name)
         try:
-            attributes = altered(before.attributes if before else None, self.attribute_changes)
+            attributes = apply_changes(
+                before.attributes if before else None, self.attribute_changes
+            )
         except InvalidAttributes as error:
             return Applied(Declined(reason=Reason.INVALID_ATTRIBUTE, detail=str(error)))
         config = TopicConfig(

@@ -77,7 +77,7 @@ class EndTransaction:
         effects: Sequence[Effect] = ()
         if messages is not None:
             topic, queue_id = messages.queues[0]
-            if tables.deletions.is_void(topic, self.half_position):
+            if tables.deletions.deleted_after(topic, self.half_position):
                 tables.declined_puts.add(position)
                 detail = f"topic {topic!r} was deleted after the half message was stored"
                 return Applied(Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail))

@@ -23,7 +23,7 @@ from chaos.sim.nodes.host import EPOCH_NS
 from chaos.sim.nodes.members import PEER_PORT, Member
 from chaos.sim.nodes.network import SimSocket
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
-from dledger_py.broker.state.snapshot import Place, capture
+from dledger_py.broker.state.snapshot import SnapshotPoint, capture
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
 from dledger_py.ledger.peer_frames import (
@@ -274,7 +274,9 @@ class Checks:
         index = applier.applied_index
         if not index:
             return
-        at = Place(index=index, term=applier.applied_term, position=applier.applied_position)
+        at = SnapshotPoint(
+            index=index, term=applier.applied_term, position=applier.applied_position
+        )
         state = 0
         for chunk in capture(broker.context.state, at).chunks():
             state = crc32(chunk, state)

@@ -39,18 +39,18 @@ from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from dledger_py.broker.settings.config import LedgerSettings
-from dledger_py.ledger.fetch_client import ANSWER_S
+from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
 from dledger_py.ledger.machine import RoleView
 
 CALM_S = 10.0
 """A healed cluster answers a send within this."""
 
-WHOLE_S = 20.0 + ANSWER_S
+WHOLE_S = 20.0 + RESPONSE_TIMEOUT_S
 """And a member that was removed from the group, or lost its data directory, has a vote again within
 this.
 """
 
-AGREE_S = 10.0 + ANSWER_S
+AGREE_S = 10.0 + RESPONSE_TIMEOUT_S
 """And all its members are where the leader is within this, once no client writes: one that repairs
 its log may have to wait for a member that lost its power before it asks another.
 """

@@ -34,7 +34,7 @@ def check_tag_filter(topic: str, expression: str) -> None:
         )
 
 
-class Stall:
+class StallDetector:
     """Detects an application that does not acknowledge its messages."""
 
     def __init__(self, group: str, concurrency: int) -> None:
@@ -72,7 +72,7 @@ class Stall:
         await changed.wait()
 
 
-class Matches:
+class FilterMonitor:
     """Detects a subscription that matches no messages."""
 
     def __init__(self, group: str, topic: str, expression: str) -> None:
@@ -83,7 +83,7 @@ class Matches:
         """Record that a message matched."""
         self._passed = None
 
-    def passed_over(self, count: int) -> None:
+    def record_skipped(self, count: int) -> None:
         """Record that *count* messages did not match."""
         if self._passed is None:
             return

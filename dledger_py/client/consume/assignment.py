@@ -9,8 +9,8 @@ Invariants:
 * A queue's committed offset never passes an unacknowledged message, so a crash or a rebalance may
   repeat messages but never skips any.
 * When a queue is revoked, the consumer stops reading it and waits for the messages that are being
-  handled (up to `IN_WORK_S`, or indefinitely in ordered mode). It then commits the final offset,
-  after which the next consumer may read the queue (see `handover`).
+  handled (up to `DRAIN_TIMEOUT_S`, or indefinitely in ordered mode). It then commits the final
+  offset, after which the next consumer may read the queue (see `handover`).
 * If a message is still being handled at that point and later messages were acknowledged, it is sent
   back to the broker, so that only that message is repeated.
 * A consumer that leaves the group first gives up all its queues in the same way.
@@ -26,11 +26,11 @@ from contextlib import suppress
 import anyio
 from attrs import frozen
 
-from dledger_py.client.consume.advice import LoopLag, Matches
-from dledger_py.client.consume.handover import IN_WORK_S, Handover
+from dledger_py.client.consume.advice import FilterMonitor, LoopLag
+from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
-from dledger_py.client.consume.queue_reader import Deliver, QueueReader
-from dledger_py.client.consume.rebalance import averaged, change
+from dledger_py.client.consume.queue_reader import MessageSink, QueueReader
+from dledger_py.client.consume.rebalance import allocate_evenly, change
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     ClientClosed,
@@ -111,7 +111,7 @@ class QueueAssignment:
         group: str,
         subscriptions: Mapping[str, Subscription],
         options: ConsumeOptions,
-        consumer: Deliver,
+        consumer: MessageSink,
     ) -> None:
         self.group = group
         self._services = services
@@ -122,7 +122,7 @@ class QueueAssignment:
         self._readers: dict[Queue, QueueReader] = {}
         self._retiring: dict[Queue, QueueReader] = {}
         self._matches = {
-            topic: Matches(group, topic, subscription.expression)
+            topic: FilterMonitor(group, topic, subscription.expression)
             for topic, subscription in subscriptions.items()
         }
         self._stopped_at: dict[Queue, int | None] = {}
@@ -320,8 +320,8 @@ class QueueAssignment:
         if not self._options.broadcast:
             members = await self._members(route)
             if self._handover is not None:
-                await self._handover.members_are(subscription.topic, route.read_queues, members)
-            share = averaged(route.read_queues, members, self._services.membership.client_id)
+                await self._handover.update_members(subscription.topic, route.read_queues, members)
+            share = allocate_evenly(route.read_queues, members, self._services.membership.client_id)
         if share is None:
             await self._register(route)
             return False
@@ -437,7 +437,7 @@ class QueueAssignment:
 
     async def _hand_over(self, reader: QueueReader) -> None:
         await self._commit_one(reader)  # Other client libraries do not wait for a handover.
-        with anyio.move_on_after(IN_WORK_S):
+        with anyio.move_on_after(DRAIN_TIMEOUT_S):
             await self._consumer.wait_completed(reader)
         await self._consumer.return_stragglers(reader)
         reader.stop()

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 import anyio
 
 from dledger_py.client.consume.queue_locks import QueueLocks
-from dledger_py.client.consume.rebalance import averaged
+from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.errors import ClientClosed, ClientError
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import QueueRequester
@@ -32,10 +32,10 @@ logger = logging.getLogger(__name__)
 
 LOCK_GROUP_PREFIX = "%HANDOVER%"
 
-IN_WORK_S = 10.0
+DRAIN_TIMEOUT_S = 10.0
 """How long a consumer that gives up a queue waits for the messages that are being handled."""
 
-PATIENCE_S = IN_WORK_S + 5.0
+PATIENCE_S = DRAIN_TIMEOUT_S + 5.0
 """How long the next reader waits for the previous one to finish its messages and commit."""
 
 RENEW_S = 20.0
@@ -117,7 +117,7 @@ class Handover:
     def _alone(self, topic: str) -> bool:
         return self._members.get(topic) == (self._client_id,)
 
-    async def members_are(
+    async def update_members(
         self, topic: str, queues: Sequence[Queue], members: Iterable[str]
     ) -> None:
         """Update the list of consumers that read *topic*.
@@ -132,7 +132,7 @@ class Handover:
         if not left or stayed[:1] != [self._client_id]:
             return
         for member in left:
-            abandoned = averaged(queues, before, member)
+            abandoned = allocate_evenly(queues, before, member)
             if abandoned:
                 locks = QueueLocks(self._asker, member, lock_group(self._group))
                 await locks.release(abandoned)

@@ -15,7 +15,7 @@ ItemT = TypeVar("ItemT")
 
 
 @define
-class InOrder(Generic[QueueT, ItemT]):
+class OrderedBuffer(Generic[QueueT, ItemT]):
     """The unfinished messages of each queue. Only the first one is delivered."""
 
     _by_queue: dict[QueueT, deque[ItemT]] = field(factory=dict)

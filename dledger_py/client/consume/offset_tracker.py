@@ -19,7 +19,7 @@ class OffsetTracker:
     _open: deque[int] = field(factory=deque)
     _completed: set[int] = field(factory=set)
 
-    def took(self, offsets: list[int], next_offset: int) -> None:
+    def record_read(self, offsets: list[int], next_offset: int) -> None:
         """Record the ascending *offsets* that were read, and where the next pull starts."""
         for offset in offsets:
             assert not self._open or offset > self._open[-1], (offset, self._open[-1])
@@ -52,6 +52,6 @@ class OffsetTracker:
         return self.next_offset - self.commit_offset
 
     @property
-    def in_hand(self) -> int:
+    def unfinished(self) -> int:
         """The number of messages that have been read but not completed."""
         return len(self._open) - len(self._completed)

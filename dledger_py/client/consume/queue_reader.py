@@ -4,7 +4,7 @@ Invariants:
 
 * Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
   fetched once per assignment.
-* Unfinished messages are limited to `IN_HAND_MAX` messages and `IN_HAND_BYTES_MAX` bytes. The
+* Unfinished messages are limited to `UNFINISHED_MAX` messages and `UNFINISHED_BYTES_MAX` bytes. The
   reader runs at most `SPAN_MAX` offsets ahead of the oldest one, which limits the number repeated
   after a crash.
 * Reading starts when the broker knows of no other consumer reading the queue (see `handover`). A
@@ -29,7 +29,7 @@ from typing import Protocol
 
 import anyio
 
-from dledger_py.client.consume.advice import Matches
+from dledger_py.client.consume.advice import FilterMonitor
 from dledger_py.client.consume.handover import Handover
 from dledger_py.client.consume.offset_tracker import OffsetTracker
 from dledger_py.client.consume.offsets_by_pull import find_by_pulls
@@ -71,10 +71,10 @@ from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
 
-IN_HAND_MAX = 1000
+UNFINISHED_MAX = 1000
 """The maximum number of unfinished messages per queue. Java has the same limit."""
 
-IN_HAND_BYTES_MAX = 32 * 1024 * 1024
+UNFINISHED_BYTES_MAX = 32 * 1024 * 1024
 """The maximum total size of those messages. Java allows 100 MiB."""
 
 SPAN_MAX = 2000
@@ -114,7 +114,7 @@ _UNREGISTERED = frozenset(
 )
 
 
-class Deliver(MessageSource, Protocol):
+class MessageSink(MessageSource, Protocol):
     """The interface of the consumer that receives a reader's messages."""
 
     def deliver(self, reader: "QueueReader", messages: Sequence[Message]) -> None: ...
@@ -134,9 +134,9 @@ class QueueReader:
         subscription: Subscription,
         options: ConsumeOptions,
         asker: QueueRequester,
-        consumer: Deliver,
+        consumer: MessageSink,
         on_unregistered: Callable[[], None],
-        matches: Matches,
+        matches: FilterMonitor,
         locks: QueueLocks | None = None,
         handover: Handover | None = None,
         resume_at: int | None = None,
@@ -299,9 +299,9 @@ class QueueReader:
 
     async def _wait_capacity(self, progress: OffsetTracker) -> None:
         while (
-            progress.in_hand >= IN_HAND_MAX
+            progress.unfinished >= UNFINISHED_MAX
             or progress.span >= SPAN_MAX
-            or self._held_bytes >= IN_HAND_BYTES_MAX
+            or self._held_bytes >= UNFINISHED_BYTES_MAX
         ):
             self._capacity_freed = anyio.Event()
             await self._capacity_freed.wait()
@@ -311,7 +311,7 @@ class QueueReader:
             self.queue,
             progress.next_offset,
             group=self._group,
-            max_messages=min(PULL_MESSAGES, IN_HAND_MAX - progress.in_hand),
+            max_messages=min(PULL_MESSAGES, UNFINISHED_MAX - progress.unfinished),
             wanted=self._subscription.selection,
             wait_s=PULL_WAIT_S,
         )
@@ -345,7 +345,7 @@ class QueueReader:
             self._held[message.queue_offset] = message
             self._held_bytes += len(message.stored_body)
         next_offset = max(reply.header.next_begin_offset, progress.next_offset)
-        progress.took([message.queue_offset for message in wanted], next_offset)
+        progress.record_read([message.queue_offset for message in wanted], next_offset)
         if wanted:
             self._matches.found()
             self._consumer.deliver(self, wanted)
@@ -353,8 +353,8 @@ class QueueReader:
     def _skip_to(self, progress: OffsetTracker, next_offset: int) -> None:
         # A broker that lags behind its leader may return an offset that was already read.
         if next_offset > progress.next_offset:
-            self._matches.passed_over(next_offset - progress.next_offset)
-            progress.took([], next_offset)
+            self._matches.record_skipped(next_offset - progress.next_offset)
+            progress.record_read([], next_offset)
 
     async def _move(self, progress: OffsetTracker, reply: PullReply) -> None:
         """Move to the offset that the broker returned, after an expiry or an offset reset."""

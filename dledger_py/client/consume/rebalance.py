@@ -14,7 +14,7 @@ from attrs import frozen
 from dledger_py.client.queues import Queue
 
 
-def averaged(
+def allocate_evenly(
     queues: Collection[Queue], members: Collection[str], member: str
 ) -> tuple[Queue, ...] | None:
     """Return the queues of *member*, or None if it is not in *members* and should keep its queues.

@@ -36,9 +36,9 @@ from dledger_py.client.errors import (
     SendUncertain,
     TlsFailed,
     Unreachable,
+    format_response,
     is_denial,
     no_such_queue,
-    worded,
 )
 from dledger_py.client.messages import Receipt
 from dledger_py.client.produce import queue_choice
@@ -164,7 +164,7 @@ class Producer:
         self._members = members
         self._group = group
         self._now_s = now_s
-        _, self._now = pending_call.of_this_loop()
+        _, self._now = pending_call.for_running_loop()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
         self._heads: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
             defaultdict(dict)
@@ -199,7 +199,7 @@ class Producer:
             queue = self._choose(encoded, route, None)
             connection = await self._pool.get(self._members.address(route.groups[queue.broker]))
             head = self._head(encoded, queue, connection.next_opaque(), ONE_WAY)
-            await connection.tell_encoded(head + encoded.body)
+            await connection.send_oneway_encoded(head + encoded.body)
             return
         raise SendRefused(
             encoded.topic,
@@ -254,7 +254,7 @@ class Producer:
             else:
                 attempts.record(str(error), uncertain=isinstance(error, Indefinite))
             return None
-        decision = retry.judge_send(frame.code)
+        decision = retry.classify_send(frame.code)
         if decision is not RetryDecision.DONE:
             if is_denial(frame.code, frame.remark):
                 attempts.avoid = queue.broker
@@ -277,7 +277,7 @@ class Producer:
         address: str,
     ) -> None:
         attempts.record(
-            f"{address} responded with code {worded(frame.code, frame.remark)}",
+            f"{address} responded with code {format_response(frame.code, frame.remark)}",
             uncertain=decision is RetryDecision.UNCERTAIN,
             unknown_topic=frame.code == ResponseCode.TOPIC_NOT_EXIST,
         )

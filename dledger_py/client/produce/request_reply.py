@@ -49,7 +49,7 @@ REPLY = "reply"
 
 
 @define(eq=False)
-class Expected:
+class PendingReply:
     """A pending reply."""
 
     _arrived: anyio.Event = field(factory=anyio.Event)
@@ -73,7 +73,7 @@ class Requests:
     def __init__(self, routes: RouteCache, membership: Heartbeats) -> None:
         self._routes = routes
         self._membership = membership
-        self._expected: dict[str, Expected] = {}
+        self._expected: dict[str, PendingReply] = {}
 
     def properties(self, timeout_s: float) -> dict[str, str]:
         """Return the properties that mark a message as a request, with a new correlation id."""
@@ -83,7 +83,7 @@ class Requests:
             property_text.TTL: str(max(1, int(timeout_s * 1000))),
         }
 
-    async def be_known(self, topic: str) -> None:
+    async def register_for_replies(self, topic: str) -> None:
         """Send a heartbeat to the brokers of *topic*, so that they can route replies here."""
         self._membership.heartbeat_everywhere()
         route = await self._routes.get(topic, publish=True)
@@ -92,9 +92,9 @@ class Requests:
         )
 
     @asynccontextmanager
-    async def expecting(self, correlation_id: str) -> AsyncIterator["Expected"]:
+    async def expecting(self, correlation_id: str) -> AsyncIterator["PendingReply"]:
         """Accept a reply with *correlation_id* for the duration of the block."""
-        expected = self._expected[correlation_id] = Expected()
+        expected = self._expected[correlation_id] = PendingReply()
         try:
             yield expected
         finally:
@@ -189,7 +189,7 @@ class Replier:
 
 def _classify_reply_code(code: int) -> RetryDecision:
     """Classify a response code. An unknown or unwilling requester is a permanent failure."""
-    return RetryDecision.GIVE_UP if code == ResponseCode.SYSTEM_ERROR else retry.judge_read(code)
+    return RetryDecision.GIVE_UP if code == ResponseCode.SYSTEM_ERROR else retry.classify_read(code)
 
 
 def _message(

@@ -61,14 +61,14 @@ class Probe:
     def opened_by(self, caller: Caller) -> None:
         self._opener = caller
 
-    def asked_by(self, caller: Caller) -> None:
+    def record_receiver(self, caller: Caller) -> None:
         if caller not in self._receivers:
             self._receivers.add(caller)
             self._receivers -= {
                 receiver for receiver in tuple(self._receivers) if not _is_alive(receiver)
             }
 
-    def runs_beside(self, caller: Caller) -> bool:
+    def has_other_receiver(self, caller: Caller) -> bool:
         """Check whether another task or thread receives the messages while *caller* waits."""
         known = tuple(self._receivers) or (self._opener or caller,)
         return any(receiver != caller and _is_alive(receiver) for receiver in known)

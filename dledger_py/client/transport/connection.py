@@ -58,7 +58,7 @@ from dledger_py.client.errors import (
     is_denial,
 )
 from dledger_py.client.transport import pending_call
-from dledger_py.client.transport.other_protocols import spoken
+from dledger_py.client.transport.other_protocols import detect_protocol
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import (
     CA_HINT,
@@ -165,7 +165,7 @@ class Connection:
         self._on_request = on_request
         self._credentials = credentials
         self._opaque = 0
-        self._make_call, self._now = pending_call.of_this_loop()
+        self._make_call, self._now = pending_call.for_running_loop()
         self._pending: dict[int, pending_call.PendingCall] = {}
         self._out: list[bytes] = []
         self._out_bytes = 0
@@ -284,7 +284,7 @@ class Connection:
         data = encode_request(request.code, self.next_opaque(), fields, body, one_way=True)
         self._write_nowait(data)
 
-    async def tell_encoded(self, data: bytes) -> None:
+    async def send_oneway_encoded(self, data: bytes) -> None:
         """Send the encoded one-way request *data*."""
         if self._out_bytes > OUT_BYTES_MAX:
             await self._wait_capacity(CALL_TIMEOUT_S)
@@ -395,7 +395,7 @@ class Connection:
                 frames = framer.feed(data)
             except FrameError as error:
                 self._take(error.frames)
-                self._end_by_garbage(error.reason, spoken(data))
+                self._end_by_garbage(error.reason, detect_protocol(data))
                 return
             except _STREAM_ENDED:
                 self.end(lambda: ConnectionLost(f"{self.address} closed the connection"))

@@ -27,7 +27,7 @@ from dledger_py.client.errors import (
     ClientError,
     ClientIdTaken,
     ResponseError,
-    worded,
+    format_response,
 )
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
@@ -228,7 +228,7 @@ class Heartbeats:
 
     def _refused(self, address: str, error: ResponseError) -> None:
         """Log a rejected heartbeat, and fail the consumer if its client id is already in use."""
-        remark = worded(error.code, error.remark)
+        remark = format_response(error.code, error.remark)
         is_new_error = self._refusals.get(address) != remark
         self._refusals[address] = remark
         if isinstance(error, AccessDenied) or repr(self.client_id) not in remark:

@@ -24,7 +24,7 @@ def is_http2_settings(first_bytes: bytes) -> bool:
     return first_bytes[3:9] == b"\4\0\0\0\0\0"
 
 
-def spoken(first_bytes: bytes) -> str | None:
+def detect_protocol(first_bytes: bytes) -> str | None:
     """Return the name of the protocol that starts with *first_bytes*, or None if it is unknown."""
     for prefix, name in _PREFIXES:
         if first_bytes.startswith(prefix):

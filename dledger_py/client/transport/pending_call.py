@@ -29,7 +29,7 @@ class PendingCall(Protocol):
         """Wake the waiting task with an exception, unless it was cancelled or already woken."""
 
 
-def of_this_loop() -> tuple[type[PendingCall], Callable[[], float]]:
+def for_running_loop() -> tuple[type[PendingCall], Callable[[], float]]:
     """Return the running loop's `PendingCall` class, and a faster `anyio.current_time`."""
     trio = sys.modules.get("trio")
     if trio is not None and trio.lowlevel.in_trio_run():

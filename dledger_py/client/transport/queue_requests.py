@@ -86,7 +86,7 @@ class QueueRequester:
         request: Request[HeaderT],
         timeout_s: float,
         accept: tuple[int, ...] = (0,),
-        judge: Callable[[int], RetryDecision] = retry.judge_read,
+        judge: Callable[[int], RetryDecision] = retry.classify_read,
         body: bytes = b"",
     ) -> Reply[HeaderT]:
         """Retry the request until it succeeds or *timeout_s* expires.

@@ -66,7 +66,7 @@ _SEND_VERDICTS = {
 }
 
 
-def judge_send(code: int) -> RetryDecision:
+def classify_send(code: int) -> RetryDecision:
     """Classify the response *code* of a send."""
     return _SEND_VERDICTS.get(code, RetryDecision.GIVE_UP)
 
@@ -82,7 +82,7 @@ def member_failed(code: int) -> bool:
 _READ_TRY_AGAIN = frozenset({1, 2, 14, 17, 24, 25, 215, 1500})
 
 
-def judge_read(code: int) -> RetryDecision:
+def classify_read(code: int) -> RetryDecision:
     """Classify the response *code* of a request that is safe to repeat."""
     if code == 0:
         return RetryDecision.DONE

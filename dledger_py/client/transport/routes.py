@@ -44,7 +44,7 @@ REFRESH_S = 30.0
 DEFAULT_PORT = 9876
 """The default port of name servers."""
 
-ASK_TIMEOUT_S = 1.0
+LOOKUP_TIMEOUT_S = 1.0
 """The timeout for one name server. It responds from memory, and another one may be available."""
 
 
@@ -208,14 +208,14 @@ class RouteCache:
 
     async def _query_groups(self, address: str, _topic: str) -> tuple[BrokerData, ...]:
         connection = await self._pool.get(address)
-        reply = await connection.call(GetClusterInfo(), timeout_s=ASK_TIMEOUT_S)
+        reply = await connection.call(GetClusterInfo(), timeout_s=LOOKUP_TIMEOUT_S)
         return tuple(decode_body(ClusterInfo, reply.body).broker_addr_table.values())
 
     async def _query_route(self, address: str, topic: str) -> TopicRoute | None:
         connection = await self._pool.get(address)
         request = GetRoute(topic=topic, accept_standard_json_only=True)
         try:
-            reply = await connection.call(request, timeout_s=ASK_TIMEOUT_S)
+            reply = await connection.call(request, timeout_s=LOOKUP_TIMEOUT_S)
         except ResponseError as error:
             if error.code == ResponseCode.TOPIC_NOT_EXIST:
                 return None

@@ -26,7 +26,7 @@ async def overview(ctx: PageRequest) -> Response:
         "overview",
         history=ctx.viewer.history,
         events=events,
-        warnings=standing_warnings(events, ctx.cluster_status),
+        warnings=active_warnings(events, ctx.cluster_status),
     )
 
 
@@ -48,7 +48,7 @@ async def consensus(ctx: PageRequest) -> Response:
     )
 
 
-def standing_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> list[Event]:
+def active_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> list[Event]:
     """Return the current warnings that members have reported and that `Health` does not cover."""
     leaders = {
         group.name: (group.health.leader, group.health.term) for group in cluster_status.groups
@@ -104,7 +104,7 @@ async def _events(ctx: PageRequest, cluster_status: ClusterStatus) -> Sequence[E
     )
     try:
         return await viewer.recent(
-            "events", EVENTS_CACHE_S, viewer.impatient_reader.events, version
+            "events", EVENTS_CACHE_S, viewer.short_timeout_reader.events, version
         )
     except ClientError:
         return ()  # The cluster status already shows the reason.

@@ -17,7 +17,7 @@ async def listing(ctx: PageRequest) -> Response:
 
 async def group(ctx: PageRequest) -> Response:
     reader, name = ctx.viewer.reader, ctx.text("name")
-    summary = await summaries.of_group(reader, name)
+    summary = await summaries.group_summary(reader, name)
     try:
         connected = await groups.consumers(reader, name)
     except UnknownName:

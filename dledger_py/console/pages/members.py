@@ -148,7 +148,7 @@ async def _redirect_when_ready(ctx: PageRequest, notice: str) -> Response:
     with trio.move_on_after(REGISTRATION_S), suppress(ClientError):
         while True:
             await trio.sleep(0.1)
-            ctx.viewer.forget_answers()
+            ctx.viewer.clear_cache()
             if (await _group(ctx)).severity is not Severity.UNAVAILABLE:
                 break
     return ctx.go_to(link("/consensus", broker=ctx.text("broker")), notice)

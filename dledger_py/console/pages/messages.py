@@ -40,7 +40,7 @@ async def message(ctx: PageRequest) -> Response:
     return ctx.show(
         "message",
         message=found,
-        body=bodies.shown(found, view),
+        body=bodies.format_body(found, view),
         lifecycle=await lifecycle.follow(ctx.viewer.reader, found),
     )
 

@@ -6,7 +6,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import queue_browser
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, send_again
+from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, resend_dead_letter
 from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError, Refused
 from dledger_py.console.checks import Rejected
@@ -77,7 +77,7 @@ async def resend(ctx: PageRequest) -> Response:
             for offset in offsets:
                 try:
                     letter = await queue_browser.message_at(ctx.viewer.reader, queue, offset)
-                    await send_again(client, letter, group, None)
+                    await resend_dead_letter(client, letter, group, None)
                 except (ClientError, ValueError) as error:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
                     failure.add_note(

@@ -20,7 +20,7 @@ async def listing(ctx: PageRequest) -> Response:
 
 async def topic(ctx: PageRequest) -> Response:
     reader, name = ctx.viewer.reader, ctx.text("name")
-    summary = await summaries.of_topic(reader, name)
+    summary = await summaries.topic_summary(reader, name)
     groups = ctx.slice(await summaries.groups_of_topic(reader, name), "groups")
     return ctx.show(
         "topic",

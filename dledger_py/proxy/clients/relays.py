@@ -16,7 +16,7 @@ from dledger_py.access.permissions import PUB, SUB, on_group, on_topic
 from dledger_py.client.transport.connection import Connection
 from dledger_py.grpc.calls import GrpcError
 from dledger_py.proxy.context import ProxyContext
-from dledger_py.proxy.messages import message_of
+from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.produce.transactions import HalfLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -37,8 +37,8 @@ from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import decode_record
 
-ANSWER_S: Final = 5.0  # the same timeout as in RocketMQ
-IN_HAND_BYTES_MAX: Final = 64 << 20  # the total size of the requests in progress
+RESPONSE_TIMEOUT_S: Final = 5.0  # the same timeout as in RocketMQ
+IN_PROGRESS_BYTES_MAX: Final = 64 << 20  # the total size of the requests in progress
 STACK_CHARS_MAX: Final = 2 << 20  # This still fits in a frame after JSON escaping.
 _TASK_BYTES: Final = 8192
 
@@ -61,7 +61,7 @@ class ClientRelays:
     def on_request(self, connection: Connection, frame: Frame) -> None:
         if frame.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
             return
-        if self._in_progress_bytes > IN_HAND_BYTES_MAX:
+        if self._in_progress_bytes > IN_PROGRESS_BYTES_MAX:
             connection.answer_nowait(frame, ResponseCode.SYSTEM_BUSY, remark="the proxy is busy")
             return
         self._in_progress_bytes += frame.size + _TASK_BYTES
@@ -71,10 +71,10 @@ class ClientRelays:
         groups = self.name_servers.groups.values()
         broker = next((group.name for group in groups if connection.address in group.addresses), "")
         try:
-            with trio.move_on_after(ANSWER_S):
+            with trio.move_on_after(RESPONSE_TIMEOUT_S):
                 connection.answer_nowait(frame, body=await self._handle(broker, frame))
                 return
-            raise Refused(f"the gRPC client did not respond within {ANSWER_S:g} s")
+            raise Refused(f"the gRPC client did not respond within {RESPONSE_TIMEOUT_S:g} s")
         except (Refused, GrpcError, schema.Malformed) as error:
             code = error.code if isinstance(error, Refused) else ResponseCode.SYSTEM_ERROR
             connection.answer_nowait(frame, code, remark=str(error))
@@ -106,7 +106,7 @@ class ClientRelays:
         ]
         if not (broker and producers) or record.property(props.PRODUCER_GROUP) != topic:
             return
-        message = message_of(record)
+        message = to_grpc_message(record)
         transaction_id = message.system_properties.message_id
         offset, position = request.tran_state_table_offset, request.commit_log_offset
         half = HalfLocation(broker=broker, offset=offset, position=position)
@@ -144,7 +144,7 @@ class ClientRelays:
         request = schema.decode(ConsumeDirectly, frame.fields)
         session = self._consumer(broker, request.consumer_group, request.client_id)
         verify = rpc.VerifyMessageCommand(
-            nonce=secrets.token_hex(8), message=message_of(decode_record(frame.body))
+            nonce=secrets.token_hex(8), message=to_grpc_message(decode_record(frame.body))
         )
         started = trio.current_time()
         command = rpc.TelemetryCommand(verify_message_command=verify)

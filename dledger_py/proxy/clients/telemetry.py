@@ -71,7 +71,7 @@ class Telemetry:
             caller.group(request.group)
         self.proxy.sessions.admit(caller, request.client_type)
         for watcher in self.proxy.sessions.watchers:
-            watcher.heard(caller)
+            watcher.on_heartbeat(caller)
         return rpc.HeartbeatResponse(status=OK)
 
     async def terminate(
@@ -114,7 +114,7 @@ class Telemetry:
         elif settings.HasField("subscription"):
             consumer = _consumer_of(caller, settings)
             subscribed = [subscription.topic for subscription in consumer.subscription_data_set]
-            group = await metadata.group_of_consumer(consumer.group_name, subscribed)
+            group = await metadata.ensure_consumer_group(consumer.group_name, subscribed)
             client_settings.complete_for_consumer(settings, group)
             session.consumer = _with_version(consumer, self.proxy.brokers.clocks.now_ms())
         else:
@@ -131,7 +131,7 @@ class Telemetry:
 
 def _consumer_of(caller: Caller, settings: pb.Settings) -> ConsumerData:
     subscriptions = (
-        client_settings.subscription_of(caller.topic(entry.topic, SUB), entry.expression)
+        client_settings.to_subscription(caller.topic(entry.topic, SUB), entry.expression)
         for entry in settings.subscription.subscriptions
     )
     is_pushed = settings.client_type == pb.PUSH_CONSUMER

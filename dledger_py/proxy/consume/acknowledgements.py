@@ -15,7 +15,7 @@ from dledger_py.access.permissions import SUB
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.receipts import ReceiptHandle, checked_invisible_ms, decode_receipt
-from dledger_py.proxy.consume.renewals import AT_ONCE_MAX, Renewals
+from dledger_py.proxy.consume.renewals import CONCURRENT_REQUESTS_MAX, Renewals
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
@@ -55,7 +55,7 @@ class AckMessageHandler:
                     result.status.CopyFrom(error.status)
 
         async with trio.open_nursery() as nursery:
-            for _ in results[1:AT_ONCE_MAX]:
+            for _ in results[1:CONCURRENT_REQUESTS_MAX]:
                 nursery.start_soon(work)
             await work()
         status = common_status(result.status for result in results)
@@ -90,7 +90,7 @@ class AckMessageHandler:
         """Dead-letter a message. FIFO push consumers call this after their last attempt."""
         topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
         receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
-        await receipt.give_up(self.brokers, caller)
+        await receipt.dead_letter(self.brokers, caller)
         status = pb.Status(code=pb.OK, message="0")  # Apache's proxy sends the broker's code here.
         return rpc.ForwardMessageToDeadLetterQueueResponse(status=status)
 

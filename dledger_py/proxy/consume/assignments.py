@@ -14,7 +14,7 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Topic
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.route_handler import check_echoed
+from dledger_py.proxy.route_handler import check_repeated_fields
 from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.routes import QueueData
@@ -33,7 +33,7 @@ class QueryAssignmentHandler:
         """Return one assignment per broker group, or one per queue for a FIFO consumer group."""
         self.proxy.sessions.check_supported(caller)
         name, group = caller.topic(request.topic, SUB), caller.group(request.group)
-        check_echoed(request.topic, request.endpoints)
+        check_repeated_fields(request.topic, request.endpoints)
         queues = readable_queues(await self.proxy.metadata.topic(name))
         is_fifo = (await self.proxy.metadata.group(group)).consume_message_orderly
         response = rpc.QueryAssignmentResponse(status=OK)

@@ -35,7 +35,7 @@ HOLD_S: Final = 3.0  # the wait per request, and so the delay in detecting a sil
 ROUND_S_MIN: Final = 0.05  # Notifications ignore filters, so every pop may come back empty.
 REFUSED_PAUSE_S: Final = 0.25  # the polling interval if the broker rejects notification requests
 ROUTE_S: Final = 2.0  # the interval for detecting added or removed broker groups
-ANSWER_S: Final = 0.5  # the time that is reserved before the deadline for the response
+RESPONSE_RESERVE_S: Final = 0.5  # the time that is reserved before the deadline for the response
 REQUEST_TIMEOUT_S: Final = 3.0  # the clients' default, used if a client's settings are unknown
 SHORTENED_S_MIN: Final = 5.0  # A deadline may shorten the requested wait, but not below this.
 
@@ -97,12 +97,12 @@ class ReceivePolls:
         finally:
             receive.close()
             if receive.batch:
-                self.pops.give_back(poll, receive.batch)
+                self.pops.release(poll, receive.batch)
             waits.remove(scope)
             if not waits:
                 del self._waits[poll.caller.key]
 
-    def heard(self, caller: Caller) -> None:
+    def on_heartbeat(self, caller: Caller) -> None:
         """Do nothing, because waiting does not depend on heartbeats."""
 
     def disconnected(self, caller: Caller) -> None:
@@ -222,7 +222,7 @@ def polling_end(
         # half of that timeout is reserved for the response.
         remaining_s = caller.deadline - now
         wait_s = min(wait_s, remaining_s - min(_request_timeout_s(session), remaining_s) / 2)
-    return max(now, min(now + wait_s, caller.deadline - ANSWER_S))
+    return max(now, min(now + wait_s, caller.deadline - RESPONSE_RESERVE_S))
 
 
 def _request_timeout_s(session: Session | None) -> float:

@@ -16,7 +16,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
-from dledger_py.proxy.consume.receipts import Delivery, deliveries_of
+from dledger_py.proxy.consume.receipts import Delivery, parse_deliveries
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -91,10 +91,10 @@ class PopSender:
             await receive.wait_changed(overdue_at)
         receive.is_busy = False
 
-    def give_back(self, poll: Poll, batch: ReceivedBatch) -> None:
+    def release(self, poll: Poll, batch: ReceivedBatch) -> None:
         """Release messages that will not be delivered to the client."""
         receipts = [delivery.receipt for delivery in batch.deliveries]
-        self.renewals.give_back(poll.caller, receipts, suspend=True)
+        self.renewals.release(poll.caller, receipts, suspend=True)
 
     def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
         """Check whether the broker group is suspect while another one in `brokers` is not."""
@@ -128,7 +128,7 @@ class PopSender:
             return not health.is_suspect
         health.is_suspect = False
         if not receive.accept(broker, batch):
-            self.give_back(poll, batch)
+            self.release(poll, batch)
         return True
 
     async def _attempt(self, poll: Poll, broker: str, request: PopMessage) -> list[Delivery]:
@@ -141,7 +141,7 @@ class PopSender:
             reply = await self.proxy.brokers.attempt(poll.caller, broker, request, accept=_POPPED)
             if reply.code == ResponseCode.POLLING_FULL:
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")
-            deliveries = list(deliveries_of(broker, request, reply))
+            deliveries = list(parse_deliveries(broker, request, reply))
         except (Malformed, ValueError) as error:
             reason = f"{broker} sent a malformed response to a pop: {error}"
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, reason) from error

@@ -13,7 +13,7 @@ from dledger_py.client.pull import PULL_CODES
 from dledger_py.client.transport.connection import Reply
 from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
+from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import (
     HOLD_S,
@@ -23,7 +23,7 @@ from dledger_py.proxy.consume.long_polls import (
     polling_end,
 )
 from dledger_py.proxy.context import ProxyContext
-from dledger_py.proxy.messages import message_of
+from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient
@@ -60,7 +60,7 @@ class PullMessageHandler:
         until = polling_end(caller, request, self.proxy.sessions.get(caller))
         group = caller.group(request.group)
         broker, topic, queue_id = await self._queue(caller, request.message_queue)
-        subscription = subscription_of(topic, request.filter_expression)
+        subscription = to_subscription(topic, request.filter_expression)
         pull = PullMessage(
             consumer_group=group,
             topic=topic,
@@ -73,7 +73,7 @@ class PullMessageHandler:
         )
         reply, tags = await self._poll(caller, broker, pull, until), subscription.tags_set
         messages = [
-            rpc.PullMessageResponse(message=message_of(record))
+            rpc.PullMessageResponse(message=to_grpc_message(record))
             for record in decode_records(reply.body)
             if not tags or record.property(TAGS) in tags
         ]

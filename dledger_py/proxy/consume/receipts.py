@@ -133,7 +133,7 @@ class ReceiptHandle:
         )
         return evolve(self, handle=handle)
 
-    async def give_up(self, brokers: Brokers, caller: Caller) -> None:
+    async def dead_letter(self, brokers: Brokers, caller: Caller) -> None:
         """Move the message to the consumer group's dead-letter topic."""
         if self.position is None:
             raise ProxyError(pb.INVALID_RECEIPT_HANDLE, "commit log offset is empty")
@@ -161,7 +161,7 @@ class Delivery:
     """
 
 
-def deliveries_of(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
+def parse_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
     """Yield the messages in a pop response, whose header lists them in the order of the body."""
     header = reply.header
     locations = (

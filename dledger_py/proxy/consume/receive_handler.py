@@ -16,14 +16,14 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.client_settings import RECEIVE_BATCH, subscription_of
+from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
 from dledger_py.proxy.consume.long_polls import ReceivePolls, polling_end
 from dledger_py.proxy.consume.polls import Poll
 from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
 from dledger_py.proxy.consume.renewals import INVISIBLE_MS, Renewals
 from dledger_py.proxy.context import ProxyContext
-from dledger_py.proxy.messages import message_of
+from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
@@ -61,7 +61,7 @@ class ReceiveMessageHandler:
             await call.send(rpc.ReceiveMessageResponse(status=error.status).SerializeToString())
             await call.send(self._delivery_time())
         finally:  # Clients discard all the messages of a failed call.
-            self.renewals.give_back(caller, [delivery.receipt for delivery in popped], suspend=True)
+            self.renewals.release(caller, [delivery.receipt for delivery in popped], suspend=True)
 
     def _delivery_time(self) -> bytes:
         response = rpc.ReceiveMessageResponse()
@@ -81,7 +81,7 @@ class ReceiveMessageHandler:
                     await delivery.receipt.ack(self.proxy.brokers, caller)
                     popped.remove(delivery)
                 elif delivery.earlier_pops > retries_max:  # Brokers never dead-letter ordered pops.
-                    await delivery.receipt.give_up(self.proxy.brokers, caller)
+                    await delivery.receipt.dead_letter(self.proxy.brokers, caller)
                     popped.remove(delivery)
             if popped:
                 return
@@ -102,7 +102,7 @@ class ReceiveMessageHandler:
             )
         elif self.renewals.is_full:
             raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are awaiting acknowledgement")
-        subscription = subscription_of(name, request.filter_expression)
+        subscription = to_subscription(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)
         # A push consumer has one receive per assignment. A simple consumer has a single receive
@@ -137,7 +137,7 @@ def _is_excluded(delivery: Delivery, tags: Collection[str]) -> bool:
 
 
 def _encode(delivery: Delivery, *, is_renewed: bool) -> bytes:
-    message, receipt = message_of(delivery.record), delivery.receipt
+    message, receipt = to_grpc_message(delivery.record), delivery.receipt
     message.topic.name = receipt.topic
     system = message.system_properties
     system.receipt_handle = (receipt.renewable() if is_renewed else receipt).encode()

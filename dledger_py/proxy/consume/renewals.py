@@ -28,7 +28,7 @@ LEASE_S_MAX: Final = 3 * 3600.0
 SCAN_S: Final = 2.0
 LAST_ACKS_MS: Final = 1_000  # Acknowledgements may still be in flight when a client shuts down.
 LEASES_MAX: Final = 100_000  # a broker group's limit on messages with an individual invisible time
-AT_ONCE_MAX: Final = 32  # the most concurrent requests for one client
+CONCURRENT_REQUESTS_MAX: Final = 32  # the most concurrent requests for one client
 
 
 @define(eq=False)
@@ -41,7 +41,7 @@ class _Lease:
 @define(eq=False)
 class _Consumer:
     caller: Caller
-    heard_at: float = 0.0
+    last_heartbeat_at: float = 0.0
     leases: dict[ReceiptHandle, _Lease] = field(factory=dict)
     """The leases, keyed by the handle that the client holds."""
 
@@ -65,7 +65,7 @@ class Renewals:
     def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
         """Start renewing messages that were popped with an invisible time of `INVISIBLE_MS`."""
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
-        self.heard(caller)
+        self.on_heartbeat(caller)
         now, count_before = trio.current_time(), len(leases)
         for receipt in receipts:
             leases[receipt.renewable()] = _Lease(receipt, now + RENEW_AFTER_S, now + LEASE_S_MAX)
@@ -80,7 +80,7 @@ class Renewals:
         self.count -= 1
         return lease.receipt.renewable()
 
-    def give_back(
+    def release(
         self,
         caller: Caller,
         receipts: Sequence[ReceiptHandle],
@@ -102,12 +102,12 @@ class Renewals:
                     )
 
         if not self.proxy.nursery.cancel_scope.cancel_called:
-            for _ in receipts[:AT_ONCE_MAX]:
+            for _ in receipts[:CONCURRENT_REQUESTS_MAX]:
                 self.proxy.nursery.start_soon(work)
 
-    def heard(self, caller: Caller) -> None:
+    def on_heartbeat(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
-            consumer.caller, consumer.heard_at = caller.detached(), trio.current_time()
+            consumer.caller, consumer.last_heartbeat_at = caller.detached(), trio.current_time()
 
     def disconnected(self, caller: Caller) -> None:
         """Stop renewing a client's messages, but let their current invisible time run out.
@@ -121,7 +121,7 @@ class Renewals:
 
     def terminated(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
-            self.give_back(caller, list(consumer.leases), LAST_ACKS_MS)
+            self.release(caller, list(consumer.leases), LAST_ACKS_MS)
 
     async def run(self) -> None:
         """Renew leases as they become due, until cancelled."""
@@ -132,7 +132,7 @@ class Renewals:
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
         """Start the renewals that are due, and drop the leases that have expired."""
         for consumer in list(self._consumers.values()):
-            if not consumer.leases or now - consumer.heard_at > SILENT_S:
+            if not consumer.leases or now - consumer.last_heartbeat_at > SILENT_S:
                 self.disconnected(consumer.caller)
             due: dict[str, list[ReceiptHandle]] = {}
             for receipt, lease in list(consumer.leases.items()):
@@ -148,7 +148,7 @@ class Renewals:
     async def _renew_all(self, consumer: _Consumer, broker: str, due: list[ReceiptHandle]) -> None:
         remaining = iter(due)
         async with trio.open_nursery() as nursery:
-            for _ in due[:AT_ONCE_MAX]:
+            for _ in due[:CONCURRENT_REQUESTS_MAX]:
                 nursery.start_soon(self._renew, consumer, remaining)
         self._busy.remove((consumer, broker))
 

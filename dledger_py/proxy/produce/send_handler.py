@@ -27,7 +27,7 @@ from dledger_py.proxy.produce.properties import milliseconds, properties_of
 from dledger_py.proxy.produce.transactions import HalfLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.proxy.statuses import OK, ProxyError, common_status, error_of
+from dledger_py.proxy.statuses import OK, ProxyError, common_status, to_proxy_error
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
@@ -136,7 +136,7 @@ class SendMessageHandler:
             self.proxy.sessions.add_topic(caller, topic.name)
         response = await self.proxy.brokers.exchange(caller, broker, _SEND, fields, send.body)
         if response.code:
-            raise error_of(response)
+            raise to_proxy_error(response)
         entry = send.entry
         entry.message_id = entry.transaction_id = send.properties[props.UNIQ_KEY]
         entry.offset = int(response.fields["queueOffset"])

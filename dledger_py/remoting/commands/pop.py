@@ -32,7 +32,7 @@ RENEWABLE: Final = 998
 proxy sets it, because clients keep the original handle while the proxy renews a message.
 """
 
-OF_RETRY_V2: Final = 997
+RETRY_V2_QID: Final = 997
 """The `revive_qid` of a handle whose origin is `RETRY_V2`, regardless of its origin field. Java
 clients before 5.2 do not support that origin, and drop it when they rebuild a handle after changing
 the invisible time.

@@ -60,7 +60,7 @@ def decode_registration(body: bytes) -> RegisterBody:
     return decode_body(RegisterBody, body)
 
 
-def crc_of(body: bytes) -> int:
+def registration_crc(body: bytes) -> int:
     """Return the value of the bodyCrc32 header field for a body as it is sent."""
     return zlib.crc32(body) & 0x7FFFFFFF
 

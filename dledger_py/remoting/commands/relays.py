@@ -12,7 +12,7 @@ from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.send import LETTERS, SendMessage
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Int32, Request, spelled
+from dledger_py.remoting.wire.schema import Int32, Request, add_spelling
 
 
 @define(kw_only=True)
@@ -24,7 +24,7 @@ class SendReplyMessage(SendMessage):
     code = RequestCode.SEND_REPLY_MESSAGE
 
 
-spelled(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **LETTERS)
+add_spelling(SendReplyMessage, RequestCode.SEND_REPLY_MESSAGE_V2, **LETTERS)
 
 
 @frozen(kw_only=True)

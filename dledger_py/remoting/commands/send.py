@@ -10,7 +10,7 @@ from attrs import define, frozen
 from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Int32, Reply, Request, spelled, wire
+from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_spelling, wire
 
 
 @frozen(kw_only=True)
@@ -75,8 +75,8 @@ LETTERS: Final = {
     "m": "batch",
     "n": "broker_name",
 }
-spelled(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
-spelled(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
+add_spelling(SendMessage, RequestCode.SEND_MESSAGE_V2, **LETTERS)
+add_spelling(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **LETTERS)
 
 
 @frozen(kw_only=True)
@@ -120,7 +120,7 @@ def render_send_reply(
     return template % (msg_id, queue_id, queue_offset, json_encode(transaction_id))
 
 
-def plain_answer_fields(region: str, trace_on: bool, store_host: bytes) -> bytes:
+def send_response_template(region: str, trace_on: bool, store_host: bytes) -> bytes:
     """Return the fields of a send response as a %-format template.
 
     The template's arguments are the offset message ids (without the host part of the first id), the

@@ -189,7 +189,7 @@ class ResponseCode(IntEnum):
     POLICY_NOT_EXIST = 3002
 
 
-LASTING = "__lasting"
+PERMANENT_FIELD = "__lasting"
 """A header field that marks an error as permanent, even if the leader changes. A member that
 forwarded the request does not retry it.
 """

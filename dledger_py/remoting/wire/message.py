@@ -328,7 +328,7 @@ class Record:
         return offset_message_id(self.store_host, self.physical_offset)
 
     @property
-    def reconsume_times_again(self) -> int:
+    def next_reconsume_times(self) -> int:
         """The retry count for the next delivery, capped at the largest value that can be stored."""
         return min(self.reconsume_times + 1, RECONSUME_TIMES_MAX)
 

@@ -12,9 +12,9 @@ Invariants:
   its wire name, as in `wire("clientID")`.
 - A field without a default is required. A missing or invalid field raises `MalformedHeader`, which
   names the class and the field. All values are strings on the wire, regardless of their type here.
-- Each code belongs to one class, and declaring a second class for it fails at import. `spelled`
-  registers another code for a class, optionally with different wire names. For example,
-  SEND_MESSAGE_V2 is another *spelling* of `SendMessage` rather than a separate command.
+- Each code belongs to one class, and declaring a second class for it fails at import.
+  `add_spelling` registers another code for a class, optionally with different wire names. For
+  example, SEND_MESSAGE_V2 is another *spelling* of `SendMessage` rather than a separate command.
 - A decoder and an encoder are generated for each class and spelling, much as attrs generates
   `__init__`. They run for every message, and a loop over the fields would be three times as slow.
 
@@ -120,7 +120,7 @@ def wire(name: str, *, also: str = "", default: Any = attrs.NOTHING) -> Any:
     return attrs.field(default=default, metadata={_WIRE_NAME: name, _OTHER_NAME: also})
 
 
-def spelled(
+def add_spelling(
     request: type[Request[Any]],
     code: RequestCode,
     fixed: Mapping[str, Any] | None = None,

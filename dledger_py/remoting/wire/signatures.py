@@ -19,7 +19,7 @@ _SECRETS_MAX: Final = 4_096  # the number of cached HMAC states, each under 1 Ki
 _SHA1_BLOCK_BYTES: Final = 64
 
 
-def signature_of(
+def compute_signature(
     secret: bytes, fields: Mapping[str, str], body: bytes, unsigned: Collection[str] = (SIGNATURE,)
 ) -> str:
     """Return the signature of a request. `fields` must include `ACCESS_KEY`."""
