@@ -12,7 +12,6 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.membership import by_group, leader_among
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
-from dledger_py.admin.response_codes import with_code_names
 from dledger_py.admin.stable_addresses import evaluate_stable_address, out_of_reach
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
@@ -240,7 +239,7 @@ def _name_server_finding(name_server: NameServerState, others_respond: bool) -> 
     return Finding(
         severity=Severity.DEGRADED if others_respond else Severity.UNAVAILABLE,
         about="name server",
-        text=f"name server {with_code_names(reason)}",
+        text=f"name server {reason}",
         address=name_server.address,
     )
 

@@ -36,7 +36,6 @@ from dledger_py.admin.requester import (
     stable_addresses_in,
     with_members,
 )
-from dledger_py.admin.response_codes import with_code_names
 from dledger_py.client.errors import (
     NOT_ADMITTED,
     AccessDenied,
@@ -323,7 +322,7 @@ class MemberAdmin(AccessAdmin):
         except AccessDenied:  # This error says nothing about the member's health.
             raise
         except ClientError as error:
-            return evolve(member, failure=with_code_names(str(error)))
+            return evolve(member, failure=str(error))
 
     async def _stable_address_state(
         self, address: str, members: Sequence[MemberState]

@@ -15,7 +15,6 @@ from attrs import evolve, frozen
 from dledger_py.admin.addresses import is_at
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
-from dledger_py.admin.response_codes import with_code_names
 from dledger_py.admin.traces import Trace, trace_of
 from dledger_py.client.errors import (
     ClientError,
@@ -229,9 +228,7 @@ async def tracks(admin: Admin, message: Message) -> tuple[Track, ...]:
         try:
             return await _track(admin, found[0], message, group)
         except ClientError as error:
-            return Track(
-                group=group, standing=ConsumeStatus.UNKNOWN, detail=with_code_names(str(error))
-            )
+            return Track(group=group, standing=ConsumeStatus.UNKNOWN, detail=str(error))
 
     return await map_concurrently(sorted(groups), ask)
 

@@ -14,7 +14,6 @@ from dledger_py.admin.records import (
     NameServerState,
     StableAddressState,
 )
-from dledger_py.admin.response_codes import with_code_names
 from dledger_py.client.errors import ClientError, TlsFailed, Unreachable
 from dledger_py.monitoring.health import Finding, Severity
 
@@ -94,7 +93,7 @@ def describe_failure(address: str, error: ClientError) -> str:
         reason = error.reason.rstrip(".")
         return f"{reason}. The certificate of every member must be valid for {host}"
     reason = error.reason if isinstance(error, Unreachable) else error.args[0]
-    return f"{with_code_names(reason)}. Check the load balancer"
+    return f"{reason}. Check the load balancer"
 
 
 def _advertised_addresses(

@@ -31,9 +31,7 @@ def describe(error: BaseException) -> tuple[int, str] | None:
     """
     client = sys.modules.get("dledger_py.client.errors")
     if client is not None and isinstance(error, client.ClientError):
-        from dledger_py.admin.response_codes import with_code_names
-
-        message = with_code_names(str(error))
+        message = str(error)
         if isinstance(error, client.Unreachable):
             return UNREACHABLE, message
         if isinstance(error, client.Indefinite):

@@ -56,10 +56,18 @@ class Indefinite(ClientError):
     retryable = True
 
 
+_CODE_NAMES = {code.value: code.name for code in ResponseCode}
+
+
 def format_response(code: int, remark: str | None) -> str:
-    """Format a response code and its remark, which in RocketMQ may start with a space."""
-    text = (remark or "").strip()
-    return f"{code}: {text}" if text else f"{code}"
+    """Format a response code, its name and the remark, as in `17 (TOPIC_NOT_EXIST): no topic`."""
+    named = f"{code} ({_CODE_NAMES[code]})" if code in _CODE_NAMES else f"{code}"
+    text = (remark or "").strip()  # RocketMQ's remarks may start with a space.
+    return f"{named}: {text}" if text else named
+
+
+worded = format_response
+"""An older name of `format_response`, which is kept for compatibility."""
 
 
 class ResponseError(Refused):

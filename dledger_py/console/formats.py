@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import urlencode
 
-from dledger_py.admin.response_codes import with_code_names
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoRoute, ResponseError
 
@@ -74,7 +73,7 @@ def reason(error: Exception) -> str:
     """Format an error as a sentence, omitting the hint that is meant for programmers."""
     if isinstance(error, NoRoute) and "does not exist" in str(error):
         return f"There is no topic “{error.topic}”."
-    text = with_code_names(str(error.args[0])) if error.args else ""
+    text = str(error.args[0]) if error.args else ""
     if isinstance(error, ResponseError) and error.remark:
         text = error.remark.removeprefix("access denied: ")
     if text.partition(" ")[0].isalpha():  # Do not capitalise a name such as n1.

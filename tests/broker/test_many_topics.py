@@ -30,16 +30,16 @@ SOURCES = tuple(
 MANY = 200
 REPEATS = 3
 """Periodic tasks run now and then, so only the least work of each function counts."""
-PERIODIC = (
-    "rates.Rates.sampling",
-    "rates.Tally.sampling",
-    "rates.Meter.",
-    "ticking.",
-    "connection.Connection._sweep",
-)
-"""These run so often that a slow machine may have them in every repetition."""
+PERIODIC_TASKS = {"Ticker._tick", "Connection._sweep"}
+"""These tasks run so often that a slow machine may have them in every repetition."""
 TIMEOUT_S = 60
 HOUR_MS = 3_600_000
+
+
+def in_periodic_task(frame):
+    while frame is not None and frame.f_code.co_qualname not in PERIODIC_TASKS:
+        frame = frame.f_back
+    return frame is not None
 
 
 @contextmanager
@@ -52,7 +52,9 @@ def counted_lines():
         return on_line
 
     def on_call(frame, _event, _argument):
-        return on_line if frame.f_code.co_filename.startswith(SOURCES) else None
+        if not frame.f_code.co_filename.startswith(SOURCES) or in_periodic_task(frame):
+            return None
+        return on_line
 
     before = sys.gettrace()
     sys.settrace(on_call)
@@ -131,7 +133,7 @@ async def test_one_more_topic_or_group_costs_the_same_among_many():
     assert {} == {
         function: (among_few[function], lines)
         for function, lines in among_many.items()
-        if lines >= 2 * among_few[function] + MANY and not function.startswith(PERIODIC)
+        if lines >= 2 * among_few[function] + MANY
     }
 
 

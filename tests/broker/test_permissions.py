@@ -150,7 +150,7 @@ async def test_a_group_without_write_permission_gets_no_more_sends(tmp_path: Pat
                 await client.send("orders", b"before")
             wiped = await admin.wipe_write_perm("broker-a")
             async with connect(name_server) as client:
-                with pytest.raises(SendRefused, match="written to"):
+                with pytest.raises(SendRefused, match="no writable queues"):
                     await client.send("orders", b"during", timeout_s=0.5)
                 perms = [queue.perm for queue in (await admin.topic_route("orders")).queue_datas]
                 added = await admin.add_write_perm("broker-a")

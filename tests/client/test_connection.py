@@ -333,7 +333,7 @@ async def test_without_a_callback_the_servers_requests_are_not_supported() -> No
 def test_a_refusal_carries_code_and_remark(remark: str | None, text: str) -> None:
     answer = ResponseError(29, remark)
 
-    assert str(answer) == f"the server responded with code 29{text}"
+    assert str(answer) == f"the server responded with code 29 (INVALID_PARAMETER){text}"
     assert answer.remark == remark
 
 

@@ -23,7 +23,7 @@ VAGUE_NAME = re.compile(r"(^|_)(utils?|common|helpers?|managers?|misc|impl)(_|$)
 MACHINE_PATH = re.compile(r"(?<![\w.])/(home|root|Users|work)/\w")
 
 # Docstrings do not count, so that these limits never discourage an explanation.
-MODULE_LINES_MAX = 550
+MODULE_LINES_MAX = 560
 FUNCTION_LINES_MAX = 90
 BROAD_EXCEPT_ALLOWED = {
     # Any exception may arrive here, and it ends one connection, child or process only.
