@@ -107,7 +107,7 @@ async def test_the_newest_snapshot_is_handed_out_in_pieces(open_group):
             rest = await fetch.read_snapshot(told.snapshot_index, 7)
             with pytest.raises(FetchFailed, match="byte"):
                 await fetch.read_snapshot(told.snapshot_index, told.snapshot_bytes)
-            with pytest.raises(FetchFailed, match="the snapshot at index .* no longer exists"):
+            with pytest.raises(FetchFailed, match=r"the snapshot at index .* no longer exists"):
                 await fetch.read_snapshot(told.snapshot_index + 1, 0)
 
     assert told.snapshot_bytes == len(whole)
