@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 568d303b7e9b).
+# `make manifest` generates this file from deploy/helm/dledger (digest 22e20764fcce).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -121,7 +121,7 @@ metadata: {name: broker, namespace: "dledger"}
 spec:
   serviceName: brokers
   replicas: 3 # The brokers' settings list each pod.
-  podManagementPolicy: Parallel # The first pod does not become ready alone.
+  podManagementPolicy: Parallel # The first pod cannot become ready without the others.
   minReadySeconds: 10
   selector:
     matchLabels: {app: broker}
@@ -187,7 +187,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 3
             timeoutSeconds: 2
-            failureThreshold: 3 # This takes longer than an election.
+            failureThreshold: 3 # Three failed probes take longer than an election.
           resources:
             limits:
               memory: 1Gi
@@ -216,7 +216,7 @@ metadata: {name: namesrv, namespace: "dledger"}
 spec:
   serviceName: namesrvs
   replicas: 2 # The brokers' settings list each pod.
-  podManagementPolicy: Parallel # The first pod does not become ready alone.
+  podManagementPolicy: Parallel # The first pod cannot become ready without the others.
   minReadySeconds: 10
   selector:
     matchLabels: {app: namesrv}
@@ -276,7 +276,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 3
             timeoutSeconds: 2
-            failureThreshold: 3 # This takes longer than an election.
+            failureThreshold: 3 # Three failed probes take longer than an election.
           resources:
             limits:
               memory: 256Mi

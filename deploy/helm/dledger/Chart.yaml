@@ -4,5 +4,5 @@ description: A message broker that speaks RocketMQ's protocols and replicates it
 type: application
 version: 0.4.0
 appVersion: 0.4.0
-# A member reads its number from the label apps.kubernetes.io/pod-index, which 1.28 introduced.
+# A member reads its number from the label apps.kubernetes.io/pod-index, added in Kubernetes 1.28.
 kubeVersion: ">=1.28.0-0"

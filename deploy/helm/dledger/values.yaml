@@ -1,10 +1,10 @@
 # docs/operations/kubernetes.md explains these values. Install one release per namespace.
 
 image:
-  repository: localhost/dledger-py # Replace it with the name in your registry.
+  repository: localhost/dledger-py # Replace this with the image name in your registry.
   tag: "" # The default is the chart's appVersion.
   pullPolicy: IfNotPresent
-  pullSecrets: [] # Names of Secrets.
+  pullSecrets: [] # The names of image pull Secrets.
 
 clusterName: DefaultCluster
 
@@ -12,16 +12,16 @@ clusterName: DefaultCluster
 groups:
   - name: broker-a
     # members: 3
-    # join: false       Set it before you change the members of an existing group, and keep it.
-    # external:         Where clients outside the cluster reach this group; see external.type.
+    # join: false       Set this to true before you resize an existing group, and leave it set.
+    # external:         The group's address for clients outside the cluster. See external.type.
     #   host: broker-a.example.com
-    #   port: 10911     The port two below it is opened as well.
+    #   port: 10911     This port minus 2 is also opened, for the VIP channel.
     #   annotations: {}
 
 broker:
-  # Further broker settings, such as {retention_hours: 24, ledger: {lease_reads: true}}.
+  # Additional broker settings, such as {retention_hours: 24, ledger: {lease_reads: true}}.
   settings: {}
-  # Kubernetes does not allow these two to change after the installation.
+  # Kubernetes does not allow the size or class to change after installation.
   storage: {size: 20Gi, className: ""}
   resources:
     requests: {cpu: 500m, memory: 1Gi}
@@ -59,43 +59,44 @@ rollout:
 
 access:
   mode: disabled # disabled, permissive or enforcing
-  secretName: dledger-cluster-key # It contains cluster.key.
+  secretName: dledger-cluster-key # This Secret must contain cluster.key.
 
 # Both Secrets contain tls.crt, tls.key and ca.crt.
 tls:
   mode: disabled # disabled, permissive or enforcing
   secretName: dledger-tls
-  connect: true # Whether the servers use TLS for their own connections, unless mode is disabled.
+  connect: true # Whether outgoing connections use TLS. This is ignored if mode is disabled.
   clientCertificates: none # none, optional or required
   members:
     enabled: false
     secretName: dledger-members-tls
 
-# Access from outside the cluster. Each group then needs external.host.
+# These values allow access from outside the cluster. Unless type is None, each group also needs
+# external.host.
 external:
   type: None # None, LoadBalancer or NodePort
   trafficPolicy: Cluster # Cluster or Local
-  annotations: {} # For all of these Services.
-  sourceRanges: [] # Networks that a load balancer admits; empty admits all.
-  proxyProtocolFrom: [] # Networks from which connections start with a PROXY protocol header.
-  # Each may also have a port, which is the load balancer's port or the node port.
+  annotations: {} # These annotations apply to all external Services.
+  sourceRanges: [] # The networks that a load balancer allows. An empty list allows all networks.
+  proxyProtocolFrom: [] # The networks whose connections start with a PROXY protocol header.
+  # Both entries also accept `port`, which sets the load balancer port or the node port.
   namesrv: {enabled: true, annotations: {}}
   grpc: {enabled: true, annotations: {}}
 
 console:
   enabled: false
-  hostNames: [] # Names that browsers use, besides localhost and the name of the Service.
-  tlsSecretName: "" # A Secret with tls.crt and tls.key makes the console serve HTTPS.
+  hostNames: [] # The host names that browsers may use, in addition to localhost and the Service name.
+  tlsSecretName: "" # To serve HTTPS, name a Secret that contains tls.crt and tls.key.
   resources:
     requests: {cpu: 50m, memory: 256Mi}
     limits: {memory: 256Mi}
 
 monitoring:
-  # These two need the Prometheus Operator. Its selectors usually require a label.
+  # podMonitor and rules require the Prometheus Operator, whose selectors usually require a label.
   podMonitor: {enabled: false, interval: 15s, labels: {}}
   rules: {enabled: false, labels: {}}
-  # A ConfigMap that Grafana's sidecar finds by its label.
+  # This creates a ConfigMap, which Grafana's sidecar finds by its label.
   dashboard: {enabled: false, labels: {grafana_dashboard: "1"}}
 
 networkPolicy:
-  enabled: true # Only the members of a group reach its peer port.
+  enabled: true # If true, only the members of a group can reach its peer port.

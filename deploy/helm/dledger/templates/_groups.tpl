@@ -1,5 +1,5 @@
 {{/*
-The broker groups as a JSON array, with defaults and derived names filled in.
+Renders the broker groups as a JSON array, with defaults and derived names filled in.
 
 The objects of broker-a are named "broker" and "brokers". A StatefulSet's name is part of the names
 of its volumes and members, and its selector is immutable, so these names must never change.
@@ -29,7 +29,7 @@ of its volumes and members, and its selector is immutable, so these names must n
 {{- toJson $groups }}
 {{- end }}
 
-{{/* The address of each name server, as a JSON array. */}}
+{{/* Renders the name server addresses as a JSON array. */}}
 {{- define "dledger.nameServers" -}}
 {{- $addresses := list }}
 {{- range until (int .Values.namesrv.replicas) }}
@@ -38,7 +38,7 @@ of its volumes and members, and its selector is immutable, so these names must n
 {{- toJson $addresses }}
 {{- end }}
 
-{{/* The hosts that the servers' certificate must be valid for, one per line. */}}
+{{/* Renders the hosts for which the server certificate must be valid, one per line. */}}
 {{- define "dledger.certificateNames" -}}
 {{- $domain := printf "%s.svc" .Release.Namespace }}
 {{- $names := list (print "namesrv." $domain) (print "*.namesrvs." $domain) (print "grpc." $domain) }}

@@ -1,4 +1,4 @@
-{{/* The fields that every pod has. With them, a pod meets the restricted Pod Security Standard. */}}
+{{/* Renders the fields common to all pods, which satisfy the restricted Pod Security Standard. */}}
 {{- define "dledger.podFields" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -16,7 +16,7 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{/* The fields that every container has. */}}
+{{/* Renders the fields common to all containers. */}}
 {{- define "dledger.containerFields" -}}
 image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -27,7 +27,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* Which nodes a pod may run on. The argument is the values of broker or namesrv. */}}
+{{/* Renders a pod's scheduling constraints. The argument is .Values.broker or .Values.namesrv. */}}
 {{- define "dledger.placement" -}}
 {{- range $field, $value := pick . "nodeSelector" "tolerations" "priorityClassName" }}
 {{- if $value }}
@@ -37,9 +37,9 @@ securityContext:
 {{- end }}
 
 {{/*
-A StatefulSet of brokers or name servers, with its headless Service and its disruption budget.
-The argument has root, server ("broker" or "namesrv"), app, headless, replicas, port, metricsPort,
-settings (the text of the settings file) and container (further fields of the container).
+Renders a StatefulSet of brokers or name servers, with its headless Service and its disruption budget.
+The argument is a dict with the keys root, server ("broker" or "namesrv"), app, headless, replicas,
+port, metricsPort, settings (the text of the settings file) and container (additional container fields).
 */}}
 {{- define "dledger.servers" -}}
 {{- $values := .root.Values }}
@@ -73,7 +73,7 @@ metadata: {name: {{ .app }}, namespace: {{ quote $namespace }}}
 spec:
   serviceName: {{ .headless }}
   replicas: {{ .replicas }} # The brokers' settings list each pod.
-  podManagementPolicy: Parallel # The first pod does not become ready alone.
+  podManagementPolicy: Parallel # The first pod cannot become ready without the others.
   minReadySeconds: {{ $values.rollout.minReadySeconds }}
   selector:
     matchLabels: {app: {{ .app }}}
@@ -128,7 +128,7 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 3
             timeoutSeconds: 2
-            failureThreshold: 3 # This takes longer than an election.
+            failureThreshold: 3 # Three failed probes take longer than an election.
           resources:
             {{- toYaml $server.resources | nindent 12 }}
           volumeMounts:
@@ -159,9 +159,10 @@ spec:
 {{- end }}
 
 {{/*
-A Service for clients. The argument has root, name, selector, external (null, or its port and
-annotations) and ports (a map from each port's name to the container's port, the main one under
-"main"). Ports keep their distance from the main one when external.port moves it.
+Renders a Service for clients. The argument is a dict with the keys root, name, selector, external
+(null, or the external port and annotations) and ports (a map from port names to container ports, in
+which the main port is named "main"). If external.port changes the main port, the other ports are
+shifted by the same amount.
 */}}
 {{- define "dledger.clientService" -}}
 {{- $all := .root.Values.external }}

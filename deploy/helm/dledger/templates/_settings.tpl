@@ -1,6 +1,6 @@
 {{/*
-A nested map as TOML lines with dotted keys. Helm's toToml can write integers as floats, which the
-servers refuse.
+Renders a nested map as TOML lines with dotted keys. Helm's toToml is not suitable, because it can
+write integers as floats, which the servers reject.
 */}}
 {{- define "dledger.toml" -}}
 {{- range $key, $value := .table }}
@@ -12,7 +12,7 @@ servers refuse.
 {{- end }}
 {{- end }}
 
-{{/* The settings that brokers and name servers have in common. */}}
+{{/* Renders the settings that brokers and name servers have in common. */}}
 {{- define "dledger.securitySettings" -}}
 {{- with .Values.external.proxyProtocolFrom }}
 proxy_protocol_from = {{ toJson . }}
@@ -39,7 +39,7 @@ metrics.listen = "0.0.0.0:5558"
 {{ include "dledger.toml" (dict "table" .Values.namesrv.settings "prefix" "") }}
 {{- end }}
 
-{{/* The settings file of one group. The argument has "root" and "group". */}}
+{{/* Renders the settings file of one group. The argument is a dict with the keys root and group. */}}
 {{- define "dledger.brokerSettings" -}}
 {{- $values := .root.Values -}}
 cluster_name = {{ toRawJson $values.clusterName }}

@@ -1,4 +1,4 @@
-{{/* Checks that involve several values or the installed objects. values.schema.json has the rest. */}}
+{{/* These checks involve several values or installed objects. values.schema.json checks the rest. */}}
 {{- define "dledger.validate" -}}
 {{- include "dledger.validateGroups" . }}
 {{- include "dledger.validateExternal" . }}
@@ -21,7 +21,7 @@
   {{- $installed := lookup "apps/v1" "StatefulSet" $.Release.Namespace .app }}
   {{- $replicas := dig "spec" "replicas" 0 $installed | int }}
   {{- if and $replicas (ne $replicas (int .members)) (not .join) }}
-    {{- fail (printf "groups: %s has %d members, and the values ask for %d. The group's log decides who is a member: follow \"Change the members of a group\" in docs/operations/kubernetes.md." .name $replicas (int .members)) }}
+    {{- fail (printf "groups: %s has %d members, but the values specify %d. Membership is stored in the group's log. To change it, follow \"Change the members of a group\" in docs/operations/kubernetes.md." .name $replicas (int .members)) }}
   {{- end }}
 {{- end }}
 {{- end }}
@@ -47,13 +47,13 @@
   {{- else if not $own.host }}
     {{- fail (printf "groups: %s needs external.host, because external.type is %s. Set it to the host at which clients reach the group's Service." .name $external.type) }}
   {{- else if and $nodePorts (not $own.port) }}
-    {{- fail (printf "groups: %s needs external.port, because external.type is NodePort. Choose a free node port, such as 30911; the port two below it must be free too." .name) }}
+    {{- fail (printf "groups: %s needs external.port, because external.type is NodePort. Choose a free node port, such as 30911; that port minus 2 must also be free." .name) }}
   {{- else }}
     {{- $port := $own.port | default 10911 | int }}
     {{- range list $port (sub $port 2) }}
       {{- $key := ternary (printf "node port %d" .) (printf "port %d of %s" . $own.host) $nodePorts }}
       {{- with get $owners $key }}
-        {{- fail (printf "%s and %s both use %s. Give each its own port; a group also uses the port two below its own." . $group.name $key) }}
+        {{- fail (printf "%s and %s both use %s. Give each its own port; a group also uses its port minus 2." . $group.name $key) }}
       {{- end }}
       {{- $_ := set $owners $key $group.name }}
     {{- end }}
@@ -61,7 +61,7 @@
 {{- end }}
 {{- end }}
 
-{{/* Further settings must not repeat or contradict the ones that the chart writes. */}}
+{{/* Additional settings must not repeat or contradict the settings that the chart manages. */}}
 {{- define "dledger.validateSettings" -}}
 {{- $fixed := "The chart's Services, probes and volumes depend on it." }}
 {{- $managed := dict

@@ -1,6 +1,6 @@
 {{- /*
-The stable address and the drain time are arguments and not part of the settings file. A container
-of release 0.3 that restarts during the upgrade reads the new file, and would refuse them.
+The stable address and the drain time are passed as arguments instead of in the settings file. A
+release 0.3 container that restarts during the upgrade reads the new file, and would reject them.
 */}}
 {{- define "dledger.brokerContainer" -}}
 args:

@@ -1,9 +1,9 @@
 {{- /*
 `dledger health` runs as `helm test`, and before an upgrade. A StatefulSet whose pods start in
-parallel stops a member even while another one is down, which would cost the group its majority.
+parallel stops a member even while another one is down, so the group could lose its majority.
 
-Before an upgrade, the ConfigMap still has the previous settings. So that pod mounts every Secret
-that exists, and checks the groups that are installed.
+Before an upgrade, the ConfigMap still has the previous settings. The pre-upgrade pod therefore mounts
+every Secret that exists, and checks the groups that are installed.
 */}}
 {{- $groups := include "dledger.groups" . | fromJsonArray }}
 {{- $installed := list }}
@@ -35,7 +35,7 @@ spec:
         - --broker-config=/etc/dledger/{{ (first $checked).app }}.toml
         - --wait={{ $.Values.rollout.healthWaitSeconds }}
         {{- if eq $hook "pre-upgrade" }}
-        - --no-stable-address # The upgrade may be what corrects an unreachable external host.
+        - --no-stable-address # The purpose of the upgrade may be to fix an unreachable external host.
         {{- end }}
         {{- range $checked }}
         - --brokerName={{ .name }}
