@@ -48,7 +48,7 @@ def test_the_page_on_configuration_names_no_setting_that_does_not_exist() -> Non
     settings = {*settings_of(BrokerConfig), *settings_of(NamesrvConfig), *settings_of(ProxyConfig)}
     named = [
         name
-        for table in text.split("| setting | default | meaning |\n")[1:]
+        for table in text.split("| Setting | Default | Description |\n")[1:]
         for row in table.split("\n\n")[0].splitlines()[1:]
         for name in re.findall(r"`([^`]+)`", row.split(" | ")[0])
     ]

@@ -127,4 +127,4 @@ def test_the_number_of_members_cannot_change_by_accident(cluster):
     values = {"groups": [{"name": "broker-a", "members": 1}]}
     refused = cluster.helm("upgrade", "scaled", values, check=False)
 
-    assert "broker-a has 3 members, and the values ask for 1" in refused.stderr
+    assert "broker-a has 3 members, but the values specify 1" in refused.stderr
