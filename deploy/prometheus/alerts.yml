@@ -1,4 +1,5 @@
-# `make monitoring` causes each of these. The first one expects the job name of prometheus.yml.
+# Alert rules for dledger-py. `make monitoring` tests them by triggering each alert.
+# DledgerServerDown relies on the job name that prometheus.yml sets.
 groups:
   - name: dledger
     rules:
@@ -7,128 +8,128 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: Start it; the end of its log says why it stopped.
+          summary: "{{ $labels.instance }} is not responding"
+          description: Check the end of the server's log for the cause, and restart the server.
 
       - alert: DledgerLeaderLost
         expr: max by (cluster, node_id) (increase(dledger_events_total{key="leader.lost"}[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A member of {{ $labels.node_id }} lost its leader without a handover"
-          description: See dledger events, and the log of the former leader.
+          summary: "A member of {{ $labels.node_id }} lost its leader unexpectedly"
+          description: Run 'dledger events', and check the former leader's log.
 
       - alert: DledgerNoLeader
         expr: max by (cluster, node_id) (dledger_raft_has_leader) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node_id }} has no leader and stores nothing"
-          description: dledger health says what is missing.
+          summary: "{{ $labels.node_id }} has no leader and cannot store messages"
+          description: Run 'dledger health' to find the cause.
 
       - alert: DledgerQuorumLost
         expr: max by (cluster, node_id) (dledger_raft_has_quorum) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node_id }} has no majority of its voters"
-          description: Start the members that are down, or restore the network between them.
+          summary: "{{ $labels.node_id }} has lost its quorum"
+          description: Start the members that are down, or restore the network between the members.
 
       - alert: DledgerMemberDown
         expr: min by (cluster, node_id, peer) (dledger_follower_up) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} of {{ $labels.node_id }} does not answer its leader"
-          description: Start or replace it before another member fails.
+          summary: "{{ $labels.peer }} of {{ $labels.node_id }} is not responding to its leader"
+          description: Restart or replace the member before another one fails.
 
       - alert: DledgerReplicationLag
         expr: max by (cluster, node_id, peer) (dledger_replication_lag_entries) > 256
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} of {{ $labels.node_id }} lacks {{ $value }} entries"
-          description: If it runs, check its disk and its network.
+          summary: "{{ $labels.peer }} of {{ $labels.node_id }} is {{ $value }} entries behind its leader"
+          description: If the member is running, check its disk and its network connection.
 
       - alert: DledgerNoRoute
         expr: max by (cluster, node_id) (dledger_route_has_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No name server routes sends to {{ $labels.node_id }}"
-          description: dledger health says why. Restart the name servers if the group is gone for good.
+          summary: "No name server has a route to the leader of {{ $labels.node_id }}"
+          description: Run 'dledger health' to find the cause. If you removed the broker group permanently, restart the name servers.
 
       - alert: DledgerNotRegistered
         expr: dledger_name_servers_registered < dledger_name_servers
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "A name server does not know {{ $labels.member }} of {{ $labels.node_id }}"
-          description: The log of the member has registrar.failed or registrar.refused.
+          summary: "{{ $labels.member }} of {{ $labels.node_id }} is not registered with all its name servers"
+          description: Search the member's log for registrar.failed or registrar.refused.
 
       - alert: DledgerDiskFilling
         expr: dledger_disk_free_bytes < 4 * dledger_disk_floor_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.node_id }} has {{ $value | humanize1024 }}B of disk left"
-          description: Add space, or lower retention_hours or retention_bytes.
+          summary: "{{ $labels.member }} of {{ $labels.node_id }} has {{ $value | humanize1024 }}B of disk space left"
+          description: Add disk space, or reduce retention_hours or retention_bytes.
 
       - alert: DledgerDiskFull
         expr: dledger_disk_low == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.node_id }} has too little disk to accept sends"
-          description: Add space, or lower retention_hours or retention_bytes.
+          summary: "{{ $labels.member }} of {{ $labels.node_id }} has too little disk space to accept messages"
+          description: Add disk space, or reduce retention_hours or retention_bytes.
 
       - alert: DledgerLoopStalled
         expr: increase(dledger_loop_stalls_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The process of {{ $labels.member }} stood still"
-          description: Look for swapping, a limit on processor time, or a paused machine.
+          summary: "The event loop of {{ $labels.member }} stalled"
+          description: Check for swapping, CPU throttling, or a paused machine.
 
       - alert: DledgerClockWrong
         expr: dledger_clock_wrong == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.member }} of {{ $labels.node_id }} is wrong"
-          description: Repair the machine's time synchronisation. dledger health shows the size of the error.
+          summary: "{{ $labels.member }} of {{ $labels.node_id }} has an incorrect clock"
+          description: Repair the machine's time synchronisation. Run 'dledger health' to see how far off the clock is.
 
       - alert: DledgerCertificateExpiring
         expr: dledger_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "The certificate for {{ $labels.used_for }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: Replace the file; no restart is needed.
+          summary: "The certificate that {{ $labels.instance }} uses for {{ $labels.used_for }} expires in {{ $value | humanizeDuration }}"
+          description: Replace the certificate file. The server does not need a restart.
 
       - alert: DledgerConsumerStuck
         expr: max by (cluster, consumer_group, topic) (dledger_consumer_stuck) == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumer_group }} makes no progress in {{ $labels.topic }}"
-          description: Its consumers are stopped, or do not acknowledge a message.
+          summary: "Consumer group {{ $labels.consumer_group }} is not making progress on topic {{ $labels.topic }}"
+          description: The group's consumers are stopped, or are not acknowledging a message.
 
       - alert: DledgerConsumerLagging
         expr: sum by (cluster, consumer_group, topic) (rocketmq_consumer_lag_messages) > 10000
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumer_group }} is {{ $value }} messages behind in {{ $labels.topic }}"
+          summary: "Consumer group {{ $labels.consumer_group }} is {{ $value }} messages behind on topic {{ $labels.topic }}"
           description: Add consumers, or make them faster.
 
       - alert: DledgerDeadLetters
         expr: |
           sum by (cluster, consumer_group, topic) (
             increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
-            # A series begins with its first dead letter, which increase() does not see.
+            # The first dead letter creates the series, so increase() does not count it.
             or (rocketmq_send_to_dlq_messages_total
               unless last_over_time(rocketmq_send_to_dlq_messages_total[5m] offset 10m))
           )
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.consumer_group }} gave up on messages of {{ $labels.topic }}"
-          description: Correct the cause, then send the dead letters again.
+          summary: "Consumer group {{ $labels.consumer_group }} has new dead letters from topic {{ $labels.topic }}"
+          description: Fix the cause of the failures, and then resend the dead letters.
 
       - alert: DledgerMessagesExpiredUnread
         expr: |
@@ -139,12 +140,12 @@ groups:
           )
         labels: {severity: critical}
         annotations:
-          summary: "Retention deleted messages of {{ $labels.topic }} that {{ $labels.consumer_group }} had not consumed"
-          description: Raise retention_hours or retention_bytes, or speed up the consumers. Delete the group if it is not used.
+          summary: "Retention deleted messages in topic {{ $labels.topic }} before {{ $labels.consumer_group }} consumed them"
+          description: Increase retention_hours or retention_bytes, or speed up the consumers. Delete the consumer group if it is unused.
 
       - alert: DledgerTransactionsExpired
         expr: sum by (cluster, node_id) (increase(dledger_transactions_expired_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Transactions expired on {{ $labels.node_id }} without a verdict"
-          description: Their messages are in TRANS_CHECK_MAX_TIME_TOPIC.
+          summary: "Transactions on {{ $labels.node_id }} expired without a commit or rollback"
+          description: The messages of these transactions are in the topic TRANS_CHECK_MAX_TIME_TOPIC.

@@ -1,4 +1,4 @@
-# Scrapes the three machines of docs/operations/install.md.
+# This configuration scrapes the three machines that are set up in docs/operations/install.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -162,7 +162,7 @@ def _group(actions: Actions, field: str = "consumerGroup", *, optional: bool = F
 
 @_Computed
 def _route(frame: Frame) -> Iterator[Need]:
-    """Pub, Sub or Get on the topic; nothing for `TBW102` and `…_REPLY_TOPIC`."""
+    """Pub, Sub or Get on the topic (none for `TBW102` and `…_REPLY_TOPIC`)."""
     topic = frame.fields.get("topic", "")
     # Clients query these automatically.
     if topic != "TBW102" and not topic.endswith("_REPLY_TOPIC"):
@@ -392,25 +392,34 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
 }
 
 _LOOKS_UP: Final = " or ".join(LOOK_UP)
-_PULLS: Final = ("Sub", "it is skipped; in the group's own retry topic, the pull stops before it")
+_PULLS: Final = (
+    "Sub",
+    "The message is skipped. In the group's own retry topic, the pull stops before the message.",
+)
 
 MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.PULL_MESSAGE: _PULLS,
     Code.LITE_PULL_MESSAGE: _PULLS,
-    Code.POP_MESSAGE: ("Sub", "it is skipped; if it is due for a retry, the pop is refused"),
-    Code.PEEK_MESSAGE: ("Sub", "it is omitted"),
-    Code.QUERY_MESSAGE: (_LOOKS_UP, "it is omitted"),
-    Code.VIEW_MESSAGE_BY_ID: (_LOOKS_UP, "the request is refused"),
-    Code.QUERY_CONSUME_QUEUE: ("Get", "the hash of its tag is reported as 0"),
+    Code.POP_MESSAGE: (
+        "Sub",
+        "The message is skipped. If it is due for a retry, the pop is rejected.",
+    ),
+    Code.PEEK_MESSAGE: ("Sub", "The message is omitted."),
+    Code.QUERY_MESSAGE: (_LOOKS_UP, "The message is omitted."),
+    Code.VIEW_MESSAGE_BY_ID: (_LOOKS_UP, "The request is rejected."),
+    Code.QUERY_CONSUME_QUEUE: ("Get", "The message's tag hash is reported as 0."),
     Code.CONSUME_MESSAGE_DIRECTLY: (
         f"{_LOOKS_UP}, and Sub for the consumer",
-        "the request is refused",
+        "The request is rejected.",
     ),
-    Code.CONSUMER_SEND_MSG_BACK: ("Sub", "the request is refused"),
-    Code.END_TRANSACTION: ("Pub", "the request is refused"),
-    Code.CHECK_TRANSACTION_STATE: ("Pub for the producer", "that producer is not asked"),
-    Code.RESUME_CHECK_HALF_MESSAGE: ("Update", "the request is refused"),
-    Code.RECALL_MESSAGE: ("Pub", "the request is refused"),
+    Code.CONSUMER_SEND_MSG_BACK: ("Sub", "The request is rejected."),
+    Code.END_TRANSACTION: ("Pub", "The request is rejected."),
+    Code.CHECK_TRANSACTION_STATE: (
+        "Pub for the producer",
+        "The check is not sent to that producer.",
+    ),
+    Code.RESUME_CHECK_HALF_MESSAGE: ("Update", "The request is rejected."),
+    Code.RECALL_MESSAGE: ("Pub", "The request is rejected."),
 }
 """The requests that return, copy or move stored messages. Each maps to the actions that it requires
 on a message's own topic, and to what happens without them. Only the manual and the tests use this
@@ -421,20 +430,24 @@ _PREAMBLE: Final = """\
 # Permissions
 
 This page lists the permissions that each request needs under [access control](access-control.md).
-A retry topic is treated as its consumer group, and sending to it requires Sub. The page is
-generated with `python -m dledger_py.access.permissions`.
+It is generated with `python -m dledger_py.access.permissions`.
 
-| code | request | needs |
+A retry topic is treated as its consumer group, and sending to it requires Sub. In the table,
+"a named topic" or "a named group" means that the field is optional in the request, and that the
+permission is needed only if the field is set.
+
+| Code | Request | Required permissions |
 |---:|---|---|
 """
 
 _MESSAGES_PREAMBLE: Final = """
-## Requests that reach stored messages
+## Requests that access stored messages
 
 These requests also need a permission on each message's
-[own topic](access-control.md#a-message-keeps-the-permissions-of-its-own-topic).
+[own topic](access-control.md#a-message-keeps-the-permissions-of-its-own-topic), which is the topic
+to which the producer sent the message.
 
-| code | request | needs on the message's topic | without the permission |
+| Code | Request | Permission on the own topic | Result without the permission |
 |---:|---|---|---|
 """
 
@@ -442,7 +455,7 @@ These requests also need a permission on each message's
 def permissions_page() -> str:
     """Return the permissions page of the manual."""
     rows = (
-        f"| {code} | {Code(code).name} | {', and '.join(map(str, rule)) or 'a valid signature'} |\n"
+        f"| {code} | {Code(code).name} | {', and '.join(map(str, rule)) or 'A valid signature'} |\n"
         for code, rule in sorted(RULES.items())
     )
     message_rows = (
