@@ -60,7 +60,7 @@ async def test_any_member_takes_writes_and_answers_reads(tmp_path) -> None:
     assert b"\x7f\x00\x00\x01" == record.born_host[:4]
     assert (1, 1) == (end.header.offset, offset.header.offset)
     assert (19, 5) == (beyond.code, beyond.header.next_begin_offset)
-    assert (4, 0) == (relayed.forwarded, relayed.in_hand)
+    assert (4, 0) == (relayed.forwarded, relayed.pending)
     assert 1 == len(digests)
 
 
@@ -263,5 +263,5 @@ async def test_a_fourth_member_joins_leads_and_is_found_by_the_others(tmp_path) 
     assert (29, 29, 29, 1, 14) == tuple(
         error.value.code for error in (nonsense, nameless, nowhere, again, not_the_leader)
     )
-    assert "n3 is a member already" in str(again.value)
+    assert "n3 is already a member" in str(again.value)
     assert [b"before", b"handed on to the newcomer", b"after"] == bodies(copy)
