@@ -39,12 +39,12 @@ def listed(title: str) -> set[int]:
 
 def test_the_manual_lists_what_is_served(broker) -> None:
     assert sorted(broker.context.routes.by_code.keys() - UNSUPPORTED.keys()) == sorted(
-        listed("Served")
+        listed("Supported requests")
     )
 
 
 def test_the_manual_lists_what_is_refused() -> None:
-    assert sorted(UNSUPPORTED) == sorted(listed("Refused by name"))
+    assert sorted(UNSUPPORTED) == sorted(listed("Unsupported requests"))
 
 
 def test_known_codes_are_refused_by_name(tmp_path) -> None:

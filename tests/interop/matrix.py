@@ -15,27 +15,27 @@ SCENARIOS = frozenset({STEADY, SQL, REQUEST, TRANSACTIONS})
 """These have programs of several roles; whatever else is a check."""
 
 FEATURES: Mapping[str, str] = {
-    "send, consume by push": STEADY,
-    "send asynchronously, one way, in batches": "sends",
-    "filter by tags": "tags",
-    "filter by SQL92": SQL,
-    "delay": "delay",
-    "recall": "recall",
-    "retry, dead letters": "retry",
-    "orderly": "orderly",
-    "broadcast": "broadcast",
-    "pull": "pull",
-    "lite pull": "lite-pull",
-    "pop": "pop",
-    "pop by a proxy's calls, in order too": "pop-calls",
-    "transactions": TRANSACTIONS,
-    "request and reply": REQUEST,
-    "message trace": "trace",
-    "create and delete topics": "topics",
-    "reset of a group": "reset",
-    "query by key and by id": "queries",
-    "namespaces": "namespace",
-    "retry policies of groups": "retry-policy",
+    "Sending and push consumption": STEADY,
+    "Asynchronous, one-way and batch sends": "sends",
+    "Tag filters": "tags",
+    "SQL92 filters": SQL,
+    "Delayed messages": "delay",
+    "Recall": "recall",
+    "Retries and dead letters": "retry",
+    "Ordered messages": "orderly",
+    "Broadcast consumption": "broadcast",
+    "Pull consumption": "pull",
+    "Lite pull consumption": "lite-pull",
+    "Pop consumption": "pop",
+    "Pop requests from a proxy, including ordered pops": "pop-calls",
+    "Transactions": TRANSACTIONS,
+    "Request and reply": REQUEST,
+    "Message tracing": "trace",
+    "Creating and deleting topics": "topics",
+    "Resetting a consumer group": "reset",
+    "Queries by key and by id": "queries",
+    "Namespaces": "namespace",
+    "Consumer group retry policies": "retry-policy",
 }
 """What it is, and what proves it."""
 
@@ -61,10 +61,10 @@ _JAVA_4 = _EVERYWHERE | {
     *("sends", SQL, "pull", "lite-pull", TRANSACTIONS, REQUEST, "trace", "topics"),
     *("reset", "queries", "namespace", "retry-policy"),
 }
-_NO_API = "the client has no call for it"
-_NO_PYTHON_API = "the Python package has no call for it"
-_BY_BROKER = "not tried: the broker applies the policy for every client"
-_ONE_WAY = "one-way sends only without a leader kill: their loss is not reported"
+_NO_API = "The client has no API for this feature."
+_NO_PYTHON_API = "The Python package has no API for this feature."
+_BY_BROKER = "This is not tested. The broker applies the policy regardless of the client."
+_ONE_WAY = "One-way sends are not tested with a leader kill, because their loss is not reported."
 
 JAVA = Client(
     name="java",
@@ -72,7 +72,7 @@ JAVA = Client(
     proven=_JAVA_4 - {REQUEST} | {"recall", "pop", "pop-calls"},
     lacks={
         REQUEST: "`request` stops waiting for the reply as soon as the send is acknowledged"
-        " (`DefaultMQProducerImpl.request`, apache/rocketmq issue 9319)"
+        " (`DefaultMQProducerImpl.request`, apache/rocketmq issue 9319)."
     },
     remarks={"sends": _ONE_WAY},
 )
@@ -87,7 +87,7 @@ JAVA_49 = Client(
     title="Java 4.9.8",
     proven=_JAVA_4,
     lacks=dict.fromkeys(("recall", "pop", "pop-calls"), _NO_API),
-    remarks={"sends": _ONE_WAY, "delay": "a delivery time is set as a property"},
+    remarks={"sends": _ONE_WAY, "delay": "A delivery time has to be set as a message property."},
 )
 GO = Client(
     name="go",
@@ -97,11 +97,13 @@ GO = Client(
     lacks=dict.fromkeys(("lite-pull", "pop", "pop-calls", "recall", "reset", "queries"), _NO_API),
     remarks={
         "sends": _ONE_WAY,
-        "delay": "a delivery time is set as a property",
-        "trace": "up to a leader kill: its tracer asks for the route once (`internal/route.go`,"
-        " `FetchPublishMessageQueues`), and traces nothing more until that broker is back",
-        REQUEST: "not with the leader killed: a nil pointer ends it when a connection breaks while"
-        " a send waits (`producer.go`, `sendAsync`: no return after the error)",
+        "delay": "A delivery time has to be set as a message property.",
+        "trace": "Tracing stops when the leader is killed, and resumes when that broker returns,"
+        " because the tracer fetches the route only once (`FetchPublishMessageQueues` in"
+        " `internal/route.go`).",
+        REQUEST: "This is tested only without a leader kill. The client crashes on a nil pointer"
+        " if a connection breaks during a send (`sendAsync` in `producer.go` does not return after"
+        " the error).",
     },
     only_calm=frozenset({REQUEST}),
     tracer_follows=False,
@@ -113,11 +115,11 @@ NODE = Client(
     lacks=dict.fromkeys(set(FEATURES.values()) - _EVERYWHERE - {SQL, "namespace"}, _NO_API)
     | {"retry-policy": _BY_BROKER},
     remarks={
-        "delay": "by level only",
-        "retry": "a redelivered message is retried only if its handler throws: `ACTION_RETRY` is"
-        " ignored (`mq_push_consumer.js`, the handler of the retry topic)",
-        "orderly": "sharding keys that it assigns to queue 0 go to any queue"
-        " (`topic_publish_info.js`: `queueIds[queueIndex] || ''`)",
+        "delay": "Only delay levels are supported.",
+        "retry": "A redelivered message is retried only if its handler throws an exception. The"
+        " retry topic's handler in `mq_push_consumer.js` ignores `ACTION_RETRY`.",
+        "orderly": "Messages whose sharding key maps to queue 0 are sent to an arbitrary queue"
+        " (`queueIds[queueIndex] || ''` in `topic_publish_info.js`).",
     },
 )
 PYTHON = Client(
@@ -128,8 +130,8 @@ PYTHON = Client(
     | {"retry-policy": _BY_BROKER},
     remarks={
         "sends": _ONE_WAY,
-        "delay": "by level only",
-        "retry": "up to the first retry: the number of retries cannot be set",
+        "delay": "Only delay levels are supported.",
+        "retry": "Only the first retry is tested, because the number of retries cannot be set.",
     },
 )
 CLIENTS = (JAVA, JAVA_55, JAVA_49, GO, NODE, PYTHON)
@@ -142,10 +144,10 @@ def table(clients: Sequence[Client]) -> str:
     def cell(client: Client, proof: str) -> str:
         note = client.remarks.get(proof) or client.lacks.get(proof)
         mark = f" [{notes.setdefault(note, len(notes) + 1)}]" if note else ""
-        return ("yes" if proof in client.proven else "no") + mark
+        return ("Yes" if proof in client.proven else "No") + mark
 
     lines = [
-        "| feature | " + " | ".join(client.title for client in clients) + " | by |",
+        "| Feature | " + " | ".join(client.title for client in clients) + " | Test |",
         "|---" * (len(clients) + 2) + "|",
     ]
     for feature, proof in FEATURES.items():
