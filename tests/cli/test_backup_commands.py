@@ -41,12 +41,14 @@ def test_a_backup_tells_what_it_holds_and_verify_agrees(
     assert ended.out.startswith("copied 00000000000000000000.log, 0.0 MiB\n")
     summary = "entries 1 to 5 of n1, term 2; 2 files, 0.0 MiB"
     assert f"complete: {summary}" == ended.out.splitlines()[-1]
-    assert ended.err == ("dledger: 1 entries behind it are not known to be committed: left out\n")
+    assert ended.err == (
+        "dledger: 1 later entries were left out because they are not known to be committed\n"
+    )
 
     looked = dledger("log", "verify", str(to))
     assert (0, "") == (looked.code, looked.err)
     first, second, last = looked.out.splitlines()
-    assert first.startswith("a backup of cluster 'shop', group 'broker-a', member 'n1', taken 20")
+    assert first.startswith("backup of cluster 'shop', group 'broker-a', member 'n1', taken at 20")
     assert "members: n0, n1, n2; term 3; committed up to 5" == second
     assert f"sound: {summary}" == last
 
@@ -85,7 +87,7 @@ def test_a_damaged_backup_is_code_1_and_is_not_restored(
     looked = dledger("log", "verify", str(to))
 
     assert 1 == looked.code
-    line = f"{damaged}: its content is not what was written"
+    line = f"{damaged}: its content does not match the checksum in the manifest"
     assert f"DAMAGED: {line}" == looked.out.splitlines()[-1]
     told = json.loads(dledger("log", "verify", "--json", str(to)).out)
     assert (False, [line]) == (told["sound"], told["damage"])
@@ -104,20 +106,36 @@ def test_a_refused_restore_gives_the_reason(dledger: Any, member: Path, tmp_path
     restored = ("--member", "n0", "--members", "n0,n1")
     running = opened(member)
     cases = [
-        (("backup", str(member), str(used)), 1, f"{used}: it is not empty (something)"),
-        (("backup", str(used), str(tmp_path / "x")), 3, f"{used}: no log in it (no hard-state)"),
-        (("backup", str(member), str(tmp_path / "x"), "--whole-log"), 1, "stop it for a copy"),
-        (("restore", str(to), str(used), *restored), 1, f"{used}: it is not empty (something)"),
-        (("restore", str(used), str(tmp_path / "x"), *restored), 1, f"{used}: no backup in it"),
+        (("backup", str(member), str(used)), 1, f"{used}: it is not empty (it contains something)"),
+        (
+            ("backup", str(used), str(tmp_path / "x")),
+            3,
+            f"{used}: the directory contains no log (hard-state is missing)",
+        ),
+        (("backup", str(member), str(tmp_path / "x"), "--whole-log"), 1, "stop the member to copy"),
+        (
+            ("restore", str(to), str(used), *restored),
+            1,
+            f"{used}: it is not empty (it contains something)",
+        ),
+        (
+            ("restore", str(used), str(tmp_path / "x"), *restored),
+            1,
+            f"{used}: the directory contains no backup",
+        ),
         (("restore", str(tmp_path / "y"), str(tmp_path / "x"), *restored), 3, "no such directory"),
         (
             ("restore", str(to), str(tmp_path / "x"), "--member", "n3", "--members", "n0,n1"),
             2,
             "'n3' is not among the members n0, n1",
         ),
-        (("rescue", str(member)), 1, f"{member}: a running member has it open; stop it first"),
-        (("rescue", str(used)), 3, f"{used}: no log in it"),
-        (("rescue", "a", "b", "--accept-data-loss"), 2, "give the one DIR whose log reaches"),
+        (
+            ("rescue", str(member)),
+            1,
+            f"{member} is in use by a running member; stop the member first",
+        ),
+        (("rescue", str(used)), 3, f"{used}: the directory contains no log"),
+        (("rescue", "a", "b", "--accept-data-loss"), 2, "takes exactly one DIR"),
     ]
     for arguments, code, reason in cases:
         ended = dledger("log", *arguments)
@@ -138,10 +156,11 @@ def test_restored_folders_open_with_the_log_of_the_backup(
     assert (0, "") == (ended.code, ended.err)
     *_progress, done, other = ended.out.splitlines()
     assert done == (
-        f"restored: {tmp_path / 'a0'} is cluster 'new', group 'g', member 'a0' of a0, a1;"
+        f"restored: {tmp_path / 'a0'} belongs to cluster 'new', group 'g', member 'a0';"
+        " members a0, a1;"
         " 6 entries, term 4"
     )
-    assert "a1 is made from the same backup, with the same --members" in other
+    assert "restore a1 from the same backup, with the same --members" in other
     second = dledger(
         *("log", "restore", str(to), str(tmp_path / "a1"), "--json"),
         *("--member", "a1", "--members", "a1,a0", "--cluster", "new", "--group", "g"),
@@ -169,8 +188,8 @@ def test_a_rescue_shows_the_longest_log_and_changes_nothing(
     )
     assert [str(member), "n1", "2", "6", "5", "n0,n1,n2"] == first.split()
     assert [str(shorter), "n1", "2", "5", "5", "n0,n1,n2"] == second.split()
-    assert "WARNING: n1 would go on alone, with entries up to 6." == warning
-    assert "only n0, n2 had" in ended.out
+    assert "WARNING: n1 would continue as the only member, with entries up to 6." == warning
+    assert "stored only on n0, n2 are lost" in ended.out
     assert command.endswith(f"log rescue --accept-data-loss {member}")
     assert before == {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
 
@@ -179,8 +198,8 @@ def test_a_rescue_is_done_when_the_loss_is_accepted(dledger: Any, member: Path) 
     ended = dledger("log", "rescue", str(member), "--accept-data-loss")
 
     assert (0, "") == (ended.code, ended.err)
-    assert "WARNING: n1 would go on alone" in ended.out
-    assert "rescued: n1 is the only member, from term 4 on" in ended.out
+    assert "WARNING: n1 would continue as the only member" in ended.out
+    assert "rescued: n1 is the only member, starting with term 4" in ended.out
     found = reopened(member)
     assert (7, 4, 7) == (found.log.last_index, found.hard_state.term, found.hard_state.commit)
     found.close()

@@ -57,7 +57,7 @@ def test_a_sound_folder_is_code_0(dledger: Any, data: Path) -> None:
 
     assert (0, "") == (ended.code, ended.err)
     assert ended.out.splitlines()[0] == "cluster 'shop', group 'broker-a', member 'n1'"
-    assert ended.out.splitlines()[1] == "term 2, vote n0, committed at least 0"
+    assert ended.out.splitlines()[1] == "term 2, vote n0, committed at least up to 0"
     assert ended.out.splitlines()[-1] == "sound: 6 entries"
     rows = [line.split() for line in ended.out.splitlines()[3:5]]
     assert [["1", "3", "1", "3"], ["4", "6", "1-2", "3"]] == [row[2:6] for row in rows]
@@ -74,8 +74,8 @@ def test_damage_is_code_1_with_the_place_the_meaning_and_what_to_do(
     assert ended.code == 1
     *_, damaged, meaning, advice = ended.out.splitlines()
     at = HEADER_BLOCK_BYTES + 40
-    assert damaged == f"DAMAGED: {path}, byte {at}, entry 2: crc of entry 2 does not match"
-    assert "corruption, not a crash" in meaning
+    assert damaged == f"DAMAGED: {path}, byte {at}, entry 2: the crc of entry 2 does not match"
+    assert "corruption, not the result of a crash" in meaning
     assert "Keep a copy of this directory" in advice
 
 
@@ -87,8 +87,11 @@ def test_a_torn_tail_is_reported_and_is_code_0(dledger: Any, data: Path) -> None
     ended = dledger("log", "verify", str(data))
 
     assert ended.code == 0
-    assert f"torn tail: {path}, byte {size}, entry 7: ends inside an entry header" in ended.out
-    assert "the next start removes them" in ended.out
+    assert (
+        f"torn tail: {path}, byte {size}, entry 7: the data ends inside an entry header"
+        in ended.out
+    )
+    assert "the next startup removes them" in ended.out
     assert ended.out.splitlines()[-1] == "sound after the torn tail is truncated: 6 entries"
 
 
@@ -114,7 +117,7 @@ def test_verify_for_programs(dledger: Any, data: Path) -> None:
 
 @pytest.mark.parametrize("command", ["verify", "dump"])
 def test_no_folder_or_no_log_in_it_is_code_3(dledger: Any, tmp_path: Path, command: str) -> None:
-    for name, reason in [("none", "no such directory"), ("", "no log in it")]:
+    for name, reason in [("none", "no such directory"), ("", "the directory contains no log")]:
         ended = dledger("log", command, f"{tmp_path / name}")
 
         assert ended.code == 3
@@ -131,7 +134,7 @@ def test_a_running_member_is_left_alone(dledger: Any, data: Path, command: str) 
 
     assert ended.code == 1
     assert ended.err == (
-        f"dledger: {data}: a running member has it open; stop it first (nothing was read)\n"
+        f"dledger: {data} is in use by a running member; stop the member first (nothing was read)\n"
     )
 
 
@@ -151,7 +154,7 @@ def test_a_dump_can_be_narrowed(dledger: Any, data: Path) -> None:
     def indexes(*options: str) -> list[int]:
         ended = dledger("log", "dump", str(data), "--json", *options)
         assert ended.code == 0
-        assert ("more from --from" in ended.err) == ("--limit" in options)
+        assert ("continue with --from" in ended.err) == ("--limit" in options)
         return [json.loads(line)["index"] for line in ended.out.splitlines()]
 
     assert [3, 4, 5, 6] == indexes("--from", "3")
@@ -176,7 +179,7 @@ def test_a_dump_ends_at_damage_with_code_1_and_does_not_look_behind_to(
     ended = dledger("log", "dump", str(data))
 
     assert (1, 4) == (ended.code, len(ended.out.splitlines()))
-    assert ended.err.endswith(f"what that means: dledger log verify {data}\n")
+    assert ended.err.endswith(f"for details, run: dledger log verify {data}\n")
     assert 0 == dledger("log", "dump", str(data), "--to", "3").code
 
 
