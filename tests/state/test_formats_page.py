@@ -38,7 +38,7 @@ def test_every_command_is_on_the_page() -> None:
     rows = [
         (tag, VERSION, command.__name__, fields(command)) for tag, command in COMMANDS.items()
     ] + [
-        (tag, version, command.__name__, "a layout of its own")
+        (tag, version, command.__name__, "(custom layout)")
         for tag, version, command in (
             (put_messages.TAG, put_messages.VERSION, PutMessages),
             (delays.MOVE_TAG, delays.MOVE_VERSION, delays.MoveMessages),
@@ -48,29 +48,29 @@ def test_every_command_is_on_the_page() -> None:
     ]
 
     assert [tuple(map(str, row)) for row in sorted(rows)] == table(
-        "tag", "version", "command", "fields"
+        "Tag", "Version", "Command", "Fields"
     )
 
 
 def test_every_field_of_a_setting_is_on_the_page() -> None:
-    rows = dict(table("value", "array of"))
+    rows = dict(table("Value", "Elements"))
 
     assert (fields(TopicConfig), fields(GroupConfig)) == (rows["topic"], rows["group"])
 
 
 def test_every_field_of_a_move_is_on_the_page() -> None:
-    assert f"the head, one canonical CBOR array: {fields(Move)} |" in PAGE
+    assert f"Header, as a CBOR array: {fields(Move)} |" in PAGE
 
 
 def test_every_field_of_a_redelivery_is_on_the_page() -> None:
-    assert f"the head, one canonical CBOR array: {fields(pops.DueMessages)} |" in PAGE
+    assert f"Header, as a CBOR array: {fields(pops.DueMessages)} |" in PAGE
 
 
 def test_every_field_of_a_pop_is_on_the_page() -> None:
-    rows = dict(table("value", "array of"))
+    rows = dict(table("Value", "Elements"))
 
     assert (f"arrays of {fields(pops.Pop)}", f"arrays of {fields(Claim)}") == (
-        rows["pops of PopMessages"],
+        rows["pops in PopMessages"],
         rows["claims"],
     )
 
@@ -78,8 +78,8 @@ def test_every_field_of_a_pop_is_on_the_page() -> None:
 def test_every_section_of_a_snapshot_is_on_the_page() -> None:
     kinds = [(str(kind.value), kind.name) for kind in snapshot.SectionKind]
 
-    assert kinds == [row[:2] for row in table("kind", "section", "body")]
-    assert f"version: {snapshot.VERSION} " in PAGE[PAGE.index("## Snapshot") :]
+    assert kinds == [row[:2] for row in table("Kind", "Section", "Body")]
+    assert f"Version: {snapshot.VERSION} " in PAGE[PAGE.index("## Snapshot") :]
 
 
 def test_the_sizes_on_the_page_are_those_of_the_code() -> None:
@@ -95,7 +95,7 @@ def test_the_sizes_on_the_page_are_those_of_the_code() -> None:
 def test_the_layouts_on_the_page_add_up() -> None:
     """In each table an offset is the sum of the offset and the size before."""
     checked = 0
-    for block in re.findall(r"\| offset \| size \| field \|\n\|---:.*\n((?:\|.*\n)+)", PAGE):
+    for block in re.findall(r"\| Offset \| Size \| Field \|\n\|---:.*\n((?:\|.*\n)+)", PAGE):
         at = 0
         for line in block.splitlines():
             offset, size = (cell.strip() for cell in line.split("|")[1:3])
