@@ -1,7 +1,7 @@
-"""SQL92 filters a second time: a tree, its text, and what page 04 §7 says it is worth.
+"""A reference model of SQL92 filters, which evaluates expression trees and formats them as text.
 
-Written from the page and slow; it shares nothing with what it judges. A tree is a tuple: its
-operator, then its operands.
+The model is slow and shares no code with the implementation that it checks. A tree is a tuple of an
+operator followed by its operands.
 """
 
 import re
@@ -12,7 +12,7 @@ from attrs import frozen
 
 
 class Failure(Exception):
-    """The evaluation ends here, and nothing matches."""
+    """An evaluation error, after which the filter does not match."""
 
 
 @frozen
@@ -31,7 +31,7 @@ def matches(tree: Any, properties: dict[str, str]) -> bool:
 
 
 def truth(tree: Any, properties: dict[str, str]) -> bool | None:
-    """A tree as a condition: a property is one that is never true."""
+    """Evaluate a tree as a condition. A bare property is never true."""
     value = worth(tree, properties)
     if tree[0] == "property" and value is not None:
         return False
@@ -159,7 +159,7 @@ def read(text: str, kind: str) -> Any:
 
 
 def sort_key(number: Any) -> int:
-    """Doubles in Java's order, by their bits; it puts NaN last and -0.0 in front of 0.0."""
+    """Return a key that sorts doubles as Java does: NaN is last, and -0.0 is before 0.0."""
     if number != number:
         return 2**63
     (bits,) = struct.unpack(">q", struct.pack(">d", float(number)))
@@ -174,7 +174,7 @@ def quoted(text: str) -> str:
 
 
 def text_of(tree: Any) -> str:
-    """With every pair of parentheses that could matter."""
+    """Format a tree as an expression, with parentheses wherever precedence could matter."""
     match tree:
         case ("property", name):
             return str(name)

@@ -1,8 +1,7 @@
-"""A broker in which only what reaches outside is a fake: its ledger is a list, and what is proposed
-is applied when the test says so.
+"""A broker with fake I/O, for testing request handlers.
 
-The handlers, the replicated state, the consume queues and the long polls are the real ones; there
-are no sockets and no other members.
+The ledger is a list, and proposals are applied when the test decides. The handlers, the replicated
+state, the consume queues and the long polls are real. There are no sockets and no other members.
 """
 
 from collections.abc import Callable
@@ -57,7 +56,7 @@ CLUSTER, BROKER = "DefaultCluster", "broker-a"
 
 @define(eq=False)
 class Connection:
-    """A client's connection, as handlers see it; records what is sent to it."""
+    """A fake client connection that records everything the broker sends on it."""
 
     id: int
     remote: tuple[str, int] = ("10.0.0.9", 54321)
@@ -109,7 +108,7 @@ class Connection:
     def say(
         self, code: int = 0, body: bytes = b"", remark: str | None = None, **fields: str
     ) -> None:
-        """Answer what was asked last."""
+        """Respond to the most recent request from the broker."""
         on_reply = self.awaited.pop(len(self.told))
         on_reply(Frame(code=code, flag=1, body=body, remark=remark, fields=fields))
 
@@ -132,7 +131,7 @@ class Entry:
 
 @define(eq=False)
 class FakeLedger:
-    """Proposals wait in a list until `complete`, or are refused by `refuse`."""
+    """A ledger that queues proposals until `complete` applies them or `refuse` fails them."""
 
     machine: ReplicatedState
     perform: Callable[[Entry, Applied], None]
@@ -159,19 +158,19 @@ class FakeLedger:
         raise LookupError(first_index)
 
     def statistics(self) -> None:
-        """As before it runs."""
+        """Return None, like a ledger that has not started yet."""
 
     def serve_channel(self, channel: str, serve: Any) -> None:
-        """No other member connects."""
+        """Do nothing, because no other member connects."""
 
     def on_role_change(self, callback: Callable[[RoleView], None]) -> None:
-        """The role never changes."""
+        """Do nothing, because the role never changes."""
 
     def after_turn(self, callback: Callable[[], None]) -> None:
-        """Tests end the iterations."""
+        """Do nothing, because tests end each event-loop iteration explicitly."""
 
     async def wait_replayed(self) -> None:
-        """There is nothing to replay."""
+        """Return immediately, because there is nothing to replay."""
 
     def propose(self, payload: bytes, complete: Callable[[Any], None]) -> None:
         self.proposed.append((payload, complete))
@@ -213,7 +212,7 @@ class FakeLedger:
 
 
 class Clock(RealHost):
-    """This machine, with the clocks of a harness."""
+    """The real host, except that its clocks are controlled by the harness."""
 
     def __init__(self, harness: "BrokerHarness") -> None:
         super().__init__()
@@ -223,7 +222,7 @@ class Clock(RealHost):
 
 @define(eq=False)
 class Disk(RealFiles):
-    """The files of this machine, with the free space that a test sets."""
+    """The real file system, except that the test sets the amount of free space."""
 
     available_bytes: Callable[[], int]
 
@@ -233,12 +232,12 @@ class Disk(RealFiles):
 
 @define(eq=False)
 class FakeLeadership:
-    """Whether this member leads, and the requests that it would forward."""
+    """A fake that reports whether this member is the leader and records forwarded requests."""
 
     leads: bool = True
     relayed: list[Frame] = field(factory=list)
     others: dict[str, Frame | None] = field(factory=dict)
-    """The other members, and what each answers."""
+    """The response that each of the other members returns, keyed by member name."""
     asked: list[str] = field(factory=list)
     on_handover: Any = None
 
@@ -247,7 +246,7 @@ class FakeLeadership:
         return self.others[member]
 
     def serve_waiting(self) -> None:
-        """No write waits here."""
+        """Do nothing, because this fake never queues writes."""
 
     def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
         self.relayed.append(context.frame)
@@ -256,7 +255,7 @@ class FakeLeadership:
 
 @define(eq=False)
 class Members:
-    """The group: this member and those that `FakeLeadership` knows."""
+    """The broker group, which consists of this member and those listed in `FakeLeadership`."""
 
     leadership: FakeLeadership
 
@@ -270,7 +269,7 @@ class Members:
 
 @define(eq=False)
 class FakeColdReads:
-    """Cold reads, run when the test says so."""
+    """Queues cold reads until the test runs them or fails them."""
 
     jobs: list[tuple[Any, Any, Any]] = field(factory=list)
 
@@ -292,7 +291,7 @@ class FakeColdReads:
 
 @define(eq=False, slots=False)
 class BrokerHarness:
-    """The broker, and a client that sends requests to it."""
+    """A broker under test, together with a client that sends requests to it."""
 
     folder: Path
     auto_create: bool = True
@@ -339,7 +338,7 @@ class BrokerHarness:
         self.calls: ClientCalls = self.handler_of(SendReplyMessage).calls
         self.sending.encoder.new_unique_id = lambda: (
             "0A000001FFFF"
-        )  # so that two brokers answer alike
+        )  # This makes the responses of two brokers identical.
         take: Any = self.routes.fast_path[RequestCode.SEND_MESSAGE_V2]
         self.fast_sends = take.__self__
         ledger.apply(
@@ -374,7 +373,7 @@ class BrokerHarness:
         )
 
     def _context(self, config: BrokerConfig) -> BrokerContext:
-        """What a broker has, with fakes of what reaches outside."""
+        """Build a broker context in which all I/O is faked."""
         files = Disk(lambda: self.free_bytes)
         environment = Environment(host=Clock(self), files=files)
         fakes: dict[str, Any] = {
@@ -394,16 +393,16 @@ class BrokerHarness:
         )
 
     def handler_of(self, request: type[Request[Any]]) -> Any:
-        """The object that answers these requests."""
+        """Return the handler object for a request type."""
         method: Any = self.routes.by_code[request.code].method
         return method.__self__
 
     def change_settings(self, **changes: Any) -> None:
-        """As an operator does while the broker runs."""
+        """Change settings at run time, as an operator would."""
         settings = self.context.settings
         settings.config = evolve(settings.config, **changes)
 
-    # --- asking ----------------------------------------------------------------------------------
+    # --- sending requests -------------------------------------------------------------------------
 
     def connect(self) -> Connection:
         self._connections += 1
@@ -421,8 +420,7 @@ class BrokerHarness:
         language: str = "JAVA",
         fields: dict[str, str] | None = None,
     ) -> Any:
-        """Hand a request to its handler, as the server does; the event-loop iteration is not over
-        yet."""
+        """Dispatch a request to its handler without ending the event-loop iteration."""
         self._opaque += 1
         wire = encode(request, code) | (fields or {})
         if credentials := (by or self.client).credentials:
@@ -434,13 +432,13 @@ class BrokerHarness:
         return self.routes.answer(by or self.client, frame)
 
     def end_iteration(self) -> None:
-        """End the event-loop iteration; what it proposed is committed and applied."""
+        """End the event-loop iteration, then commit and apply its proposals."""
         self.batch.propose()
         self.commits.propose_if_due()
         self.ledger.complete()
 
     def ask(self, request: Request[Any], body: bytes = b"", **how: Any) -> Frame | None:
-        """One request in an iteration of its own; None if it is not answered yet."""
+        """Send a request and end the iteration. Return the response, or None if it is pending."""
         connection = how.get("by") or self.client
         waiting = self.put(request, body, **how)
         assert waiting is None, "an async handler: use ask_async"
@@ -451,11 +449,11 @@ class BrokerHarness:
         return answers[0] if answers else None
 
     async def ask_async(self, request: Request[Any], body: bytes = b"", **how: Any) -> Answer[Any]:
-        """A request whose handler may wait for a disk, or for another client."""
+        """Send a request whose handler may wait for the disk or for another client."""
         answer: Answer[Any] = await self.put(request, body, **how)
         return answer
 
-    # --- scenery ---------------------------------------------------------------------------------
+    # --- setup helpers ----------------------------------------------------------------------------
 
     def beat(
         self,
@@ -483,7 +481,7 @@ class BrokerHarness:
         return self.ask(Heartbeat(), body, by=by, **how)
 
     def produce(self, group: str, *, client_id: str = "c1", by: Connection | None = None) -> None:
-        """A producer's heartbeat."""
+        """Send a producer heartbeat."""
         data = HeartbeatData(
             client_id=client_id, producer_data_set=(ProducerData(group_name=group),)
         )
@@ -491,7 +489,7 @@ class BrokerHarness:
 
 
 def header(request: type[Request[Any]], frame: Frame | None) -> Any:
-    """The header of a request's answer."""
+    """Decode the header of the response to a request."""
     assert frame is not None, "not answered"
     kind = reply_type(request)
     assert kind is not None

@@ -1,4 +1,4 @@
-"""Entries with keyed messages, and a log that is a list of them."""
+"""Builders for log entries that contain keyed messages, and an in-memory log to hold them."""
 
 from attrs import define, field, frozen
 
@@ -29,7 +29,7 @@ def record(keys: str, *, topic="orders", body=b"x", stored_ms=NOW_MS, more="", s
 
 
 def put(*records: bytes, topic="orders", stamped_ms=NOW_MS) -> bytes:
-    return encode_put_messages(stamped_ms, [(topic, 0, 0, each) for each in records])
+    return encode_put_messages(stamped_ms, [(topic, 0, 0, encoded) for encoded in records])
 
 
 def wanted(key: str, **fields) -> KeyQuery:
@@ -47,7 +47,7 @@ class Plain:
 
 @define(eq=False)
 class ListLog:
-    """A log of these payloads; `first_index` moves when its front is dropped."""
+    """An in-memory log of payloads. `first_index` advances when the log is trimmed."""
 
     payloads: list[bytes]
     first_index: int = 1
@@ -56,7 +56,7 @@ class ListLog:
     entries: tuple[StoredEntry, ...] = field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        encoded = encode(EMPTY, [Plain(n, each) for n, each in enumerate(self.payloads, 1)])
+        encoded = encode(EMPTY, [Plain(n, payload) for n, payload in enumerate(self.payloads, 1)])
         self.end = encoded.end
         self.entries = stored_entries(
             memoryview(encoded.data), walk(encoded.data, EMPTY).entries, 0
@@ -73,7 +73,7 @@ class ListLog:
             raise LookupError(first_index)
         found: list[StoredEntry] = []
         for entry in self.entries[first_index - 1 :]:
-            if found and sum(len(each.raw) for each in found) + len(entry.raw) > max_bytes:
+            if found and sum(len(item.raw) for item in found) + len(entry.raw) > max_bytes:
                 break
             found.append(entry)
         return tuple(found)

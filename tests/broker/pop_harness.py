@@ -1,4 +1,4 @@
-"""A broker with a topic to pop from, and requests of consumers that pop."""
+"""A broker harness with a topic to pop from, and builders for pop consumers' requests."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -33,7 +33,7 @@ INVISIBLE_MS = 60_000
 
 @define(eq=False)
 class TwoBrokerGroups:
-    """As if a second broker group had one queue of each of our topics."""
+    """A queue source that pretends a second broker group has one queue of each local topic."""
 
     topics: Topics
 
@@ -47,7 +47,7 @@ class TwoBrokerGroups:
 
 @define(eq=False, slots=False)
 class PopHarness(BrokerHarness):
-    """With topic `orders` of two queues, once `furnish` was called."""
+    """A harness for pop tests. `furnish` creates the topic `orders` with two queues."""
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
@@ -57,13 +57,14 @@ class PopHarness(BrokerHarness):
     def end_iteration(self) -> None:
         self.batch.propose()
         self.pop_batch.propose_if_due()
-        while self.ledger.proposed:  # what is applied may make waiting pops take something
+        # Applying an entry can wake held pops, which then propose more entries.
+        while self.ledger.proposed:
             super().end_iteration()
             self.pop_batch.propose_if_due()
         super().end_iteration()
 
     def passes(self, ms: int) -> None:
-        """Time goes by; what is due then happens."""
+        """Advance both clocks by `ms` and run the work that becomes due."""
         self.now_ms += ms
         self.ticks_ms += ms
         self.held_pops.polls.expire(self.ticks_ms)
@@ -89,7 +90,7 @@ class PopHarness(BrokerHarness):
             )
 
     def pop(self, **how: Any) -> "Got":
-        """One that does not wait, unless it says so."""
+        """Send a pop request, which by default does not wait for messages."""
         by = {name: how.pop(name) for name in ("by", "fields") if name in how}
         frame = self.ask(pop(**how), **by)
         assert frame is not None
@@ -116,7 +117,7 @@ class PopHarness(BrokerHarness):
 
 
 class Got:
-    """The answer to a pop, as clients read it."""
+    """A pop response, decoded the way clients decode it."""
 
     def __init__(self, frame: Frame, topic: str = "orders") -> None:
         self.remark = frame.remark
@@ -124,7 +125,7 @@ class Got:
 
     @classmethod
     def of(cls, code: int, reply: PopReply, body: bytes) -> "Got":
-        """The answer that came over a real connection."""
+        """Decode a response that was received over a real connection."""
         got = cls.__new__(cls)
         got.remark = None
         got._read(code, reply, body, "orders")
@@ -166,7 +167,7 @@ class Got:
 
     @property
     def times(self) -> list[int]:
-        """How often each came back."""
+        """The number of times that each message has been redelivered."""
         return [record.reconsume_times for record in self.records]
 
 
@@ -197,7 +198,10 @@ Wait = Callable[[], Frame | None]
 
 
 def waiting(harness: PopHarness, **how: Any) -> Wait:
-    """A pop that is held, by a connection of its own; what it was answered, if it was."""
+    """Start a long-polling pop on a new connection.
+
+    Return a function that returns the response, or None while the pop is still waiting.
+    """
     client = harness.connect()
     assert harness.ask(pop(**({"poll_time": 15_000} | how)), by=client) is None
     return lambda: client.answers[0] if client.answers else None

@@ -1,7 +1,7 @@
-"""Real brokers in this process: ledgers, files and sockets as in production, ports of the system.
+"""Runs real brokers in the test process, with real ledgers, files and sockets.
 
-Every wait ends by an event: a role, an applied entry, an answer. `PATIENCE_S` is only how long a
-broken build takes to fail.
+The operating system assigns the ports. Every wait ends with an event, such as a role change, an
+applied entry or a response. `PATIENCE_S` only determines how long a broken build takes to fail.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -21,20 +21,20 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
 
-PATIENCE_S = 90.0  # an election that fails is repeated after 10 to 20 s
+PATIENCE_S = 90.0  # A failed election is retried after 10 to 20 s.
 LOOK_S = 0.05
 GROUP = "TOOLS_CONSUMER"
 
 
 @define(eq=False)
 class Member:
-    """One running broker, or one that ran."""
+    """A broker that is running or has stopped."""
 
     broker: Broker
     scope: trio.CancelScope = field(factory=trio.CancelScope)
     ended: trio.Event = field(factory=trio.Event)
     completed: trio.Event = field(factory=trio.Event)
-    """It answers clients, or has ended."""
+    """Set once the broker is serving clients or has stopped."""
     error: BaseException | None = None
 
     @property
@@ -47,7 +47,7 @@ class Member:
 
     @property
     def leads(self) -> bool:
-        """Also whether it has made the topics that every broker has."""
+        """Whether this member is the leader and has created the standard topics."""
         return self.broker.context.leadership.leads and len(self.broker.context.state.topics) > 10
 
     async def run(self) -> None:
@@ -61,13 +61,13 @@ class Member:
             self.completed.set()
 
     def started(self, value: None = None) -> None:
-        """Called by the broker, as a `trio.TaskStatus`."""
+        """Record that the broker has started. This implements `trio.TaskStatus`."""
         self.completed.set()
 
 
 @define(eq=False)
 class BrokerGroup:
-    """Members on reserved ports; each can be started, stopped and started again."""
+    """A broker group on reserved ports whose members can be stopped and restarted."""
 
     nursery: trio.Nursery
     folder: Path
@@ -75,12 +75,13 @@ class BrokerGroup:
     settings: dict[str, Any]
     ports: PortReservations = field(factory=PortReservations)
     ledger_settings: dict[str, Any] = field(
-        # A disk that hangs deposes no leader, unless a test wants silence to be noticed.
+        # A stalled disk must not depose the leader, unless a test is about detecting silent
+        # members.
         factory=lambda: {"election_timeout_ms": 10_000, "heartbeat_ms": 40}
     )
     members: dict[str, Member] = field(factory=dict)
     environments: dict[str, Environment] = field(factory=dict)
-    """For members that are not to use this machine as it is."""
+    """Replacement hosts for the members that should not use the real one."""
     _addresses: dict[str, str] = field(factory=dict)
     _peers: dict[str, str] = field(factory=dict)
     _news: trio.Event = field(factory=trio.Event)
@@ -91,11 +92,11 @@ class BrokerGroup:
             self._peers[name] = f"127.0.0.1:{self.ports.take_any()}"
 
     def peer(self, name: str) -> str:
-        """Where this member listens for the others."""
+        """Return the address on which a member listens for its peers."""
         return self._peers[name]
 
     def settings_of(self, *founders: str) -> dict[str, Any]:
-        """What the founders of a group are told; they know no other member."""
+        """Return the settings for a broker group that consists only of `founders`."""
         ledger = self.config(founders[0]).ledger
         return {
             "members": {name: self._addresses[name] for name in founders},
@@ -118,9 +119,13 @@ class BrokerGroup:
         return BrokerConfig(**(given | self.settings | settings))
 
     async def start(self, *names: str, **settings: Any) -> None:
-        """Until they answer clients; one that ended instead is not told here."""
+        """Start members and wait until each one serves clients or has stopped.
+
+        This method does not raise an error if a member fails to start.
+        """
         started = [self._make(name, **settings) for name in names or self.names]
-        for member in started:  # together: each waits for a majority before it listens
+        # Start them concurrently, because each waits for a majority before it listens.
+        for member in started:
             self.nursery.start_soon(member.run)
         for member in started:
             await member.completed.wait()
@@ -129,8 +134,8 @@ class BrokerGroup:
         config = self.config(name, **settings)
         config.data_dir.mkdir(exist_ok=True)
         broker = Broker(config, environment=self.environments.get(name))
-        broker.context.ledger.on_role_change(lambda view: self._tell())
-        broker.context.ledger.after_turn(self._tell)
+        broker.context.ledger.on_role_change(lambda view: self._notify())
+        broker.context.ledger.after_turn(self._notify)
         member = self.members[name] = Member(broker)
         return member
 
@@ -140,8 +145,11 @@ class BrokerGroup:
         await member.ended.wait()
 
     async def wait_until(self, condition: Callable[[], Any]) -> Any:
-        """Look again whenever a member's role changes or it has applied anything that had an
-        effect; now and then for the rest, which raises no event."""
+        """Wait until `condition` returns a true value, and return that value.
+
+        The condition is checked whenever a member changes role or applies an entry that has an
+        effect. It is also polled, because other changes raise no event.
+        """
         with trio.fail_after(PATIENCE_S):
             while not (found := condition()):
                 self._news = trio.Event()
@@ -153,13 +161,13 @@ class BrokerGroup:
         return await self.wait_until(lambda: next((m for m in self._running() if m.leads), None))
 
     async def wait_initialised(self) -> None:
-        """Until a new group has written the entries that it writes by itself."""
+        """Wait until a new broker group has written its initial entries."""
         context = (await self.wait_leader()).broker.context
         await self.wait_until(lambda: context.state.feature_level.has(HIGHEST))
         await self.wait_until(lambda: all(map(context.ledger.members.directory_id_of, self.names)))
 
     async def wait_applied_alike(self) -> None:
-        """Until all running members have applied what the leader has."""
+        """Wait until all running members have applied as many entries as the leader."""
         leader = await self.wait_leader()
         index = leader.broker.context.ledger.applied_index
         await self.wait_until(
@@ -167,7 +175,7 @@ class BrokerGroup:
         )
 
     async def wait_followers(self) -> list[Member]:
-        """The others, once they know whom they follow."""
+        """Wait until the followers know their leader, and return them."""
         leader = await self.wait_leader()
         others = [member for member in self._running() if member is not leader]
         await self.wait_until(
@@ -183,13 +191,13 @@ class BrokerGroup:
             if not member.ended.is_set() and not member.scope.cancel_called
         ]
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._news.set()
 
 
 @asynccontextmanager
 async def brokers(folder: Path, size: int, **settings: Any) -> AsyncIterator[BrokerGroup]:
-    """Members n0, n1, … that are not running yet; all are stopped in the end."""
+    """Yield a group of unstarted members n0, n1, …, and stop them all on exit."""
     names = tuple(f"n{number}" for number in range(size))
     with trio.fail_after(PATIENCE_S):
         async with trio.open_nursery() as nursery:
@@ -203,7 +211,7 @@ async def brokers(folder: Path, size: int, **settings: Any) -> AsyncIterator[Bro
 
 
 def dial(member: Member, **how: Any) -> Any:
-    """A client's connection to a member."""
+    """Open a client connection to a member."""
     return open_connection(*member.address, **how)
 
 

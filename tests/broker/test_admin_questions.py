@@ -1,4 +1,4 @@
-"""What operators ask and change, by `dledger_py.admin`, of a real broker."""
+"""Tests of `dledger_py.admin` queries and updates against a real broker."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -21,7 +21,7 @@ from tests.broker.running_brokers import PATIENCE_S, Member, brokers
 
 @define
 class AdminHarness:
-    """A broker, its name server, and the clients that ask."""
+    """A broker, its name server, and the clients that send requests to them."""
 
     admin: Admin
     client: Client
@@ -48,7 +48,7 @@ async def admin_harness(folder: Path, topic: str = "orders") -> AsyncIterator[Ad
         nursery.cancel_scope.cancel()
 
 
-async def test_a_message_is_found_in_every_way(tmp_path: Path) -> None:
+async def test_a_message_is_found_by_every_kind_of_lookup(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         first = await at.client.send("orders", b"one", keys=["k1"], tag="paid", queue=0)
         await at.client.send("orders", b"two", keys=["k1"], queue=1)
@@ -56,19 +56,23 @@ async def test_a_message_is_found_in_every_way(tmp_path: Path) -> None:
         (by_unique,) = await messages.by_id(at.admin, "orders", first.message_id)
         (by_offset,) = await messages.by_id(at.admin, "orders", first.offset_message_id)
         stored_ms = round(by_offset.stored_at.timestamp() * 1000)
-        all_of_it = [each.body async for each in stored_between(at.client, "orders", 0, 2**63 - 1)]
-        paid = [
-            each.body
-            async for each in stored_between(at.client, "orders", stored_ms, stored_ms, tags="paid")
+        all_of_it = [
+            stored.body async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
         ]
-        before = [each async for each in stored_between(at.client, "orders", 0, stored_ms - 1)]
+        paid = [
+            stored.body
+            async for stored in stored_between(
+                at.client, "orders", stored_ms, stored_ms, tags="paid"
+            )
+        ]
+        before = [stored async for stored in stored_between(at.client, "orders", 0, stored_ms - 1)]
 
-    assert {b"one", b"two"} == {each.body for each in by_key}
+    assert {b"one", b"two"} == {stored.body for stored in by_key}
     assert by_unique == by_offset
     assert ([b"one", b"two"], [b"one"], []) == (all_of_it, paid, before)
 
 
-async def test_groups_are_made_moved_and_removed(tmp_path: Path) -> None:
+async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         admin = at.admin
         for number in range(4):
@@ -85,8 +89,10 @@ async def test_groups_are_made_moved_and_removed(tmp_path: Path) -> None:
         await groups.reset(admin, "shop", "orders")
         await groups.clone(admin, "shop", "audit", "orders", offline=True)
         progress = await admin.consumer_progress("audit")
-        (message, *_) = [each async for each in stored_between(at.client, "orders", 0, 2**63 - 1)]
-        tracks = {each.group: each.standing for each in await messages.tracks(admin, message)}
+        (message, *_) = [
+            stored async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
+        ]
+        tracks = {track.group: track.standing for track in await messages.tracks(admin, message)}
         with pytest.raises(UnknownName, match="online"):
             await groups.consumers(admin, "shop")
         with pytest.raises(UnknownName, match="online"):
@@ -100,14 +106,14 @@ async def test_groups_are_made_moved_and_removed(tmp_path: Path) -> None:
         shop.config.retry_max_times,
         shop.config.consume_enable,
     )
-    assert [(1, 1)] == [(each.queue_id, each.offset) for each in to_one]
-    assert [(0, 2), (1, 2)] == [(each.queue_id, each.offset) for each in to_the_end]
-    assert [(0, 0), (1, 0)] == [(each.queue_id, each.offset) for each in to_the_begin]
+    assert [(1, 1)] == [(target.queue_id, target.offset) for target in to_one]
+    assert [(0, 2), (1, 2)] == [(target.queue_id, target.offset) for target in to_the_end]
+    assert [(0, 0), (1, 0)] == [(target.queue_id, target.offset) for target in to_the_begin]
     assert 0 == progress.lag
     assert {"shop": Standing.CONSUMED, "audit": Standing.CONSUMED} == tracks
 
 
-async def test_who_is_connected(tmp_path: Path) -> None:
+async def test_connected_clients_are_listed(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         await at.client.send("orders", b"x")
         async with at.client.consumer("shop", {"orders": "paid"}):
@@ -122,13 +128,13 @@ async def test_who_is_connected(tmp_path: Path) -> None:
         none = await groups.producers_of(at.admin, "nobody", "orders")
         producers = await groups.producers(at.admin, address)
 
-    assert ["PYTHON"] == [each.language for each in online.connection_set]
+    assert ["PYTHON"] == [connection.language for connection in online.connection_set]
     assert "paid" == online.subscription_table["orders"].sub_string
     assert () == none
     assert isinstance(producers, dict)
 
 
-async def test_settings_and_permissions(tmp_path: Path) -> None:
+async def test_settings_and_permissions_can_be_changed(tmp_path: Path) -> None:
     async with admin_harness(tmp_path) as at:
         admin = at.admin
         (address,) = await settings.update(admin, {"maxMessageSize": "4"}, cluster="DefaultCluster")

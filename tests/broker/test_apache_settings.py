@@ -1,4 +1,4 @@
-"""A RocketMQ broker's configuration file takes effect; ignored keys are reported."""
+"""Tests that a RocketMQ broker configuration file takes effect and ignored keys are reported."""
 
 from __future__ import annotations
 
@@ -98,14 +98,14 @@ def test_every_ignored_key_is_reported_with_its_replacement(load) -> None:
         assert reason in next(line for line in loaded.notes if key in line)
 
 
-def test_a_group_is_built_from_dledger_s_peers(load) -> None:
+def test_a_broker_group_is_built_from_the_dledger_peers_setting(load) -> None:
     config = load(MEMBER).config
 
     assert ("n1", "orders", "n2") == (config.node, config.broker_name, config.preferred_leader)
     assert {"n0": "10.0.0.1:40911", "n1": "10.0.0.2:40911", "n2": "10.0.0.3:40911"} == (
         config.ledger_config().peers
     )
-    assert "10.0.0.2:10911" == config.advertised  # where its peers reach it, clients do
+    assert "10.0.0.2:10911" == config.advertised  # Clients use the same host as its peers.
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_a_group_is_built_from_dledger_s_peers(load) -> None:
         ("listenPort=30911\nbrokerIP1=b.example", "b.example:30911"),
     ],
 )
-def test_clients_are_told_the_address_of_the_machine_unless_one_is_named(
+def test_the_machine_address_is_advertised_unless_one_is_configured(
     load, text: str, address: str
 ) -> None:
     loaded = load(text)
@@ -129,7 +129,7 @@ def test_this_machine_has_an_address() -> None:
     assert 3 == own_address().count(".")
 
 
-def test_name_servers_may_come_from_the_environment_as_with_rocketmq(load) -> None:
+def test_name_servers_can_be_set_in_the_environment_as_in_rocketmq(load) -> None:
     assert ("ns:9876",) == load("brokerName=a", NAMESRV_ADDR="ns:9876").config.namesrv
     named = load("brokerName=a\nnamesrvAddr=other:9876", NAMESRV_ADDR="ns:9876")
     assert ("other:9876",) == named.config.namesrv
@@ -170,19 +170,20 @@ def test_settings_that_would_weaken_the_broker_are_refused(load, text: str, comp
         load(text)
 
 
-def test_the_store_of_a_rocketmq_broker_is_not_written_to(load, tmp_path: Path) -> None:
+def test_a_rocketmq_store_directory_is_never_written_to(load, tmp_path: Path) -> None:
     (tmp_path / "store" / "commitlog").mkdir(parents=True)
     text = f"storePathRootDir={tmp_path}/store"
 
     with pytest.raises(SettingsError, match="contains commitlog, so it is the store of a RocketMQ"):
         load(text)
-    (tmp_path / "store" / "hard-state").touch()  # it was mixed already
+    (tmp_path / "store" / "hard-state").touch()  # The directory already has our files too.
     assert tmp_path / "store" == load(text).config.data_dir
 
 
 def test_the_format_of_a_file_is_recognised_by_its_content(load) -> None:
     assert "a" == load("brokerName=a", name="broker.toml").config.broker_name
-    assert 4 == load("defaultTopicQueueNums = 4", name="x").config.default_topic_queues  # is TOML
+    # This is also valid TOML.
+    assert 4 == load("defaultTopicQueueNums = 4", name="x").config.default_topic_queues
     assert "b" == load('broker_name = "b"', name="broker.conf").config.broker_name
     assert (
         "c"
@@ -200,7 +201,7 @@ def test_a_mixture_of_both_formats_is_refused(load) -> None:
         load('broker_name = "b"\nlistenPort = 1')
 
 
-def test_comments_may_be_in_any_code_page_but_values_not(load) -> None:
+def test_comments_may_use_any_encoding_but_values_may_not(load) -> None:
     assert "a" == load("# 所属集群名字\r\nbrokerName=a\r\n".encode("gbk")).config.broker_name
     assert "Café" == load("brokerClusterName=Café".encode("latin-1")).config.cluster_name
     assert "Café" == load("brokerClusterName=Café").config.cluster_name

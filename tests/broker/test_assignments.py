@@ -1,4 +1,4 @@
-"""Queue assignment by the broker: page 08 §4.1."""
+"""Tests of broker-side queue assignment."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -53,7 +53,7 @@ def set_mode(harness: PopHarness, **how) -> int:
     return answer.code
 
 
-async def test_assignments_for_pulls_equal_those_that_clients_compute(harness) -> None:
+async def test_pull_assignments_match_the_ones_that_clients_compute(harness) -> None:
     for client in ("c2", "c3"):
         harness.beat(GROUP, "orders", client_id=client, by=harness.connect())
     queues = await harness.topic_queues.of("orders")
@@ -85,7 +85,7 @@ async def test_an_unknown_client_keeps_its_queues(harness) -> None:
     assert await share(harness, strategy_name="MACHINE_ROOM") is None
 
 
-def test_a_queue_is_popped_by_its_consumer_and_those_before_it() -> None:
+def test_a_popped_queue_is_shared_by_its_consumer_and_the_preceding_ones() -> None:
     def one_each(queues, consumers, consumer):
         return averaged(queues, consumers, consumer)
 
@@ -137,7 +137,7 @@ def test_a_follower_forwards_a_request_mode(harness) -> None:
     assert [401] == [frame.code for frame in harness.leadership.relayed]
 
 
-# --- the queues of other broker groups -----------------------------------------------------------
+# --- queues of other broker groups ----------------------------------------------------------------
 
 
 class NameServer:
@@ -194,7 +194,7 @@ async def test_name_servers_supply_the_queues_of_other_broker_groups() -> None:
     assert [("a", 0), ("b", 0)] == told(await queues.of("orders"))
 
 
-async def test_without_an_answer_of_a_name_server_the_queues_are_unknown() -> None:
+async def test_queues_are_unknown_if_no_name_server_responds() -> None:
     server = NameServer()
     server.said = [Unreachable("h:1", "down"), b"[", ResponseError(1, "broken"), route(b=1)]
     queues = source(server, orders=1)

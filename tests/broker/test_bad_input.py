@@ -1,4 +1,4 @@
-"""What no client sends on purpose: a broker refuses it in words of its own, and goes on."""
+"""Tests that the broker rejects malformed requests with clear errors and keeps running."""
 
 import base64
 import json
@@ -27,7 +27,7 @@ from dledger_py.remoting.wire.schema import spelling, value_type
 from tests.broker.running_brokers import PATIENCE_S, brokers, dial, send
 
 ROUNDS: Final = 15
-"""Of all codes, with each of two seeds."""
+"""The number of requests, over all request codes, that are sent with each of two seeds."""
 
 EXCEPTION = re.compile(r"^\w*(Error|Exception|Warning|Exit|Interrupt|Busy|Closed|StopIteration)\b")
 
@@ -52,7 +52,7 @@ AT_ONCE: Final = {
     "pollTime": ("0", "1", "-1"),
     "timestamp": ("0", "-1", "9" * 18),
 }
-"""Fields whose value could make the broker take its time."""
+"""The fields whose values could make the broker delay its response."""
 
 BODIES: Final = (
     *(b"", b"{}", b"[]", b"null", b"1", b'"x"', b"{", b"\xff\xfe", b"x" * 70_000, b"[" * 9000),
@@ -83,14 +83,14 @@ DEFAULTS: Final = {
     "transfereeId": "n9",
     "msgId": "7F00000100002A9F0000000000000000",
 }
-"""What a field holds that is not spoilt; other texts are empty, other numbers 0."""
+"""Valid values for fields. Other strings default to empty, and other numbers to 0."""
 
 
 def _default(name: str, kind: Any) -> str:
     return DEFAULTS.get(name, "false" if kind is bool else "" if kind is str else "0")
 
 
-def _spoilt(rng: random.Random, name: str, kind: Any) -> str:
+def _invalid_value(rng: random.Random, name: str, kind: Any) -> str:
     if name in AT_ONCE:
         return rng.choice(AT_ONCE[name])
     if kind is bool:
@@ -101,7 +101,7 @@ def _spoilt(rng: random.Random, name: str, kind: Any) -> str:
 
 
 def _kinds(code: int) -> dict[str, Any]:
-    """Wire names and types of the fields; none of a code that is refused by name."""
+    """Return the wire names and types of a request's fields, or none if it is unsupported."""
     found = spelling(code)
     if found is None:
         return {}
@@ -110,22 +110,22 @@ def _kinds(code: int) -> dict[str, Any]:
 
 
 def random_fields(rng: random.Random, code: int) -> dict[str, str]:
-    """Fields of the right names, of which some are spoilt and some missing."""
+    """Return fields with the correct names, some of them invalid and some missing."""
     given: dict[str, str] = {wire: _default(wire, kind) for wire, kind in _kinds(code).items()}
     for wire, kind in rng.sample([*_kinds(code).items()], min(len(given), rng.randrange(4))):
-        given[wire] = _spoilt(rng, wire, kind)
+        given[wire] = _invalid_value(rng, wire, kind)
     if rng.random() < 0.1:
         given.pop(rng.choice(list(given) or [""]), None)
     return given
 
 
 def _document(rng: random.Random, depth: int = 0) -> Any:
-    """JSON with members that bodies have."""
+    """Generate a random JSON value that uses the keys of real request bodies."""
     match rng.randrange(8 if depth < 3 else 5):
         case 0:
             return rng.choice([None, True, False, 1.5, 2**70])
         case 1 | 2:
-            return rng.choice([each for each in NUMBERS if isinstance(each, int)])
+            return rng.choice([number for number in NUMBERS if isinstance(number, int)])
         case 3 | 4:
             return rng.choice([name for name in NAMES if name.isascii()])
         case 5:
@@ -167,11 +167,11 @@ WHOLE: Final[Mapping[int, Any]] = {
     200: {"groupName": "shop", "groupRetryPolicy": {"type": "CUSTOMIZED"}, "attributes": {}},
     225: {"groupConfigList": [{"groupName": "shop"}]},
 }
-"""Bodies that are in order, by request code."""
+"""Valid bodies, keyed by request code."""
 
 
 def _altered(rng: random.Random, value: Any) -> Any:
-    """The same document with something in it exchanged."""
+    """Return a copy of the document with one part replaced."""
     if isinstance(value, dict) and value and rng.random() < 0.8:
         key = rng.choice(list(value))
         return {**value, key: _altered(rng, value[key])}
@@ -195,7 +195,7 @@ BATCH: Final = encode_batch_body([BatchItem(0, b"one", b""), BatchItem(0, b"two"
 async def answer_to(
     connection: Connection, code: int, wire: Mapping[str, str], body: bytes
 ) -> Frame:
-    """What is answered to a request that is given field by field."""
+    """Send a request that is built from raw fields, and return the response."""
     opaque = connection.next_opaque()
     return await connection.exchange(opaque, _frame(code, opaque, wire, body), PATIENCE_S)
 
@@ -209,7 +209,7 @@ def _frame(
 
 
 async def _prepare(client: Connection) -> None:
-    """Make anew what some request may have removed."""
+    """Re-create anything that an earlier request may have deleted."""
     for name in ("orders", "bills"):
         await client.call(CreateTopic(topic=name, read_queue_nums=4, write_queue_nums=4, perm=6))
     await client.call(CreateGroup(), encode_body(GroupConfig(group_name="shop")))
@@ -218,11 +218,13 @@ async def _prepare(client: Connection) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed, size", [(1, 1), (2, 3)])
-async def test_random_fields_of_the_right_names_are_answered(
+async def test_requests_with_random_field_values_get_a_response(
     tmp_path: Path, seed: int, size: int
 ) -> None:
-    """Whatever is in them: the connection stays, and no code is 1 with an exception's text. Of
-    three members, one that follows is asked."""
+    """The connection must stay open, and no response may be code 1 with an exception's text.
+
+    In a group of three members, the requests are sent to a follower.
+    """
     rng = random.Random(seed)
     problems: list[Any] = []
     told: defaultdict[int, set[int]] = defaultdict(set)
@@ -241,13 +243,16 @@ async def test_random_fields_of_the_right_names_are_answered(
                         if frame.code == 1 and EXCEPTION.match(frame.remark or ""):
                             problems.append((code, frame.remark, wire, body[:80]))
                 await client.call(GetBrokerRuntime())
-    problems += [each for each in logged if each["log_level"] in ("error", "critical")]
+    problems += [event for event in logged if event["log_level"] in ("error", "critical")]
 
     assert [] == problems
-    assert len([code for code in told if 0 in told[code]]) > 25  # and much of it was carried out
+    # Many of the requests also succeeded.
+    assert len([code for code in told if 0 in told[code]]) > 25
 
 
-async def test_one_way_requests_are_not_answered_and_end_no_connection(tmp_path: Path) -> None:
+async def test_one_way_requests_get_no_response_and_do_not_close_the_connection(
+    tmp_path: Path,
+) -> None:
     rng = random.Random(3)
     async with brokers(tmp_path, 1) as group:
         await group.start()
@@ -266,13 +271,14 @@ async def test_one_way_requests_are_not_answered_and_end_no_connection(tmp_path:
                 answers: list[Frame] = []
                 while 8 not in [frame.opaque for frame in answers]:
                     heard = framer.feed(await stream.receive_some())
-                    answers += [frame for frame in heard if frame.flag & 1]  # or it asks us
+                    # Ignore requests from the broker.
+                    answers += [frame for frame in heard if frame.flag & 1]
 
     assert [8] == [frame.opaque for frame in answers]
-    assert [] == [each for each in logged if each["log_level"] in ("error", "critical")]
+    assert [] == [event for event in logged if event["log_level"] in ("error", "critical")]
 
 
-# What is spoilt, in which fields, with which body; the code, and a part of the remark.
+# Each row has a description, the fields, the body, the expected code and part of the remark.
 Row = tuple[str, dict[str, str | None], bytes, int, str]
 
 SENDS: Final[tuple[Row, ...]] = (
@@ -335,7 +341,7 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
             ("queue beyond the last", {"queueId": "4"}, b"", 29, "queueId[4]"),
         )
     ),
-    # Messages by place and key.
+    # Message lookups by position and by key.
     *((33, (f"place {at}", {"offset": at}, b"", 1, at)) for at in ("-1", "7", FAR)),
     (12, ("no key", {"key": ""}, b"", 29, "key")),
     (12, ("no messages", {"maxNum": "0"}, b"", 29, "maxNum")),
@@ -377,10 +383,10 @@ VALID: Final[Mapping[int, dict[str, str]]] = {
     11: {"sysFlag": "4", "subscription": "*", "maxMsgNums": "32"},
     17: {"perm": "6", "readQueueNums": "4", "writeQueueNums": "4"},
 }
-"""Where DEFAULTS would be refused for another reason."""
+"""Overrides for requests that would be rejected for an unrelated reason with `DEFAULTS`."""
 
 
-async def test_each_bad_thing_has_its_code_and_says_what_it_is(tmp_path: Path) -> None:
+async def test_each_invalid_request_gets_a_specific_code_and_remark(tmp_path: Path) -> None:
     rows = [(code, row) for code in (310, 320) for row in SENDS]
     rows += [(310, row) for row in SINGLE_SENDS] + [*OTHERS]
     problems = []

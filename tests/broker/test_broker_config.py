@@ -1,4 +1,4 @@
-"""Invalid settings are refused at the start, with their names."""
+"""Tests that invalid settings are rejected at startup with an error that names them."""
 
 import functools
 from pathlib import Path
@@ -87,16 +87,16 @@ def test_a_name_with_a_separator_is_refused(setting, sign) -> None:
         BrokerConfig(**{setting: f"a{sign}b"})
 
 
-def test_names_in_any_script_are_possible() -> None:
+def test_names_may_use_non_latin_scripts() -> None:
     assert "Größe 集群" == BrokerConfig(cluster_name="Größe 集群").cluster_name
     with pytest.raises(
         ValueError, match="broker_name = 'a b': the name must not contain ' '"
-    ):  # handles have it
+    ):  # The broker name appears in handles.
         BrokerConfig(broker_name="a b")
 
 
 @pytest.mark.parametrize("setting", sorted(RANGES))
-def test_a_number_beyond_its_range_is_refused_by_name(setting: str) -> None:
+def test_an_out_of_range_number_is_rejected_with_the_setting_name(setting: str) -> None:
     least, most = RANGES[setting]
     for value in (least - 1, most + 1, 10**30):
         complaint = (
@@ -116,7 +116,7 @@ def _value(config: BrokerConfig, name: str) -> object:
     return functools.reduce(getattr, name.split("."), config)
 
 
-def test_where_clients_reach_the_others_may_be_learned() -> None:
+def test_client_addresses_of_other_members_are_optional() -> None:
     ledger = LedgerSettings(peers=PEERS)
     own = {"n0": "127.0.0.1:3"}
     config = BrokerConfig(learn_members=True, members=own, ledger=ledger, preferred_leader="n1")
@@ -128,18 +128,18 @@ def test_where_clients_reach_the_others_may_be_learned() -> None:
         BrokerConfig(learn_members=True, members=own)
 
 
-def test_listening_at_all_addresses_needs_an_address_for_clients() -> None:
+def test_listening_on_all_interfaces_requires_an_advertised_address() -> None:
     config = BrokerConfig(listen="0.0.0.0:10911", members={"n0": "10.0.0.1:10911"})
 
     assert "10.0.0.1:10911" == config.advertised
     assert (("0.0.0.0", 10911), ("0.0.0.0", 10909)) == config.listen_addresses()
 
 
-def test_a_member_that_is_alone_needs_no_peers() -> None:
+def test_a_single_member_needs_no_peers() -> None:
     assert {"n0": "127.0.0.1:0"} == BrokerConfig().ledger_config().peers
 
 
-def test_ids_are_numbers_plus_one() -> None:
+def test_broker_ids_are_node_numbers_plus_one() -> None:
     config = BrokerConfig(
         node="n1", members=MEMBERS, ledger=LedgerSettings(peers=PEERS), listen="127.0.0.1:4"
     )
@@ -147,7 +147,7 @@ def test_ids_are_numbers_plus_one() -> None:
     assert 2 == config.broker_id
 
 
-def test_certificates_reach_the_ledger_and_are_checked_before_the_start(tmp_path) -> None:
+def test_certificates_are_passed_to_the_ledger_and_checked_before_startup(tmp_path) -> None:
     files = {f"tls_{kind}": file for kind, file in write_files(tmp_path, "n0").items()}
     config = BrokerConfig(ledger=LedgerSettings(**files)).ledger_config()
 
@@ -169,7 +169,7 @@ def two_groups(*groups: GroupSettings, **settings) -> BrokerConfig:
     return BrokerConfig(ledger=LedgerSettings(peers=PEERS), groups=groups, **settings)
 
 
-def test_groups_have_folders_of_their_own_and_share_the_other_settings() -> None:
+def test_broker_groups_have_separate_directories_and_share_other_settings() -> None:
     config = two_groups(
         group(preferred_leader="n1"),
         group("broker-b", first_port=11011, listen="0.0.0.0:11011"),
@@ -187,13 +187,13 @@ def test_groups_have_folders_of_their_own_and_share_the_other_settings() -> None
     assert ((), ()) == (first.groups, second.groups)
 
 
-def test_without_groups_there_is_one_just_as_configured() -> None:
+def test_a_config_without_groups_describes_a_single_broker_group() -> None:
     config = BrokerConfig()
 
     assert (config,) == config.by_group()
 
 
-def test_a_group_of_other_nodes_is_left_to_them() -> None:
+def test_a_broker_group_of_other_nodes_is_skipped() -> None:
     elsewhere = group("broker-b", members={"n1": "127.0.0.1:11021"})
     (only,) = two_groups(group(), elsewhere).by_group()
     (_, alone) = two_groups(group(), elsewhere, node="n1").by_group()
@@ -224,12 +224,12 @@ def test_incompatible_groups_are_refused(groups, complaint) -> None:
 
 
 @pytest.mark.parametrize("settings", [{"members": MEMBERS}, {"preferred_leader": "n0"}])
-def test_settings_of_a_group_cannot_be_set_for_all_groups(settings) -> None:
+def test_per_group_settings_cannot_be_set_for_all_groups(settings) -> None:
     with pytest.raises(ValueError, match="set them in each group"):
         two_groups(**settings)
 
 
-def test_groups_are_tables_of_the_file(tmp_path) -> None:
+def test_broker_groups_are_loaded_from_toml_tables(tmp_path) -> None:
     path = tmp_path / "n0.toml"
     path.write_text(
         """
@@ -245,7 +245,7 @@ def test_groups_are_tables_of_the_file(tmp_path) -> None:
         members = { n0 = "127.0.0.1:11011" }
         """
     )
-    names = [each.broker_name for each in load(BrokerConfig, path).by_group()]
+    names = [config.broker_name for config in load(BrokerConfig, path).by_group()]
     path.write_text(path.read_text().replace("broker_name", "name"))
     with pytest.raises(SettingsError) as refusal:
         load(BrokerConfig, path)

@@ -1,4 +1,4 @@
-"""Three real brokers in one process: who answers what, and a change of leader."""
+"""Tests of request routing and leader changes in a group of three real brokers."""
 
 import pytest
 import trio
@@ -35,7 +35,7 @@ def commit(offset: int) -> UpdateConsumerOffset:
     )
 
 
-async def test_any_member_takes_writes_and_answers_reads(tmp_path) -> None:
+async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -47,7 +47,9 @@ async def test_any_member_takes_writes_and_answers_reads(tmp_path) -> None:
             offset = await reader.call(question())
             await client.call(CreateTopic(topic="t", read_queue_nums=1, write_queue_nums=1, perm=6))
             await group.wait_applied_alike()
-            copies = [await pull(each, "orders") for each in (client, reader, at_leader)]
+            copies = [
+                await pull(connection, "orders") for connection in (client, reader, at_leader)
+            ]
             await reader.call(GetTopic(topic="t"))
             beyond = await pull(reader, "orders", 5)
         relayed = follower.broker.context.leadership.statistics()
@@ -64,7 +66,7 @@ async def test_any_member_takes_writes_and_answers_reads(tmp_path) -> None:
     assert 1 == len(digests)
 
 
-async def test_a_pull_held_by_a_follower_gets_what_the_leader_stores(tmp_path) -> None:
+async def test_a_long_poll_on_a_follower_receives_a_message_sent_to_the_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -86,7 +88,7 @@ async def test_a_pull_held_by_a_follower_gets_what_the_leader_stores(tmp_path) -
     assert [[b"second"]] == [bodies(answer) for answer in answers]
 
 
-async def test_a_follower_chooses_by_an_expression_what_the_leader_stores(tmp_path) -> None:
+async def test_a_follower_applies_sql_filters_to_messages_sent_to_the_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -131,7 +133,7 @@ async def test_a_forwarded_write_is_not_forwarded_again(tmp_path) -> None:
     assert (14, 0) == (answer.code, relayed)
 
 
-async def test_a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path) -> None:
+async def test_a_stopped_leader_is_replaced_without_losing_acknowledged_messages(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         first = await group.wait_leader()
@@ -146,7 +148,7 @@ async def test_a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp
                 await send_on(client, number)
             await client.call(commit(4))
             await group.stop(first.node)
-            # These meet a group without a leader: they are parked, then stored.
+            # These sends arrive while there is no leader, so they wait and are then stored.
             async with trio.open_nursery() as nursery:
                 for number in range(5, 10):
                     nursery.start_soon(send_on, client, number)
@@ -167,7 +169,7 @@ async def test_a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp
     assert pulled.body == again.body
 
 
-async def test_operators_choose_who_leads(tmp_path) -> None:
+async def test_an_operator_can_transfer_leadership(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -180,7 +182,7 @@ async def test_operators_choose_who_leads(tmp_path) -> None:
                 await elsewhere.call(TransferLeadership(transferee_id=leader.node))
             await client.call(TransferLeadership(transferee_id=follower.node))
             await group.wait_until(lambda: follower.leads)
-            await send(client, "orders", b"after")  # handed on to the new leader
+            await send(client, "orders", b"after")  # This is forwarded to the new leader.
             copy = await pull(elsewhere, "orders")
 
     assert (29, 14) == (non_member.value.code, not_the_leader.value.code)
@@ -188,7 +190,7 @@ async def test_operators_choose_who_leads(tmp_path) -> None:
     assert [b"before", b"after"] == bodies(copy)
 
 
-async def test_a_leader_that_is_told_to_stop_hands_over_first(tmp_path) -> None:
+async def test_a_leader_transfers_leadership_before_it_shuts_down(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -202,7 +204,7 @@ async def test_a_leader_that_is_told_to_stop_hands_over_first(tmp_path) -> None:
 
 
 @pytest.mark.usefixtures("instant_syncs")
-async def test_without_a_majority_writes_end_unknown_or_refused_and_reads_go_on(
+async def test_without_a_majority_writes_fail_or_are_indefinite_but_reads_continue(
     tmp_path,
 ) -> None:
     async with brokers(tmp_path, 3, forward_wait_ms=100) as group:
@@ -214,7 +216,7 @@ async def test_without_a_majority_writes_end_unknown_or_refused_and_reads_go_on(
             await send(client, "orders", b"x")
             for other in others:
                 await group.stop(other.node)
-            # It still leads for an election timeout, and appends what will never be committed.
+            # It remains the leader for one election timeout and appends entries that never commit.
             with pytest.raises(ResponseError) as unknown:
                 await send(client, "orders", b"y")
             with pytest.raises(ResponseError) as refused:
@@ -227,8 +229,10 @@ async def test_without_a_majority_writes_end_unknown_or_refused_and_reads_go_on(
     assert [b"x"] == bodies(pulled)
 
 
-async def test_a_fourth_member_joins_leads_and_is_found_by_the_others(tmp_path) -> None:
-    """Their settings do not name it: they know it by what it says of itself."""
+async def test_a_fourth_member_joins_becomes_leader_and_is_discovered_by_the_others(
+    tmp_path,
+) -> None:
+    """The new member is not in the others' settings, so they use the address it announces."""
     async with brokers(tmp_path, 4) as group:
         founders = group.settings_of("n0", "n1", "n2")
         await group.start("n0", "n1", "n2", **founders)

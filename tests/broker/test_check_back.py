@@ -1,4 +1,4 @@
-"""Checks of half messages with their producers: page 08 §1.3. The tests set the clock."""
+"""Tests of transaction check-backs, which run on a clock that the tests control."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -28,13 +28,13 @@ TIMES = CheckTimes()
 
 @define(eq=False)
 class Asking:
-    """A broker with the task that checks half messages, and a connected producer."""
+    """A broker with its check-back task and a connected producer."""
 
     harness: BrokerHarness
     times: CheckTimes = TIMES
     refuse: LedgerError | None = None
     meanwhile: Callable[[], object] | None = None
-    """What happens while a check is counted."""
+    """A callback that runs while the entry that counts a check is being committed."""
     flushed: int = 0
     actor: CheckBack = field(init=False)
 
@@ -53,7 +53,7 @@ class Asking:
         self.actor = CheckBack(context)
 
     async def after(self, seconds: float) -> int:
-        """Look once, so much later; the number of checks that were sent."""
+        """Advance the clock, run one round of checks, and return how many were sent."""
         self.harness.now_ms += int(seconds * 1000)
         before = self.harness.rates.transaction_checks.total
         await self.actor.look()
@@ -61,7 +61,7 @@ class Asking:
         return self.harness.rates.transaction_checks.total - before
 
     def producer(self, client_id: str = "p1", group: str = GROUP) -> Connection:
-        """One more, which has sent its heartbeat."""
+        """Connect another producer and send its heartbeat."""
         connection = self.harness.connect()
         data = HeartbeatData(
             client_id=client_id, producer_data_set=(ProducerData(group_name=group),)
@@ -90,7 +90,7 @@ def asking(tmp_path) -> Asking:
     return Asking(BrokerHarness(tmp_path))
 
 
-async def test_a_producer_is_asked_with_what_its_answer_needs(asking) -> None:
+async def test_a_check_carries_the_fields_that_the_producer_needs_to_respond(asking) -> None:
     harness = asking.harness
     prepared(harness)
     reply = prepared(harness, b"pay", UNIQ_KEY="U2")
@@ -122,7 +122,7 @@ async def test_a_producer_is_asked_with_what_its_answer_needs(asking) -> None:
     assert 1 == asking.flushed
 
 
-async def test_the_answer_to_a_check_ends_the_transaction(asking) -> None:
+async def test_the_response_to_a_check_ends_the_transaction(asking) -> None:
     harness = asking.harness
     prepared(harness)
     connection = asking.producer()
@@ -143,7 +143,7 @@ async def test_the_answer_to_a_check_ends_the_transaction(asking) -> None:
     assert 0 == await asking.after(29.999)
 
 
-async def test_the_pauses_between_checks_grow(asking) -> None:
+async def test_the_interval_between_checks_increases(asking) -> None:
     prepared(asking.harness)
     asking.producer()
     await asking.after(6)
@@ -174,7 +174,7 @@ async def test_after_the_last_check_the_message_is_kept_for_operators(asking) ->
     assert 1 == harness.rates.transactions_expired.total
 
 
-async def test_without_a_producer_no_check_counts_but_age_does(asking) -> None:
+async def test_without_a_producer_checks_are_not_counted_but_the_age_limit_applies(asking) -> None:
     harness = asking.harness
     prepared(harness)
     asking.producer(group="others")
@@ -188,7 +188,7 @@ async def test_without_a_producer_no_check_counts_but_age_does(asking) -> None:
     assert [b"pay"] == [record.body for record in stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)]
 
 
-async def test_a_producer_that_comes_late_is_asked_soon(asking) -> None:
+async def test_a_producer_that_connects_late_is_checked_soon(asking) -> None:
     prepared(asking.harness)
     await asking.after(6)
     asking.producer()
@@ -197,17 +197,17 @@ async def test_a_producer_that_comes_late_is_asked_soon(asking) -> None:
     assert 1 == await asking.after(0.001)
 
 
-async def test_another_connection_is_asked_each_time_and_none_that_is_gone(asking) -> None:
+async def test_checks_rotate_between_connections_and_skip_closed_ones(asking) -> None:
     prepared(asking.harness)
     one, other, gone = (asking.producer(f"p{number}") for number in range(3))
     gone.close()
     for seconds in (6, 30, 30, 30):
         await asking.after(seconds)
 
-    assert [2, 2, 0] == [len(each.told) for each in (one, other, gone)]
+    assert [2, 2, 0] == [len(connection.told) for connection in (one, other, gone)]
 
 
-async def test_immunity_is_honoured(asking) -> None:
+async def test_the_check_immunity_time_is_honoured(asking) -> None:
     prepared(asking.harness, CHECK_IMMUNITY_TIME_IN_SECONDS="60")
     asking.producer()
 
@@ -218,7 +218,7 @@ async def test_immunity_is_honoured(asking) -> None:
 
 
 async def test_the_producer_group_of_a_half_message_is_read_once(asking) -> None:
-    """Halves of a group that is away may be many."""
+    """A producer group that is offline can have many pending half messages."""
     harness = asking.harness
     prepared(harness)
     await asking.after(6)
@@ -248,7 +248,7 @@ async def test_a_check_that_was_not_counted_is_not_sent(asking) -> None:
     assert 1 == await asking.after(30)
 
 
-async def test_a_half_message_that_ended_while_its_check_was_counted_is_not_checked(asking) -> None:
+async def test_a_half_message_that_ends_while_its_check_is_counted_is_not_checked(asking) -> None:
     harness = asking.harness
     reply = prepared(harness)
     connection = asking.producer()
@@ -260,7 +260,7 @@ async def test_a_half_message_that_ended_while_its_check_was_counted_is_not_chec
     assert {} == asking.actor._known
 
 
-async def test_a_verdict_in_flight_precedes_expiry(asking) -> None:
+async def test_a_verdict_in_flight_takes_precedence_over_expiry(asking) -> None:
     harness = asking.harness
     reply = prepared(harness)
     harness.now_ms += 72 * HOUR_MS
@@ -291,7 +291,7 @@ async def test_a_half_message_that_ended_during_its_read_does_not_expire(asking)
     assert CHECKS_EXHAUSTED_TOPIC not in harness.machine.topics
 
 
-async def test_a_failed_expiry_is_tried_again(asking) -> None:
+async def test_a_failed_expiry_is_retried(asking) -> None:
     harness = asking.harness
     prepared(harness)
     harness.now_ms += 72 * HOUR_MS
@@ -302,7 +302,7 @@ async def test_a_failed_expiry_is_tried_again(asking) -> None:
     assert [b"pay"] == [record.body for record in stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)]
 
 
-async def test_one_look_does_a_bounded_amount_of_work(asking, monkeypatch) -> None:
+async def test_one_round_of_checks_does_a_bounded_amount_of_work(asking, monkeypatch) -> None:
     monkeypatch.setattr(check_back, "FOUND_MAX", 2)
     for _ in range(5):
         prepared(asking.harness)
@@ -311,7 +311,7 @@ async def test_one_look_does_a_bounded_amount_of_work(asking, monkeypatch) -> No
     assert [2, 2, 1, 0] == [await asking.after(seconds) for seconds in (6, 1, 1, 1)]
 
 
-async def test_one_look_holds_few_bytes(asking, monkeypatch) -> None:
+async def test_one_round_of_checks_holds_a_bounded_number_of_bytes(asking, monkeypatch) -> None:
     monkeypatch.setattr(check_back, "READ_BYTES_MAX", 500)
     for _ in range(3):
         prepared(asking.harness, bytes(450))
@@ -320,7 +320,7 @@ async def test_one_look_holds_few_bytes(asking, monkeypatch) -> None:
     assert [1, 1, 1, 0] == [await asking.after(seconds) for seconds in (6, 1, 1, 1)]
 
 
-async def test_checks_are_counted_from_where_another_leader_left_off(asking) -> None:
+async def test_a_new_leader_continues_the_check_count_of_the_previous_one(asking) -> None:
     prepared(asking.harness)
     asking.producer()
     for _ in range(10):
@@ -331,7 +331,7 @@ async def test_checks_are_counted_from_where_another_leader_left_off(asking) -> 
     assert 0 == len(asking.harness.machine.transactions)
 
 
-async def test_half_messages_are_checked_each_second_while_leading(asking, autojump_clock) -> None:
+async def test_the_leader_checks_half_messages_every_second(asking, autojump_clock) -> None:
     harness = asking.harness
     prepared(harness)
     connection = asking.producer()
@@ -355,7 +355,7 @@ async def test_half_messages_are_checked_each_second_while_leading(asking, autoj
     assert (0, 0, 1) == (while_following, while_the_disk_is_full, len(connection.told))
 
 
-async def test_a_leader_elected_again_checks_once(asking, autojump_clock) -> None:
+async def test_a_reelected_leader_does_not_duplicate_checks(asking, autojump_clock) -> None:
     harness = asking.harness
     prepared(harness)
     connection = asking.producer()
@@ -397,11 +397,11 @@ async def test_ended_half_messages_are_forgotten(asking) -> None:
         (Half(0, 1, 1000, checks=14, checked_ms=72 * HOUR_MS), 1000 + 72 * HOUR_MS),
     ],
 )
-def test_the_times_at_which_half_messages_are_checked(half, expected) -> None:
+def test_half_messages_are_checked_at_the_expected_times(half, expected) -> None:
     assert expected == TIMES.due_ms(half, 6_000)
 
 
-async def test_a_half_message_stamped_in_the_future_is_checked_in_time(asking) -> None:
+async def test_a_half_message_with_a_future_timestamp_is_checked_on_time(asking) -> None:
     harness = asking.harness
     harness.now_ms += 96 * HOUR_MS
     prepared(harness)
@@ -413,7 +413,7 @@ async def test_a_half_message_stamped_in_the_future_is_checked_in_time(asking) -
     assert (0, 1) == (await asking.after(5.999), await asking.after(0.001))
 
 
-async def test_a_step_of_a_single_node_does_not_expire_a_transaction(asking) -> None:
+async def test_a_clock_step_on_a_single_node_does_not_expire_a_transaction(asking) -> None:
     harness, clock = asking.harness, asking.harness.context.clock
     prepared(harness)
     asking.producer()

@@ -1,4 +1,4 @@
-"""Times that come from a client's clock do not decide what other clients receive."""
+"""Tests that timestamps from one client's clock do not affect what other clients receive."""
 
 from tests.broker.pop_harness import PopHarness
 from tests.broker.running_brokers import brokers, dial
@@ -7,7 +7,7 @@ from tests.broker.test_key_queries import fill, found
 YEAR_2100_MS = 4_102_444_800_000
 
 
-def test_a_consumer_whose_clock_was_ahead_does_not_fix_the_groups_filter(tmp_path) -> None:
+def test_a_consumer_with_a_fast_clock_does_not_pin_the_filter_of_its_group(tmp_path) -> None:
     harness = PopHarness(tmp_path)
     old, new = harness.connect(), harness.connect()
 
@@ -21,7 +21,7 @@ def test_a_consumer_whose_clock_was_ahead_does_not_fix_the_groups_filter(tmp_pat
     assert "shipped" == filter_after_heartbeat()
 
 
-async def test_a_message_is_found_by_an_id_from_a_clock_that_is_ahead(tmp_path) -> None:
+async def test_a_message_is_found_by_an_id_generated_with_a_fast_clock(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:

@@ -1,4 +1,4 @@
-"""Clients that come, stay and go: page 07 §1 and §2."""
+"""Tests of client registration, heartbeats and disconnection."""
 
 from typing import Any
 
@@ -60,7 +60,7 @@ def ids(harness: BrokerHarness, group: str = "shop") -> list[str] | int:
 
 
 @pytest.mark.parametrize("client", FULL_BEATS)
-def test_every_clients_heartbeat_is_understood(harness, client) -> None:
+def test_heartbeats_from_all_client_languages_are_accepted(harness, client) -> None:
     answer = harness.ask(Heartbeat(), FULL_BEATS[client])
 
     assert (0, {"IS_SUB_CHANGE": "true"}) == (answer.code, answer.fields)
@@ -69,7 +69,7 @@ def test_every_clients_heartbeat_is_understood(harness, client) -> None:
     assert "TagA" == harness.table.consumer_group("shop").subscriptions["orders"].sub_string
 
 
-def test_the_first_heartbeat_makes_the_group_and_its_retry_topic(harness) -> None:
+def test_the_first_heartbeat_creates_the_consumer_group_and_its_retry_topic(harness) -> None:
     harness.beat("shop", "orders")
     retry = harness.machine.topics.get("%RETRY%shop")
 
@@ -81,7 +81,7 @@ def test_the_first_heartbeat_makes_the_group_and_its_retry_topic(harness) -> Non
     assert before == harness.ledger.entries
 
 
-def test_a_new_leader_makes_up_for_what_it_heard_as_a_follower(harness) -> None:
+def test_a_new_leader_creates_groups_for_heartbeats_it_received_as_a_follower(harness) -> None:
     harness.leadership.leads = False
     harness.beat("shop", "orders")
     early = "shop" in harness.machine.groups
@@ -92,8 +92,8 @@ def test_a_new_leader_makes_up_for_what_it_heard_as_a_follower(harness) -> None:
     assert (False, True) == (early, "shop" in harness.machine.groups)
 
 
-def test_many_groups_are_made_by_entries_that_the_log_takes(harness) -> None:
-    """By a heartbeat, and by a new leader for all heartbeats that came before."""
+def test_creating_many_groups_is_split_into_entries_that_fit_the_log(harness) -> None:
+    """This applies to a single heartbeat, and to a new leader handling earlier heartbeats."""
     names = [f"{number:0120}" for number in range(2_001)]
     data = HeartbeatData(
         client_id="c1",
@@ -113,13 +113,13 @@ def test_many_groups_are_made_by_entries_that_the_log_takes(harness) -> None:
     assert [0] == [answer.code for answer in harness.client.answers]
 
 
-def test_groups_with_illegal_names_are_left_out(harness) -> None:
+def test_groups_with_illegal_names_are_skipped(harness) -> None:
     assert 0 == harness.beat("a.b", "orders").code
     assert 1 == ids(harness, "a.b")
     assert "a.b" not in harness.machine.groups
 
 
-def test_a_group_that_only_operators_make_is_refused_until_it_exists(harness) -> None:
+def test_an_unknown_group_is_rejected_if_auto_creation_is_off(harness) -> None:
     harness.change_settings(auto_create_groups=False)
     harness.change_settings(auto_create_groups=False)
     pull = PullMessage(
@@ -136,7 +136,7 @@ def test_a_group_that_only_operators_make_is_refused_until_it_exists(harness) ->
 
     beaten = harness.beat("shop", "orders")
     refused = [harness.ask(pull), harness.ask(came_back, b"x")]
-    harness.beat("CID_RMQ_SYS_probe", "orders")  # RocketMQ's own come into being all the same
+    harness.beat("CID_RMQ_SYS_probe", "orders")  # RocketMQ's system groups are still created.
 
     assert (0, 1) == (beaten.code, ids(harness))
     assert [26, 26] == [answer.code for answer in refused]
@@ -149,7 +149,7 @@ def test_a_group_that_only_operators_make_is_refused_until_it_exists(harness) ->
     assert 26 != harness.ask(pull).code
 
 
-def test_every_consumer_in_the_group_is_told_of_changes_and_only_then(harness) -> None:
+def test_all_consumers_in_a_group_are_notified_only_when_it_changes(harness) -> None:
     first, second = harness.connect(), harness.connect()
     harness.beat("shop", "orders", client_id="c1", by=first)
     harness.beat("shop", "orders", client_id="c1", by=first)
@@ -168,7 +168,7 @@ def test_every_consumer_in_the_group_is_told_of_changes_and_only_then(harness) -
     assert ["c1"] == ids(harness)
 
 
-def test_broadcasting_and_silenced_groups_are_not_told(harness) -> None:
+def test_broadcasting_groups_and_groups_with_notifications_off_are_not_notified(harness) -> None:
     quiet = GroupConfig(group_name="quiet", notify_consumer_ids_changed_enable=False)
     harness.ask(CreateGroup(), encode_body(quiet))
     harness.beat("quiet", "orders")
@@ -177,7 +177,7 @@ def test_broadcasting_and_silenced_groups_are_not_told(harness) -> None:
     assert [] == harness.client.told
 
 
-def test_the_end_of_a_connection_takes_its_clients_along(harness) -> None:
+def test_closing_a_connection_unregisters_its_clients(harness) -> None:
     first, second = harness.connect(), harness.connect()
     harness.beat("shop", "orders", client_id="c1", by=first)
     harness.beat("shop", "orders", client_id="c2", by=second)
@@ -189,7 +189,7 @@ def test_the_end_of_a_connection_takes_its_clients_along(harness) -> None:
     assert 1 == ids(harness)
 
 
-def test_a_client_that_came_back_is_not_removed_by_its_old_connection(harness) -> None:
+def test_a_reconnected_client_is_not_removed_when_its_old_connection_closes(harness) -> None:
     old, new = harness.connect(), harness.connect()
     harness.beat("shop", "orders", by=old)
     harness.beat("shop", "orders", by=new)
@@ -198,7 +198,7 @@ def test_a_client_that_came_back_is_not_removed_by_its_old_connection(harness) -
     assert ["c1"] == ids(harness)
 
 
-def test_silent_clients_leave_by_the_monotonic_clock(harness) -> None:
+def test_silent_clients_expire_according_to_the_monotonic_clock(harness) -> None:
     harness.beat("shop", "orders")
     harness.now_ms += 10**9
     harness.heartbeats.expire()
@@ -209,7 +209,7 @@ def test_silent_clients_leave_by_the_monotonic_clock(harness) -> None:
     assert (["c1"], 1) == (stays, ids(harness))
 
 
-def test_a_beat_without_subscriptions_keeps_them_or_asks_for_a_full_one(harness) -> None:
+def test_a_heartbeat_without_subscriptions_keeps_them_or_requests_a_full_one(harness) -> None:
     short = b'{"clientID":"c1","consumerDataSet":[{"groupName":"shop"}],"withoutSub":true}'
     unknown = harness.ask(Heartbeat(), short)
     harness.beat("shop", "orders")
@@ -222,7 +222,7 @@ def test_a_beat_without_subscriptions_keeps_them_or_asks_for_a_full_one(harness)
     assert ["orders"] == list(harness.table.consumer_group("shop").subscriptions)
 
 
-def test_beyond_the_limit_of_clients_nothing_is_kept(harness, monkeypatch) -> None:
+def test_clients_beyond_the_limit_are_not_registered(harness, monkeypatch) -> None:
     monkeypatch.setattr(client_table, "CLIENTS_MAX", 2)
     for number in range(4):
         harness.beat(f"g{number}", "orders", client_id="c")
@@ -233,7 +233,7 @@ def test_beyond_the_limit_of_clients_nothing_is_kept(harness, monkeypatch) -> No
 @pytest.mark.parametrize(
     "body", [b"", b"{}", b"[]", b"\xff", b'{"clientID":3,"consumerDataSet":1}']
 )
-def test_rubbish_is_refused(harness, body) -> None:
+def test_a_malformed_heartbeat_is_rejected(harness, body) -> None:
     assert 1 == harness.ask(Heartbeat(), body).code
 
 
@@ -260,25 +260,25 @@ def test_a_subscription_is_checked(harness, case) -> None:
     assert ("line 1, column 5" in (answer.remark or "")) == (case == "no SQL92")
 
 
-def test_nothing_to_check_is_all_right(harness) -> None:
+def test_a_check_without_a_subscription_succeeds(harness) -> None:
     assert 0 == harness.ask(CheckClientConfig()).code
     assert 0 == harness.ask(CheckClientConfig(), b'{"clientId":"c1","group":"shop"}').code
 
 
-# --- two clients with one id ---
+# --- duplicate client ids ---
 
 
 def logged(logs: list[dict[str, Any]], event: str) -> list[dict[str, Any]]:
     return [line for line in logs if line["event"] == event]
 
 
-def test_two_clients_with_one_id_are_both_told_and_logged_once(harness) -> None:
-    one, other = harness.connect(), harness.connect()
+def test_two_clients_with_the_same_id_are_both_warned_and_logged_once(harness) -> None:
+    first, other = harness.connect(), harness.connect()
     other.remote = ("10.0.0.10", 1234)
     remarks = []
     with capture_logs() as logs:
         for _ in range(3):
-            for connection in (one, other):
+            for connection in (first, other):
                 answer = harness.beat("shop", "orders", by=connection)
                 remarks.append((answer.code, answer.remark or ""))
                 harness.ticks_ms += 15_000
@@ -293,12 +293,13 @@ def test_two_clients_with_one_id_are_both_told_and_logged_once(harness) -> None:
 
 
 @pytest.mark.parametrize("closes", [True, False], ids=["closed", "half-open"])
-def test_a_client_that_reconnected_has_its_id_for_itself(harness, closes) -> None:
+def test_a_reconnected_client_is_not_reported_as_a_duplicate(harness, closes) -> None:
     old, new = harness.connect(), harness.connect()
     harness.beat("shop", "orders", by=old)
     harness.ticks_ms += 30_000
     codes = [harness.beat("shop", "orders", by=new).code]
-    codes.append(harness.beat("shop", "orders", by=old).code)  # sent before, read after it
+    # This was sent before the reconnect but read after it.
+    codes.append(harness.beat("shop", "orders", by=old).code)
     if closes:
         old.close()
     for _ in range(5):
@@ -308,27 +309,27 @@ def test_a_client_that_reconnected_has_its_id_for_itself(harness, closes) -> Non
     assert [0] * 7 == codes
 
 
-def test_one_of_two_clients_with_one_id_may_leave(harness) -> None:
-    """By its connection or by saying so: the other one stays, and has the id for itself."""
+def test_one_of_two_clients_with_the_same_id_can_leave(harness) -> None:
+    """Whether it disconnects or unregisters, the other client remains as the id's only user."""
     for leave in (
         lambda connection: connection.close(),
         lambda connection: harness.ask(
             UnregisterClient(client_id="c1", consumer_group="shop"), by=connection
         ),
     ):
-        one, other = harness.connect(), harness.connect()
-        for connection in (one, other, one, other):
+        first, other = harness.connect(), harness.connect()
+        for connection in (first, other, first, other):
             harness.ticks_ms += 15_000
             harness.beat("shop", "orders", by=connection)
         leave(other)
         assert ["c1"] == ids(harness)
         harness.ticks_ms += 15_000
-        assert 0 == harness.beat("shop", "orders", by=one).code
-        one.close()
+        assert 0 == harness.beat("shop", "orders", by=first).code
+        first.close()
         assert 1 == ids(harness)
 
 
-def test_many_clients_with_one_id_are_all_told(harness) -> None:
+def test_many_clients_with_the_same_id_are_all_warned(harness) -> None:
     clients = [harness.connect() for _ in range(5)]
     codes = []
     for _ in range(2):
@@ -340,15 +341,15 @@ def test_many_clients_with_one_id_are_all_told(harness) -> None:
 
 
 def test_broadcasting_clients_may_share_an_id(harness) -> None:
-    """Each gets every message anyway."""
-    one, other = harness.connect(), harness.connect()
-    for connection in (one, other) * 3:
+    """A shared id is harmless, because each client receives every message."""
+    first, other = harness.connect(), harness.connect()
+    for connection in (first, other) * 3:
         harness.ticks_ms += 15_000
         answer = harness.beat("shop", "orders", by=connection, model=MessageModel.BROADCASTING)
         assert 0 == answer.code
 
 
-# --- members that subscribe differently ---
+# --- consumers with different subscriptions ---
 
 
 def differences(harness: BrokerHarness) -> dict[str, dict[str, list[str]]]:
@@ -356,11 +357,11 @@ def differences(harness: BrokerHarness) -> dict[str, dict[str, list[str]]]:
     return parse(answer.body).get("subscriptionDifferences", {})
 
 
-def test_members_that_subscribe_differently_are_named(harness) -> None:
-    one, other = harness.connect(), harness.connect()
+def test_consumers_with_different_subscriptions_are_reported(harness) -> None:
+    first, other = harness.connect(), harness.connect()
     with capture_logs() as logs:
         for _ in range(5):
-            harness.beat("shop", "orders", "B || A", client_id="c1", by=one)
+            harness.beat("shop", "orders", "B || A", client_id="c1", by=first)
             harness.beat("shop", "orders", "C", client_id="c2", by=other)
             harness.ticks_ms += 30_000
 
@@ -370,7 +371,7 @@ def test_members_that_subscribe_differently_are_named(harness) -> None:
     assert ("shop", "orders") == (line["group"], line["topic"])
 
 
-def test_a_topic_that_only_some_members_subscribe_to_is_named(harness) -> None:
+def test_a_topic_that_only_some_consumers_subscribe_to_is_reported(harness) -> None:
     harness.beat("shop", "orders", client_id="c1", by=harness.connect())
     harness.beat("shop", "bills", client_id="c2", by=harness.connect())
 
@@ -380,8 +381,8 @@ def test_a_topic_that_only_some_members_subscribe_to_is_named(harness) -> None:
     } == differences(harness)
 
 
-def test_a_deployment_that_changes_a_subscription_is_not_logged(harness) -> None:
-    """One consumer after the other is replaced within a minute."""
+def test_a_rolling_deployment_that_changes_a_subscription_is_not_logged(harness) -> None:
+    """The consumers are replaced one at a time within a minute."""
     members = {name: harness.connect() for name in ("c1", "c2")}
     with capture_logs() as logs:
         for name, connection in members.items():
@@ -401,10 +402,10 @@ def test_a_deployment_that_changes_a_subscription_is_not_logged(harness) -> None
     assert {} == differences(harness)
 
 
-def test_equal_subscriptions_in_other_words_do_not_differ() -> None:
+def test_equivalent_subscriptions_with_different_spellings_are_equal() -> None:
     pairs = [("TAG", "A||B", "B || A ||A"), ("TAG", "", "*"), ("", "A", "A"), ("TAG", "*", "A||*")]
-    for kind, one, other in pairs:
-        assert spelt(kind, one) == spelt("TAG", other)
+    for kind, first, other in pairs:
+        assert spelt(kind, first) == spelt("TAG", other)
     assert spelt("SQL92", "a = 1") != spelt("SQL92", "a = 2")
 
 
@@ -446,7 +447,7 @@ LONG = {
 
 
 @pytest.mark.parametrize("what", LONG)
-def test_what_is_too_long_is_refused_and_not_kept(harness, what) -> None:
+def test_a_heartbeat_with_an_overlong_field_is_rejected_and_not_stored(harness, what) -> None:
     answer = harness.ask(Heartbeat(), encode_heartbeat(LONG[what]))
 
     assert 1 == answer.code
@@ -456,7 +457,7 @@ def test_what_is_too_long_is_refused_and_not_kept(harness, what) -> None:
     assert {} == harness.table.producer_groups()
 
 
-def test_what_consumers_subscribe_to_has_a_budget(harness, monkeypatch) -> None:
+def test_the_total_size_of_subscriptions_is_limited(harness, monkeypatch) -> None:
     monkeypatch.setattr(client_table, "KEPT_BYTES_MAX", 4_000)
     answers = [
         harness.beat(f"g{n}", "orders", client_id="c", by=harness.connect()) for n in range(9)

@@ -1,4 +1,4 @@
-"""Behind a stable address, clients are served fully although they are not at the leader."""
+"""Tests that clients connected to a follower through a stable address are fully served."""
 
 import trio
 
@@ -39,7 +39,7 @@ async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp
     assert [b"late"] == pushed
 
 
-async def test_a_group_is_created_although_only_a_follower_gets_its_heartbeat(tmp_path):
+async def test_a_consumer_group_is_created_when_only_a_follower_gets_its_heartbeat(tmp_path):
     async with stable_group(tmp_path) as group:
         follower, _ = await group.wait_followers()
         async with dial(follower) as consumer:

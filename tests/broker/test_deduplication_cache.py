@@ -1,4 +1,4 @@
-"""The deduplication cache: what it holds, what it drops, and how it is loaded from the log."""
+"""Tests of the deduplication cache's lookups, eviction and loading from the log."""
 
 from collections.abc import Iterator
 
@@ -61,12 +61,12 @@ def identity(key: str, body: bytes = b"x", topic: str = "orders") -> int:
 
 
 class Log:
-    """Entries one after the other, and what members cache when they apply them."""
+    """A sequence of log entries, and the results that members cache when they apply them."""
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.places: list[Place] = []
-        """Of each message that came to a queue: its entry's."""
+        """For each message that was stored in a queue, the location of its entry."""
         self.end = 1_000_000
         self.topics, self.queues = Topics(), Queues()
         self.topics.put([TopicConfig(name=name) for name in TOPICS], 0)
@@ -85,7 +85,7 @@ class Log:
         return entry
 
     def between(self, first: int, last: int) -> list[Payload]:
-        """As they lie in a buffer with more."""
+        """Return the payloads as slices of a larger buffer."""
         return [
             (bytearray(b"before%b" % entry.payload), 6, 6 + len(entry.payload), entry.position)
             for entry in self.entries[first - 1 : last]
@@ -98,7 +98,7 @@ def log() -> Log:
 
 
 def kept(count: int) -> DeduplicationCache:
-    """As the member that leads has it."""
+    """Return a cache in the state that it has on the leader."""
     cache = DeduplicationCache(count)
     cache.start()
     return cache
@@ -123,7 +123,7 @@ def test_a_message_is_found_by_topic_id_and_body(log, cache) -> None:
         identity("U4"),
         identity("U", b""),
     ]
-    assert [None] * 4 == [cache.find(each) for each in others]
+    assert [None] * 4 == [cache.find(wanted) for wanted in others]
     assert 3 == len(cache)
 
 
@@ -138,22 +138,22 @@ MESSAGES = st.builds(message, KEYS, BODIES, st.sampled_from(["orders", "stock"])
 
 
 @given(st.lists(st.lists(MESSAGES, min_size=1, max_size=6), max_size=5))
-def test_each_message_is_found_whatever_its_neighbours_are(entries) -> None:
+def test_each_message_is_found_regardless_of_its_neighbours(entries) -> None:
     log, cache, newest = Log(), kept(1000), {}
-    for each in entries:
-        cache.applied(*log.put(*each))
-        for (topic, _, _, data), place in zip(each, log.places[-len(each) :], strict=True):
+    for wanted in entries:
+        cache.applied(*log.put(*wanted))
+        for (topic, _, _, data), place in zip(wanted, log.places[-len(wanted) :], strict=True):
             newest[identity_of(data, 0, len(data), topic)] = place
 
-    assert newest == {each: cache.find(each) for each in newest}
+    assert newest == {wanted: cache.find(wanted) for wanted in newest}
     assert len(newest) == len(cache)
 
 
 @given(st.lists(st.lists(MESSAGES, min_size=1, max_size=6), max_size=5))
 def test_identities_are_the_same_before_and_after_storing(batches) -> None:
     cache = kept(1000)
-    for each in batches:
-        records = [data for topic, _, _, data in each if topic == "orders"]
+    for batch in batches:
+        records = [data for topic, _, _, data in batch if topic == "orders"]
         found = [identity_of(data, 0, len(data), "orders") for data in records]
         assert [one for one in found if one] == cache.identities_of("orders", records)
 
@@ -181,7 +181,7 @@ def test_a_message_without_a_unique_id_is_not_cached(log, cache) -> None:
     assert 0 == identity_of(bare, 0, len(bare), "orders")
 
 
-def test_of_two_messages_with_one_identity_the_newer_is_found(log, cache) -> None:
+def test_the_newer_of_two_messages_with_the_same_identity_is_found(log, cache) -> None:
     for _ in range(2):
         cache.applied(*log.put(message("U1")))
         cache.read_entry()
@@ -189,12 +189,12 @@ def test_of_two_messages_with_one_identity_the_newer_is_found(log, cache) -> Non
     assert 1 == len(cache)
 
 
-def test_delayed_and_half_messages_count_for_the_topic_they_are_meant_for(log, cache) -> None:
+def test_delayed_and_half_messages_are_cached_under_their_destination_topic(log, cache) -> None:
     deferred = "REAL_TOPIC\x01orders\x02REAL_QID\x010\x02"
     half = message("U2", topic="RMQ_SYS_TRANS_HALF_TOPIC", more=deferred)
     cache.applied(*log.put(message("U1", topic="SCHEDULE_TOPIC_XXXX", more=deferred), half))
-    for each in (cache, loaded_from(log, 10)):
-        assert log.places == [each.find(identity("U1")), each.find(identity("U2"))]
+    for candidate in (cache, loaded_from(log, 10)):
+        assert log.places == [candidate.find(identity("U1")), candidate.find(identity("U2"))]
 
 
 def test_retries_are_not_cached(log, cache) -> None:
@@ -203,9 +203,9 @@ def test_retries_are_not_cached(log, cache) -> None:
     cache.applied(*log.put(message("U1", topic="SCHEDULE_TOPIC_XXXX", more=back)))
     cache.applied(*log.put(message("U1", topic="%RETRY%shop")))
     cache.read_entry()
-    for each in (cache, loaded_from(log, 10)):
-        assert log.places[0] == each.find(identity("U1"))
-        assert 1 == len(each)
+    for candidate in (cache, loaded_from(log, 10)):
+        assert log.places[0] == candidate.find(identity("U1"))
+        assert 1 == len(candidate)
 
     data = record("U1", more=back)
     assert intended_topic(data, 0, len(data), "SCHEDULE_TOPIC_XXXX") is None
@@ -213,7 +213,7 @@ def test_retries_are_not_cached(log, cache) -> None:
     assert intended_topic(record("U1"), 0, len(data), "SCHEDULE_TOPIC_XXXX") is None
 
 
-def test_messages_that_no_queue_took_are_not_cached(log, cache) -> None:
+def test_messages_that_were_not_stored_in_a_queue_are_not_cached(log, cache) -> None:
     cache.applied(*log.put(message("U1", topic="gone"), message("U2")))
     assert (None, log.places[0]) == (
         cache.find(identity("U1", topic="gone")),
@@ -229,7 +229,7 @@ def test_only_commands_that_put_messages_are_cached(log, cache) -> None:
     assert 0 == len(cache)
 
 
-def test_the_cache_keeps_the_newest_messages_and_few_more(log, cache) -> None:
+def test_the_cache_keeps_the_newest_messages_and_evicts_most_older_ones(log, cache) -> None:
     for number in range(95):
         cache.applied(*log.put(message(f"U{number}")))
     found = [cache.find(identity(f"U{number}")) for number in range(95)]
@@ -239,7 +239,7 @@ def test_the_cache_keeps_the_newest_messages_and_few_more(log, cache) -> None:
     assert [None] * 75 == found[:75]
 
 
-def test_membership_holds_after_any_number_of_generations(log, cache, monkeypatch) -> None:
+def test_lookups_stay_correct_after_any_number_of_generations(log, cache, monkeypatch) -> None:
     monkeypatch.setattr(deduplication_cache, "_GENERATIONS", 9)
     denied = 0
     for number in range(200):
@@ -256,20 +256,20 @@ def test_a_large_entry_fits_a_small_cache(log, cache) -> None:
     assert log.places[-10:] == [cache.find(identity(f"U{n}")) for n in range(2990, 3000)]
 
 
-# --- what the proposer knows ----------------------------------------------------------------------
+# --- identities supplied by the proposer ----------------------------------------------------------
 
 
 def test_an_entry_whose_identities_are_known_is_not_read(log, cache) -> None:
     entry, applied = log.put(message("U1"), message("U2"))
     cache.applied(entry, applied)
     cache.completed(applied.reply, {7: 0, 8: 1}.keys())
-    assert [*log.places, None] == [cache.find(each) for each in (7, 8, identity("U1"))]
+    assert [*log.places, None] == [cache.find(wanted) for wanted in (7, 8, identity("U1"))]
 
     entry, applied = log.put(message("U3"), message("U4"), message("U5"))
     cache.applied(entry, applied)
     cache.completed(applied.reply, {9: 0}.keys(), [10, 10])
     assert [log.places[2], log.places[4], None] == [
-        cache.find(each) for each in (9, 10, identity("U3"))
+        cache.find(wanted) for wanted in (9, 10, identity("U3"))
     ]
 
 
@@ -299,7 +299,7 @@ def test_messages_before_the_oldest_position_are_not_found(log, cache) -> None:
     assert 0 == cache.oldest_position
 
 
-# --- leaders come and go --------------------------------------------------------------------------
+# --- leader changes -------------------------------------------------------------------------------
 
 
 def loaded_from(log: Log, count: int, first: int = 1, age_max_ms: int = 1000) -> DeduplicationCache:
@@ -365,7 +365,7 @@ def test_loaded_messages_are_dropped_before_newer_ones(log, cache) -> None:
     assert len(cache) <= 16
 
 
-def test_loading_stops_at_the_configured_count_and_at_the_begin_of_the_log(log) -> None:
+def test_loading_stops_at_the_configured_count_and_at_the_start_of_the_log(log) -> None:
     read: list[tuple[int, int]] = []
 
     def between(first: int, last: int) -> list[Payload]:
@@ -386,7 +386,7 @@ def test_loading_stops_at_the_configured_count_and_at_the_begin_of_the_log(log) 
         assert [last for _first, last in read[1:]] == [first - 1 for first, _last in read[:-1]]
 
 
-def test_large_entries_are_loaded_one_by_one_and_age_alike(log, monkeypatch) -> None:
+def test_large_entries_are_loaded_individually_and_expire_like_small_ones(log, monkeypatch) -> None:
     monkeypatch.setattr(deduplication_cache, "_STEP_BYTES", 1)
     for number in range(200):
         log.put(message(f"U{number}"), stamped_ms=NOW_MS + 100 * number)
@@ -396,7 +396,7 @@ def test_large_entries_are_loaded_one_by_one_and_age_alike(log, monkeypatch) -> 
 
 
 @pytest.mark.parametrize("leap_ms", [3_600_000, -3_600_000])
-def test_a_leap_between_two_stamps_does_not_age_messages(log, leap_ms) -> None:
+def test_a_jump_between_two_timestamps_does_not_age_messages(log, leap_ms) -> None:
     for number in range(2000):
         leaps = leap_ms if 1500 <= number < 1600 else 0
         log.put(message(f"U{number}"), stamped_ms=NOW_MS + 10 * number + leaps)
@@ -424,7 +424,7 @@ def test_loading_is_limited_in_entries(log, monkeypatch) -> None:
     assert log.places[100] == cache.find(identity("U100"))
 
 
-def test_loading_stops_at_entries_trimmed_meanwhile(log) -> None:
+def test_loading_stops_at_entries_that_were_trimmed_concurrently(log) -> None:
     def between(first: int, last: int) -> Iterator[Payload]:
         yield from log.between(max(first, 1000), last)
         if first < 1000:
@@ -438,7 +438,7 @@ def test_loading_stops_at_entries_trimmed_meanwhile(log) -> None:
     assert cache.find(identity("U999")) is None
 
 
-def test_loading_passes_on_errors_of_the_log(log) -> None:
+def test_loading_propagates_log_errors(log) -> None:
     def between(first: int, last: int) -> list[Payload]:
         raise OSError("the disk")
 
@@ -453,7 +453,7 @@ def test_loading_a_log_without_messages_leaves_the_cache_empty(log) -> None:
 
 
 @pytest.mark.parametrize("small", [0, 2000])
-def test_few_large_entries_are_loaded_together(log, small: int) -> None:
+def test_only_a_few_large_entries_are_loaded_at_a_time(log, small: int) -> None:
     read: list[int] = []
 
     def between(first: int, last: int) -> Iterator[Payload]:
@@ -476,7 +476,7 @@ def test_few_large_entries_are_loaded_together(log, small: int) -> None:
     ] + [cache.find(identity(f"U{n}")) for n in range(80, 80 + small)]
 
 
-# --- an entry -------------------------------------------------------------------------------------
+# --- identifying the records in an entry ----------------------------------------------------------
 
 
 def test_the_records_of_an_entry_are_identified(log) -> None:
@@ -488,7 +488,7 @@ def test_the_records_of_an_entry_are_identified(log) -> None:
     found = dict(identified_records(payload))
 
     assert [identity("U1"), identity("U2", topic="stock"), identity("U3")] == list(found)
-    assert [identity("U3")] == [each for each, _at in identified_records(payload, b"U3\x02")]
+    assert [identity("U3")] == [found for found, _at in identified_records(payload, b"U3\x02")]
     at = found[identity("U3")]
     assert record("U3") == payload[at:]
     other = encode_command(DeleteTopic(stamped_ms=1, name="orders"))

@@ -1,5 +1,7 @@
-"""The deduplication cache starts, loads and ends with leadership: with a fake log, and in real
-brokers."""
+"""Tests that the deduplication cache is created, loaded and cleared as leadership changes.
+
+Some tests use a fake log, and others use real brokers.
+"""
 
 import threading
 from contextlib import asynccontextmanager
@@ -26,7 +28,7 @@ def view(role: str = "leader", term: int = 3, *, ready: bool = False) -> RoleVie
 
 @define(eq=False)
 class Files:
-    """A ledger's log, as far as the loader looks at it."""
+    """The parts of a ledger's log that the loader uses."""
 
     first_index: int = 1
     readable_position: int = 700
@@ -41,7 +43,7 @@ class Ledger:
 
 @define(eq=False)
 class Threads:
-    """Reads begin and end as a test says."""
+    """Fake worker threads whose reads start and finish when the test decides."""
 
     begun: trio.Event = field(factory=trio.Event)
     may_end: trio.Event = field(factory=trio.Event)
@@ -132,7 +134,7 @@ async def test_entries_loaded_for_a_past_term_are_discarded() -> None:
         assert ((9, 1), None) == (kept.cache.find(9), kept.cache.find(7))
 
 
-async def test_a_member_that_is_elected_again_loads_again() -> None:
+async def test_a_reelected_leader_reloads_the_cache() -> None:
     async with running() as kept:
         kept.threads.may_end.set()
         kept.loader.role_changed(view(term=3))
@@ -145,12 +147,12 @@ async def test_a_member_that_is_elected_again_loads_again() -> None:
         assert kept.loader.loaded
 
 
-async def test_loading_waits_until_applied_entries_are_in_the_files(autojump_clock) -> None:
+async def test_loading_waits_until_applied_entries_are_written_to_disk(autojump_clock) -> None:
     async with running() as kept:
         kept.threads.may_end.set()
         kept.ledger.log.readable_position = 699
         kept.loader.role_changed(view())
-        await trio.sleep(1)  # virtual
+        await trio.sleep(1)  # The clock is virtual.
         assert not kept.threads.read
         kept.ledger.log.readable_position = 700
         await kept.on_loaded.wait()
@@ -158,9 +160,9 @@ async def test_loading_waits_until_applied_entries_are_in_the_files(autojump_clo
 
 
 async def test_old_messages_are_no_longer_found(autojump_clock) -> None:
-    async with running() as kept:  # a message counts for a second
+    async with running() as kept:  # Messages are cached for one second.
         kept.threads.may_end.set()
-        await trio.sleep(5)  # virtual
+        await trio.sleep(5)  # The clock is virtual.
         kept.loader.role_changed(view())
         await kept.on_loaded.wait()
         await trio.sleep(0.99)
@@ -183,7 +185,7 @@ async def test_old_messages_are_no_longer_found(autojump_clock) -> None:
 @pytest.mark.parametrize(
     ("error", "kind"), [(Corrupt("log", 0, "bits"), Reopen), (OSError("disk"), FailStop)]
 )
-async def test_a_log_that_cannot_be_read_ends_the_member(error, kind) -> None:
+async def test_an_unreadable_log_stops_the_member(error, kind) -> None:
     async def lead() -> None:
         async with running() as kept:
             kept.threads.error = error
@@ -196,7 +198,7 @@ async def test_a_log_that_cannot_be_read_ends_the_member(error, kind) -> None:
     assert type(fail_stop_in(raised.value)) is kind
 
 
-async def test_a_new_leader_answers_no_client_before_the_cache_is_loaded(
+async def test_a_new_leader_does_not_respond_to_clients_until_the_cache_is_loaded(
     tmp_path, monkeypatch
 ) -> None:
     begun, may_end = threading.Event(), threading.Event()

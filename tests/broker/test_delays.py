@@ -1,4 +1,4 @@
-"""Delayed messages: levels, delivery times, delivery and recall."""
+"""Tests of delayed messages: delay levels, delivery times, delivery and recall."""
 
 from base64 import b64encode
 
@@ -77,7 +77,7 @@ def bodies(harness: BrokerHarness, topic: str = "orders", queue_id: int = 1) -> 
 
 
 def go_on(harness: BrokerHarness, ms: int = 0) -> None:
-    """Let time pass, and the leader do what is due, in steps as it would."""
+    """Advance the clock in steps, and let the leader deliver the messages that become due."""
     end = harness.now_ms + ms
     while True:
         start_due(harness)
@@ -95,7 +95,7 @@ def start_due(harness: BrokerHarness) -> None:
 
 
 @pytest.mark.parametrize("level", [1, 3, 18])
-def test_a_delay_level_delays_by_its_time(harness, level) -> None:
+def test_each_delay_level_delays_by_its_configured_time(harness, level) -> None:
     answer = send(harness, DELAY=str(level), TAGS="TagA")
     go_on(harness, LEVELS_MS[level - 1] - 1)
     before = bodies(harness)
@@ -129,7 +129,7 @@ def test_delivered_and_moved_messages_are_counted(harness) -> None:
     assert (2, 1) == (in_the_end.delivered, in_the_end.moved_on)
 
 
-def test_a_level_beyond_the_last_is_the_last(harness) -> None:
+def test_a_delay_level_above_the_maximum_uses_the_last_level(harness) -> None:
     send(harness, DELAY="99")
     go_on(harness, LEVELS_MS[-1])
 
@@ -138,7 +138,7 @@ def test_a_level_beyond_the_last_is_the_last(harness) -> None:
 
 
 @pytest.mark.parametrize("level", ["0", "-1", "", "soon", "1.5"])
-def test_an_invalid_delay_level_delays_nothing(harness, level) -> None:
+def test_an_invalid_delay_level_causes_no_delay(harness, level) -> None:
     send(harness, DELAY=level)
 
     assert [b"x"] == bodies(harness)
@@ -159,7 +159,7 @@ DELAYS = {
 def test_delivery_times_are_exact_to_the_millisecond(
     harness, delay_ms, monkeypatch, exhaustive
 ) -> None:
-    if not exhaustive:  # five days in steps of a second take four seconds
+    if not exhaustive:  # Simulating five days in one-second steps takes four seconds.
         monkeypatch.setattr("dledger_py.broker.leadership.scheduler.SLEEP_MAX_S", 60.0)
     send(harness, TIMER_DELIVER_MS=str(harness.now_ms + delay_ms))
     go_on(harness, delay_ms - 1)
@@ -180,7 +180,9 @@ def test_delivery_times_are_exact_to_the_millisecond(
         ({"DELAY": "0", "TIMER_DELAY_MS": "30"}, 30),
     ],
 )
-def test_the_first_delay_property_with_a_value_decides(harness, properties, delay_ms) -> None:
+def test_the_first_delay_property_with_a_value_takes_precedence(
+    harness, properties, delay_ms
+) -> None:
     send(harness, **properties)
     go_on(harness, delay_ms - 1)
     before = bodies(harness)
@@ -190,7 +192,7 @@ def test_the_first_delay_property_with_a_value_decides(harness, properties, dela
 
 
 @pytest.mark.parametrize("text", ["0", "-5", "1699999999999", "1700000000000"])
-def test_a_delivery_time_in_the_past_delivers_at_once(harness, text) -> None:
+def test_a_delivery_time_in_the_past_delivers_immediately(harness, text) -> None:
     send(harness, TIMER_DELIVER_MS=text)
 
     assert [b"x"] == bodies(harness)
@@ -223,7 +225,7 @@ def test_many_delayed_messages_keep_their_order_and_are_delivered_once(harness) 
     assert [b"%d" % number for number in due] == bodies(harness)
 
 
-def test_a_slot_that_takes_several_entries_comes_before_the_next(harness) -> None:
+def test_a_slot_that_needs_several_entries_is_delivered_before_the_next(harness) -> None:
     for number in range(3):
         send(harness, b"%d" % number * 100_000, TIMER_DELAY_MS="50")
     send(harness, b"3", TIMER_DELAY_MS="100")
@@ -235,7 +237,7 @@ def test_a_slot_that_takes_several_entries_comes_before_the_next(harness) -> Non
     ]
 
 
-def test_a_slot_whose_entry_is_slow_comes_before_the_next(harness) -> None:
+def test_a_slot_whose_entry_commits_slowly_is_delivered_before_the_next(harness) -> None:
     for number, after_ms in enumerate((50, 60, 100)):
         send(harness, b"%d" % number, TIMER_DELAY_MS=str(after_ms))
     harness.now_ms += 50
@@ -246,7 +248,7 @@ def test_a_slot_whose_entry_is_slow_comes_before_the_next(harness) -> None:
     assert [b"0", b"1", b"2"] == bodies(harness)
 
 
-def test_a_slot_that_is_being_read_comes_before_the_next(harness) -> None:
+def test_a_slot_that_is_being_read_is_delivered_before_the_next(harness) -> None:
     for number, after_ms in enumerate((50, 100)):
         send(harness, b"%d" % number, TIMER_DELAY_MS=str(after_ms))
     harness.now_ms += 50
@@ -315,7 +317,7 @@ def test_delay_levels_do_not_wait_for_each_other(harness) -> None:
     assert ([b"3"], [b"3", b"1", b"2"]) == (meanwhile, bodies(harness))
 
 
-def test_a_queue_of_one_slot_goes_in_several_entries(harness) -> None:
+def test_a_large_slot_is_moved_in_several_entries(harness) -> None:
     for number in range(3):
         send(harness, b"%d" % number * 100_000, TIMER_DELAY_MS="50")
     harness.now_ms += 50
@@ -324,10 +326,10 @@ def test_a_queue_of_one_slot_goes_in_several_entries(harness) -> None:
 
     assert 2 == harness.ledger.entries - entries
     assert 3 == harness.machine.queues.next_offset("orders", 1)
-    assert [b"0", b"1"] == [body[:1] for body in bodies(harness)]  # no more fits one answer
+    assert [b"0", b"1"] == [body[:1] for body in bodies(harness)]  # Only two fit in one response.
 
 
-def test_a_message_larger_than_an_entry_is_to_be_goes_alone(harness) -> None:
+def test_a_message_above_the_entry_size_target_is_moved_alone(harness) -> None:
     send(harness, b"1" * (BYTES_MAX + 1), DELAY="1")
     send(harness, b"2", DELAY="1")
     go_on(harness, 1000)
@@ -335,7 +337,7 @@ def test_a_message_larger_than_an_entry_is_to_be_goes_alone(harness) -> None:
     assert 2 == harness.machine.queues.next_offset("orders", 1)
 
 
-def test_each_message_of_a_waiting_queue_has_its_own_time(harness) -> None:
+def test_each_message_in_a_waiting_queue_has_its_own_delivery_time(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.now_ms += 500
     send(harness, b"2", DELAY="1")
@@ -358,7 +360,7 @@ def test_the_number_of_moves_in_flight_is_limited(harness) -> None:
     assert IN_FLIGHT_MAX + 2 == len(bodies(harness))
 
 
-def test_messages_behind_a_move_in_flight_wait_for_it(harness) -> None:
+def test_messages_after_a_move_in_flight_wait_for_it(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.now_ms += 1000
     harness.deliveries.start_due()
@@ -418,7 +420,7 @@ def test_a_move_with_unknown_outcome_is_checked_after_a_pause(harness) -> None:
     assert [b"x"] == bodies(harness)
 
 
-def test_a_pause_does_not_outlast_a_clock_that_is_set_back(harness) -> None:
+def test_a_retry_pause_is_not_extended_when_the_clock_is_set_back(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.now_ms += 1000
     harness.deliveries.start_due()
@@ -441,7 +443,7 @@ def lead_again(harness: BrokerHarness) -> None:
 
 
 def moved_by_another(harness: BrokerHarness) -> None:
-    """The first message of level 1 is done with."""
+    """Simulate another leader moving the first message of delay level 1."""
     moved = Move(
         stamped_ms=harness.now_ms,
         topic=SCHEDULE_TOPIC,
@@ -455,7 +457,7 @@ def moved_by_another(harness: BrokerHarness) -> None:
     harness.ledger.apply(encode_move(moved, ()))
 
 
-def test_a_leader_elected_again_starts_anew(harness) -> None:
+def test_a_reelected_leader_restarts_delivery_from_the_current_state(harness) -> None:
     send(harness, b"1", DELAY="1")
     lose_the_lead(harness)
     moved_by_another(harness)
@@ -466,7 +468,7 @@ def test_a_leader_elected_again_starts_anew(harness) -> None:
     assert [b"2"] == bodies(harness)
 
 
-def test_a_leader_elected_again_moves_a_queue_once(harness) -> None:
+def test_a_reelected_leader_moves_a_queue_only_once(harness) -> None:
     send(harness, DELAY="1")
     lose_the_lead(harness)
     lead_again(harness)
@@ -476,7 +478,7 @@ def test_a_leader_elected_again_moves_a_queue_once(harness) -> None:
     assert 1 == len(harness.ledger.proposed)
 
 
-def test_a_move_of_an_earlier_lead_may_come_through_late(harness) -> None:
+def test_a_move_from_an_earlier_term_may_be_committed_late(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.now_ms += 500
     send(harness, b"2", DELAY="1")
@@ -492,7 +494,7 @@ def test_a_move_of_an_earlier_lead_may_come_through_late(harness) -> None:
     assert ([b"1"], [b"1", b"2"]) == (before, bodies(harness))
 
 
-def test_a_cold_read_may_outlast_the_lead(harness) -> None:
+def test_a_cold_read_may_finish_after_leadership_is_lost(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.now_ms += 1000
     harness.ledger.cached = False
@@ -508,7 +510,7 @@ def test_a_cold_read_may_outlast_the_lead(harness) -> None:
     assert [b"2"] == bodies(harness)
 
 
-def test_a_follower_sleeps_whatever_is_due(harness) -> None:
+def test_a_follower_sleeps_even_when_messages_are_due(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.put(sending(b"2", DELAY="2"), b"2", code=310)
     harness.batch.propose()
@@ -530,7 +532,7 @@ def test_a_follower_delivers_nothing(harness) -> None:
     assert [] == harness.ledger.proposed
 
 
-def test_a_clock_that_is_set_back_delays(harness) -> None:
+def test_setting_the_clock_back_postpones_delivery(harness) -> None:
     send(harness, DELAY="1")
     harness.now_ms -= HOUR_MS
     go_on(harness, HOUR_MS)
@@ -540,7 +542,7 @@ def test_a_clock_that_is_set_back_delays(harness) -> None:
     assert ([], [b"x"]) == (before, bodies(harness))
 
 
-def test_a_cold_read_does_not_hold_the_loop(harness) -> None:
+def test_a_cold_read_does_not_block_the_event_loop(harness) -> None:
     send(harness, DELAY="1")
     harness.now_ms += 1000
     harness.ledger.cached = False
@@ -554,7 +556,7 @@ def test_a_cold_read_does_not_hold_the_loop(harness) -> None:
     assert [b"x"] == bodies(harness)
 
 
-def test_a_cold_read_that_had_to_wait_too_long_is_tried_again(harness) -> None:
+def test_a_cold_read_that_timed_out_in_the_queue_is_retried(harness) -> None:
     send(harness, DELAY="1")
     harness.now_ms += 1000
     harness.ledger.cached = False
@@ -601,7 +603,7 @@ async def test_a_new_delayed_message_wakes_the_task(harness, autojump_clock) -> 
     assert 1 == due
 
 
-def test_a_delayed_message_of_a_deleted_topic_is_dropped_and_the_next_delivered(harness) -> None:
+def test_a_delayed_message_for_a_deleted_topic_is_dropped_and_the_next_delivered(harness) -> None:
     create(harness, "bills")
     send(harness, b"1", topic="bills", DELAY="1")
     send(harness, b"2", DELAY="1")
@@ -612,7 +614,7 @@ def test_a_delayed_message_of_a_deleted_topic_is_dropped_and_the_next_delivered(
     assert 1 == harness.deliveries.statistics().dropped
 
 
-def test_a_topic_deleted_between_reading_and_putting(harness) -> None:
+def test_a_topic_may_be_deleted_between_reading_and_moving_a_message(harness) -> None:
     send(harness, DELAY="1")
     harness.now_ms += 1000
     harness.deliveries.start_due()
@@ -623,7 +625,7 @@ def test_a_topic_deleted_between_reading_and_putting(harness) -> None:
     assert 1 == harness.machine.moves.cursor(SCHEDULE_TOPIC, 0)
 
 
-def test_a_delayed_message_of_a_removed_queue_goes_to_another_queue(harness) -> None:
+def test_a_delayed_message_for_a_removed_queue_goes_to_another_queue(harness) -> None:
     send(harness, DELAY="1")
     send(harness, DELAY="1")
     harness.now_ms += 1000
@@ -659,7 +661,7 @@ def test_properties_of_an_earlier_delay_are_ignored(harness) -> None:
     assert "TIMER_OUT_MS" not in properties_of(record.properties)
 
 
-def test_a_retry_comes_after_its_level_and_not_at_its_old_time(harness) -> None:
+def test_a_retry_uses_its_delay_level_instead_of_its_original_delivery_time(harness) -> None:
     retry = "%RETRY%shop"
     send(harness, b"1", topic=retry, DELAY="0", TIMER_DELAY_SEC="3600")
     send(harness, b"2", topic=retry, DELAY="3", TIMER_DELAY_SEC="3600")
@@ -670,7 +672,7 @@ def test_a_retry_comes_after_its_level_and_not_at_its_old_time(harness) -> None:
     assert [b"1", b"2"] == bodies(harness, retry, 0)
 
 
-def test_the_log_is_kept_for_delayed_messages(harness) -> None:
+def test_the_log_is_retained_for_delayed_messages(harness) -> None:
     nothing = harness.deliveries.first_needed_position()
     send(harness, b"1", DELAY="1")
     send(harness, b"2", DELAY="2")
@@ -707,7 +709,7 @@ def test_a_recalled_message_is_not_delivered(harness) -> None:
     assert [b"1"] == bodies(harness)
 
 
-def test_a_timed_message_has_the_begin_and_end_of_its_wait(harness) -> None:
+def test_a_timed_message_records_the_start_and_end_of_its_delay(harness) -> None:
     began_ms = harness.now_ms
     send(harness, b"timed", TIMER_DELAY_MS="700")
     send(harness, b"by level", DELAY="1")
@@ -719,7 +721,7 @@ def test_a_timed_message_has_the_begin_and_end_of_its_wait(harness) -> None:
     assert not [key for key in by_level if key.startswith("TIMER")]
 
 
-def test_what_newer_releases_append_to_a_recall_handle_is_ignored() -> None:
+def test_extra_fields_in_a_recall_handle_from_a_newer_release_are_ignored() -> None:
     words = "v1 orders broker-a 1700000060000 U1"
     handle, longer = (b64encode(text.encode()).decode() for text in (words, f"{words} and more"))
 
@@ -744,7 +746,7 @@ def test_a_message_in_flight_can_be_recalled(harness) -> None:
 
 
 @pytest.mark.parametrize("which, left", [(0, [b"2"]), (1, [b"1"])])
-def test_each_message_of_a_move_in_flight_can_be_recalled(harness, which, left) -> None:
+def test_each_message_in_a_move_in_flight_can_be_recalled(harness, which, left) -> None:
     start_ms = harness.now_ms
     handles = [
         handle_of(send(harness, body, TIMER_DELIVER_MS=str(start_ms + after_ms)))
@@ -800,7 +802,7 @@ def test_a_forged_handle_is_refused(harness, handle, code) -> None:
         ({"topic": "nowhere"}, "nowhere", 17),
     ],
 )
-def test_a_recall_handle_of_another_topic_or_broker_is_refused(
+def test_a_recall_handle_for_another_topic_or_broker_is_rejected(
     harness, fields, topic, code
 ) -> None:
     given = {
@@ -822,8 +824,8 @@ def test_only_messages_with_their_own_delivery_time_can_be_recalled(harness) -> 
     assert [b"1"] == bodies(harness)
 
 
-def test_a_recall_counts_for_one_delivery_time(harness) -> None:
-    """A client that sends a message once more leaves it its id."""
+def test_a_recall_applies_to_only_one_delivery_time(harness) -> None:
+    """A client that resends a message keeps the same message id."""
     first, again, other = (
         handle_of(send(harness, b"1", TIMER_DELAY_SEC=seconds)) for seconds in ("60", "70", "80")
     )
@@ -847,7 +849,8 @@ def test_delay_levels_follow_the_settings(harness) -> None:
         go_on(harness, 1000)
 
     assert {b"second": 5, b"first": 7, b"beyond": 60} == seen
-    assert {"2": 1} == parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]  # as by default
+    # This is the same as with the default levels.
+    assert {"2": 1} == parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]
 
 
 @pytest.mark.parametrize("text", ["", "1", "1s,2s", "0s", "1w", "400d", "s", "1s " * 101])
@@ -856,7 +859,7 @@ def test_invalid_delay_levels_are_refused(text: str) -> None:
         BrokerConfig(delay_levels=text)
 
 
-def test_levels_are_rocketmq_s_by_default() -> None:
+def test_the_default_delay_levels_match_rocketmq() -> None:
     assert LEVELS_MS == BrokerConfig().delay_levels_ms
     assert (1000, 120_000, 10_800_000, 345_600_000) == parse_levels("1s 2m  3h 4d")
 
@@ -872,14 +875,16 @@ def test_a_follower_forwards_a_recall(harness) -> None:
     assert [370] == [frame.code for frame in harness.leadership.relayed]
 
 
-# --- the wheel ---
+# --- the timer wheel ---
 
 
 @pytest.mark.parametrize("ahead_ms", [1, 49, 50, 19_999, 20_000, 3_059_999, 3_060_000, 10**9])
 @pytest.mark.parametrize("now_ms", [1_700_000_000_000, 1_700_000_012_799, 1_700_001_799_999])
-def test_the_wheel_turns_in_time(ahead_ms, now_ms) -> None:
-    """However far ahead: a message is there before its time, after at most half a day in one place,
-    and never at once again."""
+def test_the_timer_wheel_delivers_on_time(ahead_ms, now_ms) -> None:
+    """A message arrives on time however long its delay is.
+
+    It waits at most half a day in any one queue, and is never moved twice in quick succession.
+    """
     deliver_ms, places = now_ms + ahead_ms, 0
     while now_ms < deliver_ms:
         waiting = until(deliver_ms, now_ms)
@@ -901,15 +906,15 @@ def test_the_wheel_turns_in_time(ahead_ms, now_ms) -> None:
         (2 * HOUR_MS, HOUR_MS // 2, range(768, WHEEL_QUEUES)),
     ],
 )
-def test_a_ring_has_its_queues_to_itself(ahead_ms, slot_ms, queues) -> None:
-    """What is due early must not stand behind what is due late."""
+def test_each_ring_of_the_timer_wheel_has_its_own_queues(ahead_ms, slot_ms, queues) -> None:
+    """A message that is due early must not be queued after one that is due late."""
     start_ms = 1_700_000_000_000
     moments = [start_ms + slot_ms * number for number in range(len(queues))]
 
     assert set(queues) == {until(now_ms + ahead_ms, now_ms).queue_id for now_ms in moments}
 
 
-def test_operators_see_how_far_levels_were_delivered(harness) -> None:
+def test_operators_can_see_the_delivery_progress_of_each_level(harness) -> None:
     for level in ("1", "1", "3"):
         send(harness, DELAY=level)
     before = parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]
@@ -919,7 +924,7 @@ def test_operators_see_how_far_levels_were_delivered(harness) -> None:
     assert {"1": 2} == parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]
 
 
-def test_a_message_stamped_in_the_future_does_not_hold_up_its_queue(harness) -> None:
+def test_a_message_with_a_future_timestamp_does_not_block_its_queue(harness) -> None:
     harness.now_ms += 96 * HOUR_MS
     send(harness, b"from the future", DELAY="3")
     harness.now_ms -= 96 * HOUR_MS

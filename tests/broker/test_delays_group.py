@@ -1,4 +1,4 @@
-"""Delayed messages in three real brokers: the leader delivers each of them once."""
+"""Tests that the leader of three real brokers delivers each delayed message exactly once."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def delivered(member: Member) -> int:
 
 
 def deferred(number: int) -> str:
-    """Due one after the other, some of them in the second ring of the wheel."""
+    """Return delay properties with increasing delays, some in the timer wheel's second ring."""
     key = ("TIMER_DELAY_MS", str(10 * number)) if number % 2 else ("DELAY", "1")
     return properties_text(dict([key], UNIQ_KEY=f"U{number}"))
 
@@ -29,7 +29,7 @@ async def bodies(member: Member) -> list[bytes]:
 
 
 @pytest.mark.parametrize("stopped_at", [0, COUNT // 3])
-async def test_a_change_of_leader_neither_loses_nor_repeats_delayed_messages(tmp_path, stopped_at):
+async def test_a_leader_change_neither_loses_nor_repeats_delayed_messages(tmp_path, stopped_at):
     async with brokers(tmp_path, 3) as group:
         await group.start()
         first = await group.wait_leader()

@@ -1,4 +1,4 @@
-"""A member whose disk is nearly full: what it still does, what it refuses, when it leads again."""
+"""Tests of what a member accepts and rejects when its disk is nearly full, and how it recovers."""
 
 import pytest
 
@@ -14,7 +14,7 @@ SEND = SendMessage(producer_group="pg", topic="orders", queue_id=0)
 
 @pytest.fixture
 def harness(tmp_path) -> BrokerHarness:
-    """A broker whose floor is 100 bytes, with one message stored."""
+    """Return a broker that requires 100 bytes of free space and has one message stored."""
     harness = BrokerHarness(tmp_path)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=1, write_queue_nums=1, perm=6))
     harness.ask(SEND, b"x")
@@ -27,16 +27,16 @@ def with_free(harness: BrokerHarness, free_bytes: int) -> BrokerHarness:
     return harness
 
 
-def test_below_the_floor_sends_are_refused_with_the_figures(harness) -> None:
+def test_sends_are_rejected_with_the_free_space_figures_when_the_disk_is_low(harness) -> None:
     answer = with_free(harness, 99).ask(SEND, b"x")
 
-    assert 14 == answer.code  # every client tries again, later
+    assert 14 == answer.code  # Every client retries on this code.
     assert "disk is nearly full" in answer.remark
     assert LASTING in answer.fields
     assert 1 == harness.machine.queues.next_offset("orders", 0)
 
 
-def test_below_the_floor_consumers_go_on(harness) -> None:
+def test_consumers_continue_when_disk_space_is_low(harness) -> None:
     with_free(harness, 10)
     harness.ask(
         PullMessage(
@@ -59,15 +59,15 @@ def test_below_the_floor_consumers_go_on(harness) -> None:
 
 @pytest.mark.parametrize(
     ("free_bytes", "code"),
-    [(100, 14), (109, 14), (110, 0)],  # a little above the floor, so that it does not flap
+    [(100, 14), (109, 14), (110, 0)],  # The margin above the minimum prevents flapping.
 )
-def test_sends_are_taken_again_once_there_is_space(harness, free_bytes: int, code: int) -> None:
+def test_sends_are_accepted_again_once_there_is_space(harness, free_bytes: int, code: int) -> None:
     with_free(harness, 99)
 
     assert code == with_free(harness, free_bytes).ask(SEND, b"x").code
 
 
-def test_below_half_the_floor_a_member_gives_up_leading_until_there_is_space(harness) -> None:
+def test_a_member_gives_up_leadership_below_half_the_minimum_free_space(harness) -> None:
     for free_bytes in (1000, 60, 50, 49, 30, 99, 100, 60):
         with_free(harness, free_bytes)
 
@@ -77,7 +77,9 @@ def test_below_half_the_floor_a_member_gives_up_leading_until_there_is_space(har
 @pytest.mark.parametrize(
     ("free_bytes", "refuses", "leads"), [(100, False, True), (99, True, True), (49, True, False)]
 )
-def test_operators_are_shown_what_the_disk_allows(harness, free_bytes, refuses, leads) -> None:
+def test_operators_can_see_the_restrictions_caused_by_low_disk_space(
+    harness, free_bytes, refuses, leads
+) -> None:
     seen = with_free(harness, free_bytes).disk.statistics()
 
     assert (free_bytes, 100) == (seen.free_bytes, seen.floor_bytes)

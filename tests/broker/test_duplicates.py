@@ -1,4 +1,4 @@
-"""Duplicates: a message that is sent again is answered like the original, and stored once."""
+"""Tests that a resent message is stored once and gets the same response as the original."""
 
 from typing import Any
 
@@ -49,7 +49,7 @@ def send(topic: str = "orders", queue_id: int = 0, **properties: str) -> SendMes
 
 
 def batch(*items: tuple[str, bytes], queue_id: int = 0) -> tuple[SendMessage, bytes]:
-    """As Java's clients send it: the batch has an id of its own."""
+    """Build a batch as Java clients do, with a separate id for the batch itself."""
     body = encode_batch_body(
         BatchItem(0, body, properties_text({"UNIQ_KEY": key} if key else {}).encode())
         for key, body in items
@@ -96,10 +96,10 @@ def counted(harness: BrokerHarness) -> tuple[int, int, int]:
 
 
 @pytest.mark.parametrize("code", [10, V2])
-def test_a_duplicate_is_answered_like_the_original(harness, code) -> None:
+def test_a_duplicate_gets_the_same_response_as_the_original(harness, code) -> None:
     first = asked(harness, send(), code=code)
     harness.now_ms += 3000
-    for queue_id in (0, 3):  # a client tries another queue
+    for queue_id in (0, 3):  # A client may retry on another queue.
         assert first == asked(harness, send(queue_id=queue_id), code=code)
 
     assert 1 == len(stored(harness))
@@ -114,7 +114,7 @@ def test_a_duplicate_may_have_its_properties_in_another_order(harness) -> None:
     assert 1 == len(stored(harness))
 
 
-def test_the_answer_to_a_duplicate_names_the_member_that_stored_the_original(harness) -> None:
+def test_the_response_to_a_duplicate_names_the_member_that_stored_the_original(harness) -> None:
     first = asked(harness, send())
     harness.context.store_host = bytes((10, 0, 0, 2)) + harness.context.store_host[4:]
     other = asked(harness, send(UNIQ_KEY="0A0B0C0D0002"), code=10)
@@ -138,7 +138,7 @@ DIFFERENT = {
 
 @pytest.mark.parametrize(("request_", "body"), DIFFERENT.values(), ids=DIFFERENT)
 @pytest.mark.parametrize("pending", [False, True], ids=["stored", "pending"])
-def test_a_message_that_differs_is_no_duplicate(harness, request_, body, pending) -> None:
+def test_a_message_that_differs_is_not_a_duplicate(harness, request_, body, pending) -> None:
     harness.put(send(), b"body", code=V2)
     if not pending:
         harness.end_iteration()
@@ -192,7 +192,7 @@ def test_a_duplicate_is_detected_until_the_original_is_too_old(harness) -> None:
     assert deferred == asked(harness, send())
 
 
-def test_a_clock_that_was_set_does_not_age_originals(harness) -> None:
+def test_a_wall_clock_change_does_not_age_originals(harness) -> None:
     first = asked(harness, send())
     harness.now_ms += 3_600_000
     assert first == asked(harness, send())
@@ -229,7 +229,7 @@ def test_a_follower_forwards_duplicates(harness) -> None:
     assert 1 == len(harness.leadership.relayed)
 
 
-def test_a_nearly_full_disk_refuses_duplicates_too(harness) -> None:
+def test_a_nearly_full_disk_rejects_duplicates_too(harness) -> None:
     asked(harness, send())
     harness.free_bytes = 1
     harness.disk.look()
@@ -244,7 +244,7 @@ def answers(harness: BrokerHarness, count: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("proposed", [False, True], ids=["gathered", "proposed"])
-def test_a_duplicate_of_a_pending_message_waits_for_the_same_answer(harness, proposed) -> None:
+def test_a_duplicate_of_a_pending_message_waits_for_the_same_response(harness, proposed) -> None:
     harness.put(send(queue_id=2), b"body", code=V2)
     if proposed:
         harness.batch.propose()
@@ -290,7 +290,7 @@ def test_a_message_with_a_pending_identity_is_stored_if_it_differs(harness) -> N
         harness.put(send(TAGS=tag), b"body", code=V2)
         harness.batch.propose()
     harness.end_iteration()
-    first, third, second = answers(harness, 3)  # those that joined hear it with the first
+    first, third, second = answers(harness, 3)  # The duplicate completes with the first send.
     assert ([0, 1], first) == ([first.queue_offset, second.queue_offset], third)
     assert {} == harness.batch.pending
 
@@ -316,8 +316,8 @@ def test_a_duplicate_waits_until_the_original_is_read_from_disk(harness) -> None
     assert (1, 1, 0) == counted(harness)
 
 
-def test_a_message_found_to_differ_after_a_disk_read_is_stored_once(harness) -> None:
-    asked(harness, send(colour="red"))  # unlike, but it takes a look to know
+def test_a_message_found_to_differ_after_a_disk_read_is_stored_exactly_once(harness) -> None:
+    asked(harness, send(colour="red"))  # It differs, but only reading it from the log shows that.
     harness.ledger.cached = False
     for _ in range(2):
         harness.put(send(), b"body", code=V2)
@@ -350,7 +350,7 @@ def test_duplicates_of_trimmed_messages_are_stored(harness, monkeypatch) -> None
     assert 1 == asked(harness, send()).queue_offset
 
 
-def test_a_recreated_topic_has_no_duplicates_of_the_deleted_one(harness) -> None:
+def test_a_recreated_topic_does_not_match_duplicates_from_the_deleted_one(harness) -> None:
     asked(harness, send())
     harness.ask(DeleteTopic(topic="orders"))
     opened(harness)
@@ -374,7 +374,7 @@ def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> No
     assert (3, 0, 0) == counted(harness)
 
 
-# --- delayed, and half ----------------------------------------------------------------------------
+# --- delayed and half messages --------------------------------------------------------------------
 
 
 def test_a_duplicate_of_a_timed_message_gets_the_same_recall_handle(harness) -> None:
@@ -395,7 +395,7 @@ def test_a_recalled_message_may_be_sent_again(harness) -> None:
     harness.ask(RecallMessage(topic="orders", recall_handle=first.recall_handle))
     harness.now_ms += 2000
     again = asked(harness, timed)
-    due_ms = [decode_handle(each.recall_handle).deliver_ms for each in (first, again)]
+    due_ms = [decode_handle(reply.recall_handle).deliver_ms for reply in (first, again)]
     assert [harness.now_ms + 58_000, harness.now_ms + 60_000] == due_ms
     assert again == asked(harness, timed)
     assert (2, 1, 0) == counted(harness)
@@ -410,7 +410,7 @@ def test_a_duplicate_of_a_delivered_timed_message_is_detected(harness) -> None:
 
 
 def test_a_duplicate_of_a_delayed_message_is_detected(harness) -> None:
-    for level in ("3", "99"):  # beyond the last level it is the last
+    for level in ("3", "99"):  # A level above the maximum uses the last level.
         delayed = send(queue_id=2, DELAY=level, UNIQ_KEY=f"0A0B{level}")
         first = asked(harness, delayed)
         harness.now_ms += 3000
@@ -431,7 +431,7 @@ def test_a_duplicate_of_a_pending_half_message_is_the_same_transaction(harness) 
     assert [1] == [record.queue_id for record in stored(harness)]
 
 
-def test_a_half_message_sent_again_after_its_end_is_another_transaction(harness) -> None:
+def test_a_half_message_resent_after_its_verdict_is_a_new_transaction(harness) -> None:
     first = asked(harness, half_send("orders", 1))
     harness.ask(verdict(first, COMMIT))
     second = asked(harness, half_send("orders", 1))
@@ -454,7 +454,7 @@ THREE = (("0A01", b"one"), ("0A02", b"two"), ("0A03", b"three"))
 
 
 @pytest.mark.parametrize("pending", [False, True], ids=["stored", "pending"])
-def test_a_duplicate_batch_is_answered_like_the_original(harness, pending) -> None:
+def test_a_duplicate_batch_gets_the_same_response_as_the_original(harness, pending) -> None:
     asked(harness, send())
     harness.put(*batch(*THREE), code=BATCH)
     if not pending:
@@ -494,7 +494,7 @@ def test_a_prefix_of_a_stored_batch_is_a_duplicate(harness) -> None:
     assert (3, 2, 0) == counted(harness)
 
 
-def test_adjacent_messages_of_different_queues_are_no_batch(harness) -> None:
+def test_adjacent_messages_in_different_queues_do_not_match_a_batch(harness) -> None:
     for key, body in THREE:
         harness.put(*batch((key, body), queue_id=int(key[-1]) % 2), code=BATCH)
     harness.end_iteration()
@@ -502,7 +502,7 @@ def test_adjacent_messages_of_different_queues_are_no_batch(harness) -> None:
     assert (6, 0, 0) == counted(harness)
 
 
-def test_messages_of_a_stored_batch_are_detected_one_by_one(harness) -> None:
+def test_messages_from_a_stored_batch_are_detected_individually(harness) -> None:
     first = asked(harness, *batch(*THREE))
     assert harness.deduplication_cache._unread.identities, "what is in it was known before"
     again = send()

@@ -1,4 +1,4 @@
-"""Duplicates across changes of leader: three real brokers in one process."""
+"""Tests of duplicate detection across leader changes in a group of three real brokers."""
 
 from typing import Any
 
@@ -26,14 +26,14 @@ def text(number: int, more: dict[str, str]) -> str:
 async def send_one(
     client: Connection, number: int, *, queue_id: int = 0, **more: str
 ) -> SendMessage | Any:
-    """The answer's header: where the message stands."""
+    """Send a message and return the response header, which has its location."""
     properties = text(number, more)
     reply = await send(client, "orders", b"body", queue_id=queue_id, properties=properties)
     return reply.header
 
 
 async def send_all(client: Connection, queue_id: int = 0) -> list[Any]:
-    """A plain message, a timed one and a half one."""
+    """Send a plain message, a timed message and a half message."""
     half = half_send(queue_id=queue_id)
     return [
         await send_one(client, 1, queue_id=queue_id),
@@ -57,7 +57,7 @@ def pending_halves(group: BrokerGroup) -> set[int]:
     }
 
 
-async def test_a_new_leader_detects_duplicates_of_what_the_last_one_stored(tmp_path) -> None:
+async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         first = await group.wait_leader()
@@ -76,10 +76,12 @@ async def test_a_new_leader_detects_duplicates_of_what_the_last_one_stored(tmp_p
     assert before == after
     assert 1 == stored
     assert {1} == halves
-    assert sizes == [3 if each else 0 for each in leads], "only the leader keeps the cache"
+    assert sizes == [3 if is_leader else 0 for is_leader in leads], (
+        "only the leader keeps the cache"
+    )
 
 
-async def test_changes_of_leader_store_no_duplicates(tmp_path) -> None:
+async def test_leader_changes_do_not_cause_duplicates(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -116,7 +118,7 @@ async def test_a_member_started_from_a_snapshot_detects_duplicates(tmp_path, siz
     assert 1 == stored
 
 
-async def test_deduplication_is_off_if_the_settings_say_so(tmp_path) -> None:
+async def test_deduplication_can_be_disabled_in_the_settings(tmp_path) -> None:
     async with brokers(tmp_path, 1, deduplication_s=0) as group:
         await group.start()
         member = await group.wait_leader()
@@ -127,7 +129,10 @@ async def test_deduplication_is_off_if_the_settings_say_so(tmp_path) -> None:
 
 
 async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, monkeypatch) -> None:
-    """The others have trimmed what it lacked, so it copies log and state; then it leads."""
+    """The others have trimmed the entries that the member is missing.
+
+    It therefore copies their log and state before it becomes the leader.
+    """
     monkeypatch.setattr(retention, "LOOK_S", 0.01)
     monkeypatch.setattr(retention, "HELD_BYTES_MAX", 0)
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.01)
@@ -140,7 +145,8 @@ async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, m
         await nodes.until(lambda: len(nodes.ready) == 3)
         leader = await nodes.wait_leader(*group.names)
         away, _third = (name for name in group.names if name != leader)
-        while len(nodes.broker(away).context.state.topics) < 10:  # or it has nothing to go on from
+        # Otherwise it has no state to resume from.
+        while len(nodes.broker(away).context.state.topics) < 10:
             await wait_next_poll()
         await nodes.stop(away)
         async with dial(Dialled(nodes.broker(leader))) as client:

@@ -1,4 +1,4 @@
-"""The fast path of batches stores and answers the same bytes as `MessageEncoder` alone."""
+"""Tests that the batch fast path produces the same log and responses as `MessageEncoder`."""
 
 import struct
 
@@ -44,7 +44,7 @@ class Pair:
         return messages
 
     def send(self, body: bytes, **fields):
-        """Ask both; what they answer, and what is in their logs, must be the same."""
+        """Send to both brokers and assert that their responses and logs are identical."""
         answers = []
         for harness, way in ((self.fast_path, self._counted), (self.plain, lambda *_: None)):
             self.monkeypatch.setattr(message_encoding, "fast_batch", way)
@@ -115,7 +115,7 @@ def test_the_fast_path_leaves_special_messages_to_the_handler(pair, items) -> No
     assert 0 == pair.taken
 
 
-def test_malformed_batches_are_refused_alike_on_both_paths(pair) -> None:
+def test_malformed_batches_are_rejected_identically_on_both_paths(pair) -> None:
     whole = encode_batch_body([COMMON, COMMON])
     sizes = [struct.pack(">i", size) for size in (-1, 0, 21, 22, 10_000)]
     body_sizes = [struct.pack(">i", size) for size in (-1, 3, 5, 10_000)]
@@ -171,5 +171,5 @@ TEXTS = st.lists(WORDS | st.sampled_from([b"\x01", b"\x02"]), max_size=14).map(b
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(st.lists(st.builds(BatchItem, st.integers(-9, 9), st.binary(max_size=9), TEXTS), max_size=4))
-def test_both_paths_store_any_batch_alike(pair, items) -> None:
+def test_both_paths_store_any_batch_identically(pair, items) -> None:
     pair.send(encode_batch_body(items))

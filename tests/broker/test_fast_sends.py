@@ -1,4 +1,4 @@
-"""The fast path of sends stores and answers the same bytes as `SendMessageHandler` alone."""
+"""Tests that the send fast path produces the same log and responses as `SendMessageHandler`."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -43,12 +43,12 @@ class Pair:
 
         self.fast_path.routes = Routes(self.fast_path.routes.by_code, {V2: counted})
 
-    def both(self, tell: Callable[[BrokerHarness], object]) -> None:
-        tell(self.fast_path)
-        tell(self.plain)
+    def both(self, action: Callable[[BrokerHarness], object]) -> None:
+        action(self.fast_path)
+        action(self.plain)
 
     def send(self, fields: dict[str, str], body: bytes = b"body", **how) -> Frame | None:
-        """Ask both; what they answer, and what is in their logs, must be the same."""
+        """Send to both brokers and assert that their responses and logs are identical."""
         answers = [
             ask_raw(harness, fields, body, **how) for harness in (self.fast_path, self.plain)
         ]
@@ -79,7 +79,7 @@ def totals(harness: BrokerHarness) -> tuple[object, ...]:
 
 
 def common_send(**changed: object) -> dict[str, str]:
-    """The fields of a send as the Apache clients write them."""
+    """Return the fields of a send request as the Apache clients write them."""
     request = SendMessage(
         producer_group="pg",
         topic="orders",
@@ -104,7 +104,7 @@ def opened(pair: Pair) -> Pair:
     return pair
 
 
-def test_the_fast_path_stores_and_answers_a_common_send_alike(pair) -> None:
+def test_both_paths_store_and_respond_to_a_common_send_identically(pair) -> None:
     for body in (b"y", b"x", bytes(100_000)):
         reply = header(SendMessage, pair.send(common_send(), body))
         assert "0A0B0C" == reply.transaction_id
@@ -172,7 +172,7 @@ def test_the_fast_path_leaves_special_messages_to_the_handler(pair, changed) -> 
 
 
 @pytest.mark.parametrize("missing", "abe")
-def test_a_missing_required_field_is_refused_alike_on_both_paths(pair, missing) -> None:
+def test_a_missing_required_field_is_rejected_identically_on_both_paths(pair, missing) -> None:
     fields = common_send()
     del fields[missing]
     answer = pair.send(fields)
@@ -181,7 +181,7 @@ def test_a_missing_required_field_is_refused_alike_on_both_paths(pair, missing) 
     assert 0 == pair.taken
 
 
-def test_retries_of_consumers_are_limited_alike_on_both_paths(pair) -> None:
+def test_consumer_retries_are_limited_identically_on_both_paths(pair) -> None:
     pair.both(lambda harness: harness.beat("shop", "orders"))
     retry = common_send(topic="%RETRY%shop", queue_id=0, reconsume_times=17)
     pair.send(retry)
@@ -243,7 +243,7 @@ def test_the_fast_path_notices_a_changed_topic(pair, changed) -> None:
     assert 1 == pair.taken
 
 
-def test_messages_of_a_topic_deleted_meanwhile_are_refused_alike_on_both_paths(pair) -> None:
+def test_sends_to_a_concurrently_deleted_topic_are_rejected_on_both_paths(pair) -> None:
     def tell(harness: BrokerHarness) -> None:
         harness.put(DeleteTopic(topic="orders"))
         data = encode_request(V2, 70, common_send(), b"late")
@@ -262,7 +262,7 @@ def test_messages_of_a_topic_deleted_meanwhile_are_refused_alike_on_both_paths(p
 
 
 @pytest.mark.parametrize("error", [NotLeader(None), Busy("full"), Indefinite("lost")])
-def test_refused_proposals_are_answered_alike_on_both_paths(pair, error) -> None:
+def test_failed_proposals_get_the_same_response_on_both_paths(pair, error) -> None:
     for harness in (pair.fast_path, pair.plain):
         for opaque in (1, 2):
             data = encode_request(V2, opaque, common_send(), b"body")
@@ -274,7 +274,7 @@ def test_refused_proposals_are_answered_alike_on_both_paths(pair, error) -> None
     assert totals(pair.fast_path) == totals(pair.plain)
 
 
-def test_each_connection_gets_the_answers_to_its_own_sends(pair) -> None:
+def test_each_connection_gets_the_responses_to_its_own_sends(pair) -> None:
     harness = pair.fast_path
     clients = [harness.connect() for _ in range(3)]
     for opaque, number in enumerate((0, 0, 1, 2, 0, 2), 1):
@@ -299,7 +299,7 @@ TEXTS = st.lists(WORDS | st.sampled_from(["\x01", "\x02"]), max_size=14).map("".
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(text=TEXTS, queue=st.sampled_from(["0", "3", "00", "+1", " 2"]), flags=st.integers(-1, 9))
-def test_both_paths_store_any_properties_alike(pair, text, queue, flags) -> None:
+def test_both_paths_store_any_properties_identically(pair, text, queue, flags) -> None:
     pair.send(common_send() | {"i": text, "e": queue, "h": str(flags)})
     pair.send(common_send() | {"i": text + "\x02UNIQ_KEY\x01U9\x02"})
 

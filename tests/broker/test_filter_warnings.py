@@ -1,4 +1,4 @@
-"""The broker logs tag filters that probably select nothing."""
+"""Tests that the broker logs tag filters that probably match nothing."""
 
 import pytest
 from structlog.testing import capture_logs

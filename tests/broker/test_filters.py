@@ -1,4 +1,4 @@
-"""SQL92 filters: a table of cases, an independent model, and random text."""
+"""Tests of SQL92 filters against a table of cases, a reference model and random input."""
 
 import gc
 import time
@@ -34,7 +34,7 @@ PROPERTIES = {
     "huge": "0x1p9999",
     "low": "-0x1p9999",
 }
-"""`m` and `m2` are missing."""
+"""The properties of the test message. `m` and `m2` are deliberately missing."""
 
 TRUE = [
     "a = 'x'",
@@ -55,7 +55,7 @@ TRUE = [
     "+n = 5",
     "d > 3.0",
     "d > 3.4e0 and d < .4E1 and d < 4.",
-    "n > d",  # two properties: doubles
+    "n > d",  # Two properties are compared as doubles.
     "big > 2999999999",
     "big > 1.0",
     "ten = 10",
@@ -93,7 +93,7 @@ TRUE = [
     "NULL IS NULL",
     "-a IS NULL",
     "_$1 = 'odd'",
-    "NOT a",  # a bare property is never true, so this always is
+    "NOT a",  # A bare property is never true, so its negation always is.
     "NOT m OR TRUE",
     "m > 1 OR n > 1",
     "a = 'y' OR a = 'x' AND n = 5",
@@ -139,25 +139,25 @@ NOT_TRUE = [
     "m IS NOT NULL",
     "a IS NULL",
     "m <> m2",
-    "d = 3",  # 3.5 is no Integer: an error
+    "d = 3",  # This is an error, because 3.5 is not an Integer.
     "NOT (d = 3)",
     "d = 3 OR TRUE",
     "d > 3",
     "a > 1",
     "a > 1.0",
-    "a > b",  # no doubles
-    "big > 5",  # does not fit the literal's type
+    "a > b",  # The values are not doubles.
+    "big > 5",  # The value does not fit the literal's type.
     "TRUE = t",
     "(a = 'x') = 'true'",
     "NOT ((a = 'x') = 'true')",
     "(a = 'x') = 1",
     "minus = zero",
-    "-(TRUE = t) IS NULL",  # the error comes first
-    "NOT a = 'x'",  # NOT binds to a alone, and a boolean is compared with a string
+    "-(TRUE = t) IS NULL",  # The error occurs before the null test.
+    "NOT a = 'x'",  # NOT binds only to `a`, so a boolean is compared with a string.
     "-a = 1",
     "m AND TRUE",
     "a = 'x' AND m > 1",
-    "n BETWEEN 6 AND -7",  # only literals are compared beforehand
+    "n BETWEEN 6 AND -7",  # Only literal bounds are compared at compile time.
 ]
 
 
@@ -171,7 +171,7 @@ def test_an_expression_is_false_or_null_or_an_error(text) -> None:
     assert not compile_sql(text).matches(PROPERTIES)
 
 
-def test_conditions_are_evaluated_from_left_to_right_until_one_decides() -> None:
+def test_conditions_are_evaluated_left_to_right_with_short_circuiting() -> None:
     assert compile_sql("a = 'x' OR d = 1").matches(PROPERTIES)
     assert not compile_sql("d = 1 OR a = 'x'").matches(PROPERTIES)
     assert compile_sql("NOT (a = 'y' AND d = 1)").matches(PROPERTIES)
@@ -240,16 +240,16 @@ def test_an_error_says_what_is_wrong_and_where(text) -> None:
     assert reason in str(caught.value)
 
 
-def test_a_repeated_mistake_has_the_same_error() -> None:
+def test_a_repeated_invalid_expression_gives_the_same_error() -> None:
     for _ in range(2):
         with pytest.raises(FilterError, match="line 1, column 9: 'the same'"):
             compile_sql("a = 'x' 'the same'")
 
 
-# --- bounds ---
+# --- limits ---
 
 
-def test_filters_are_shared_and_the_oldest_are_dropped() -> None:
+def test_compiled_filters_are_cached_and_the_oldest_are_evicted() -> None:
     long = "n = {} --" + "x" * 8_000
     first, used = compile_sql(long.format(0)), compile_sql("n = 5")
     for number in range(1, KEPT_MAX // 8_000 + 1):
@@ -268,10 +268,10 @@ def test_a_cached_error_does_not_keep_the_parsers_stack() -> None:
     used, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
-    assert used < 10 * 20_000  # the parser's stack takes a megabyte for each
+    assert used < 10 * 20_000  # Each parser stack would use a megabyte.
 
 
-def test_parentheses_cost_no_depth_and_no_stack() -> None:
+def test_parentheses_do_not_count_towards_depth_or_use_the_stack() -> None:
     many = LENGTH_MAX // 2 - 5
 
     assert compile_sql("(" * many + "a = 'x'" + ")" * many).matches(PROPERTIES)
@@ -284,14 +284,14 @@ def test_depth_is_bounded(deeper) -> None:
     text = "n = 5"
     for _ in range(DEPTH_MAX - 2):
         text = deeper.format(text)
-    compile_sql(text).matches(PROPERTIES)  # as deep as it may be
+    compile_sql(text).matches(PROPERTIES)  # This is the maximum depth.
 
     deepest = deeper.format(deeper.format(deeper.format(text)))
     with pytest.raises(FilterError, match="deep"):
         compile_sql(deepest)
 
 
-def test_chains_are_long_rather_than_deep_and_bounded_too() -> None:
+def test_operator_chains_do_not_add_depth_but_their_length_is_bounded() -> None:
     terms = (PARTS_MAX - 1) // 3
 
     assert compile_sql("n=4 OR " * (terms - 1) + "n=5").matches(PROPERTIES)
@@ -322,7 +322,8 @@ def test_the_slowest_expressions_compile_quickly(text) -> None:
     began = time.process_time()
     compiles(text)
 
-    assert time.process_time() - began < 2  # some 0.1 s; a power of the length would take minutes
+    # This takes about 0.1 s. A superlinear algorithm would take minutes.
+    assert time.process_time() - began < 2
 
 
 def test_the_longest_property_is_compared_quickly() -> None:
@@ -344,11 +345,12 @@ def test_a_long_value_that_is_almost_a_number_is_rejected_quickly(nearly, text) 
     for _ in range(20):
         assert not condition.matches({"v": nearly})
 
-    assert time.process_time() - began < 0.4  # a few ms; a power of the length took minutes
+    # This takes a few milliseconds. A superlinear algorithm would take minutes.
+    assert time.process_time() - began < 0.4
 
 
 def compiles(text: str) -> bool:
-    """Whether a text compiles; otherwise it must raise FilterError with a place within the text."""
+    """Check whether `text` compiles. If not, the `FilterError` must point into the text."""
     try:
         compile_sql(text).matches({})
     except FilterError as error:
@@ -360,7 +362,7 @@ def compiles(text: str) -> bool:
     return True
 
 
-# --- any text, any tree ---
+# --- random text and random trees ---
 
 PIECES = """
     a b n NOT AND OR IS NULL IN BETWEEN CONTAINS STARTSWITH ENDSWITH TRUE FALSE ( ) , = <> < > <= >=
@@ -370,12 +372,12 @@ WORDS = st.sampled_from((*PIECES.split(), "\n"))
 
 
 @given(st.text())
-def test_any_text_is_a_filter_or_the_one_error(text) -> None:
+def test_any_text_compiles_or_raises_filter_error(text) -> None:
     compiles(text)
 
 
 @given(st.lists(WORDS, max_size=30))
-def test_any_words_are_a_filter_or_the_one_error(words) -> None:
+def test_any_token_sequence_compiles_or_raises_filter_error(words) -> None:
     compiles(" ".join(words))
     compiles("".join(words))
 
@@ -387,7 +389,7 @@ TEXTS = st.sampled_from(
         *("NaN", "2147483648", "9223372036854775808", "1e3", "5_0", "inf"),
     )
 )
-VALUES = TEXTS.filter(bool)  # properties are never empty
+VALUES = TEXTS.filter(bool)  # Property values are never empty.
 NUMBERS = st.one_of(
     st.integers(0, 9).map(lambda n: Number("int", n)),
     st.sampled_from([2**31 - 1]).map(lambda n: Number("int", n)),
@@ -437,6 +439,6 @@ def test_a_filter_agrees_with_the_model(tree, properties) -> None:
     try:
         compiled = compile_sql(text)
     except FilterError:
-        return  # a third of the trees: they mean nothing
+        return  # About a third of the trees are not valid expressions.
 
     assert filter_model.matches(tree, properties) == compiled.matches(properties), text

@@ -1,4 +1,4 @@
-"""A member that founded its group alone cannot be configured into a group of several."""
+"""Tests that settings alone cannot turn a single-member broker group into a larger one."""
 
 from pathlib import Path
 
@@ -32,7 +32,7 @@ def write_log(folder: Path, *kinds: Kind, vote: str = "n0") -> None:
     recovered.close()
 
 
-def test_a_group_of_one_does_not_become_one_of_several_by_its_settings(tmp_path: Path) -> None:
+def test_settings_cannot_turn_a_single_member_group_into_a_larger_one(tmp_path: Path) -> None:
     write_log(tmp_path, Kind.NOOP, Kind.COMMAND)
 
     with pytest.raises(
@@ -43,7 +43,7 @@ def test_a_group_of_one_does_not_become_one_of_several_by_its_settings(tmp_path:
     check_founders(settings(tmp_path, ALONE))
 
 
-def test_a_group_of_several_that_was_killed_in_its_first_moments_goes_on(tmp_path: Path) -> None:
+def test_a_group_killed_just_after_it_was_founded_can_restart(tmp_path: Path) -> None:
     note_founders(settings(tmp_path))
     write_log(tmp_path, Kind.NOOP, Kind.COMMAND)
 
@@ -56,11 +56,11 @@ def test_a_member_that_voted_for_another_did_not_found_its_group_alone(tmp_path:
     check_founders(settings(tmp_path))
 
 
-def test_a_folder_that_names_members_in_its_log_belongs_to_a_group(tmp_path: Path) -> None:
+def test_a_log_with_a_membership_entry_is_accepted_as_part_of_a_group(tmp_path: Path) -> None:
     note_founders(settings(tmp_path, ALONE))
     write_log(
         tmp_path, Kind.NOOP, Kind.COMMAND, Kind.CONFIG
-    )  # others were added, or it was rescued
+    )  # Other members were added, or the group was rescued.
 
     check_founders(settings(tmp_path))
 
@@ -74,7 +74,7 @@ def test_the_founders_are_updated_when_the_settings_change(tmp_path: Path) -> No
         check_founders(settings(tmp_path))
 
 
-def test_an_empty_folder_and_a_member_that_joins_are_accepted(tmp_path: Path) -> None:
+def test_an_empty_directory_and_a_joining_member_are_accepted(tmp_path: Path) -> None:
     check_founders(settings(tmp_path / "missing"))
     write_log(tmp_path)
     check_founders(settings(tmp_path))

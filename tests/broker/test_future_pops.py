@@ -1,4 +1,7 @@
-"""A pop that is stamped four days ahead ends one invisible time after the clock is corrected."""
+"""Tests of pops whose timestamp is four days in the future.
+
+Such a pop expires one invisible time after the clock is corrected.
+"""
 
 import pytest
 
@@ -34,7 +37,7 @@ def test_the_message_is_redelivered_after_its_invisible_time(tmp_path, order):
 
 
 @pytest.mark.parametrize("order", [False, True])
-def test_an_invisible_time_that_was_changed_after_the_correction_applies(tmp_path, order):
+def test_an_invisible_time_changed_after_the_clock_correction_applies(tmp_path, order):
     harness, handle = popped_in_the_future(tmp_path, order=order)
     harness.change(handle, 2 * INVISIBLE_MS)
 

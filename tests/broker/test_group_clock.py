@@ -1,4 +1,4 @@
-"""The group time follows a majority of the wall clocks, and a single node follows its uptime."""
+"""Tests that group time follows a majority of the wall clocks, or the uptime on a single node."""
 
 import pytest
 from attrs import define
@@ -40,7 +40,7 @@ class Machine:
 
 
 class Member:
-    """A clock that is reviewed against peers with given errors; None is a peer that is down."""
+    """A clock that is compared with peers that have given errors. None means a peer is down."""
 
     def __init__(self, error_ms=0):
         self.machine = Machine(error_ms)
@@ -106,7 +106,7 @@ def test_one_wrong_clock_never_moves_the_time_whichever_member_is_down(rounds):
 
 
 @pytest.mark.parametrize("error_ms", [4 * DAY_MS, -4 * DAY_MS])
-def test_a_member_that_starts_with_a_wrong_clock_takes_the_time_of_the_others(error_ms):
+def test_a_member_that_starts_with_a_wrong_clock_adopts_the_time_of_the_others(error_ms):
     with_both, with_one = Member(error_ms), Member(error_ms)
     with_both.review(0, 0)
     with_one.review(0, None, peers_agreed=True)
@@ -128,7 +128,7 @@ def test_clocks_that_drifted_apart_agree_on_their_median():
     assert (member.error_ms, member.clock.agreed) == (40_000, True)
 
 
-def test_a_majority_moves_the_time_once_it_has_insisted():
+def test_a_majority_changes_the_time_only_after_it_disagrees_for_long_enough():
     member = started(0, 0)
     stamp_ms = member.clock.now_ms()
     member.jump(0, 4 * DAY_MS, 4 * DAY_MS, for_ms=GROUP_PATIENCE_MS - 1)
@@ -141,7 +141,7 @@ def test_a_majority_moves_the_time_once_it_has_insisted():
 
 @pytest.mark.parametrize("error_ms", [4 * DAY_MS, -4 * DAY_MS])
 @pytest.mark.parametrize("has_history", [True, False])
-def test_two_members_that_contradict_each_other_at_the_start_expire_nothing(error_ms, has_history):
+def test_two_members_whose_clocks_disagree_at_startup_expire_nothing(error_ms, has_history):
     member = Member(error_ms)
     if has_history:
         member = started(0, 0)
@@ -171,7 +171,7 @@ def test_a_single_node_ignores_a_jump_for_five_minutes(error_ms):
     "errors_ms",
     [(4 * DAY_MS,), (-4 * DAY_MS, 0), (4000 * DAY_MS, 0), (4 * DAY_MS, 8 * DAY_MS, DAY_MS)],
 )
-def test_messages_of_a_single_node_expire_by_the_time_that_has_really_passed(errors_ms):
+def test_messages_on_a_single_node_expire_by_real_elapsed_time(errors_ms):
     node = started()
     first_ms, first_true_ms = node.clock.now_ms(), node.machine.true_ms
     stamps_ms = [first_ms]
@@ -197,7 +197,7 @@ def test_a_single_node_that_starts_with_its_clock_ahead_expires_nothing(reboot):
 
 
 @pytest.mark.parametrize("error_ms", [4 * DAY_MS, -4 * DAY_MS])
-def test_a_single_node_notices_a_jump_that_happened_while_its_process_was_stopped(error_ms):
+def test_a_single_node_detects_a_clock_jump_that_happened_while_it_was_stopped(error_ms):
     node = started()
     node.restart(error_ms=error_ms, down_ms=60_000, reboot=False)
     node.review()
@@ -205,7 +205,7 @@ def test_a_single_node_notices_a_jump_that_happened_while_its_process_was_stoppe
     assert (node.error_ms, node.clock.is_wrong()) == (0, True)
 
 
-def test_a_single_node_accepts_a_correction_soon_after_its_boot_immediately():
+def test_a_single_node_immediately_accepts_a_clock_correction_soon_after_boot():
     node = started()
     node.restart(error_ms=8 * HOUR_MS, down_ms=60_000, reboot=True)
     node.review()
@@ -214,7 +214,7 @@ def test_a_single_node_accepts_a_correction_soon_after_its_boot_immediately():
     assert node.error_ms == 0
 
 
-def test_a_single_node_that_boots_with_its_clock_behind_continues_from_the_saved_time():
+def test_a_single_node_that_boots_with_a_slow_clock_resumes_from_the_saved_time():
     node = started()
     node.restart(error_ms=-4000 * DAY_MS, down_ms=60_000, reboot=True)
     node.review()
@@ -233,7 +233,7 @@ def test_downtime_that_the_uptime_confirms_counts_as_age():
     assert node.is_expired(stamp_ms)
 
 
-def test_many_steps_take_limited_memory_and_none_is_forgotten():
+def test_many_clock_steps_use_bounded_memory_and_none_is_forgotten():
     node = started()
     stamp_ms = node.clock.now_ms()
     for days in range(1, 2 * STEPS_MAX):

@@ -1,4 +1,4 @@
-"""What one leader was asked and the next is asked to go on with: three real brokers."""
+"""Tests that operations started on one leader continue on the next, with three real brokers."""
 
 from collections.abc import Iterable
 
@@ -24,7 +24,7 @@ LONG_MS = 3_600_000
 
 
 async def next_leader(group: BrokerGroup) -> Member:
-    """The one after, when the leader has stopped."""
+    """Stop the leader and return its successor."""
     first = await group.wait_leader()
     await group.wait_applied_alike()
     await group.stop(first.node)
@@ -33,7 +33,8 @@ async def next_leader(group: BrokerGroup) -> Member:
 
 def queues_of(client_id: str, queue_ids: Iterable[int] = (0,)) -> bytes:
     asked = tuple(
-        MessageQueue(topic="orders", broker_name="broker-a", queue_id=each) for each in queue_ids
+        MessageQueue(topic="orders", broker_name="broker-a", queue_id=queue_id)
+        for queue_id in queue_ids
     )
     return encode_body(QueuesOfClient(client_id=client_id, consumer_group=GROUP, mq_set=asked))
 
@@ -58,7 +59,7 @@ async def change(client: Connection, handle: Handle, ms: int) -> int:
         return error.code
 
 
-async def test_a_queue_lock_holds_across_leaders_until_it_is_released(tmp_path) -> None:
+async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
@@ -79,7 +80,7 @@ async def test_a_queue_lock_holds_across_leaders_until_it_is_released(tmp_path) 
     assert 1 == len(states)
 
 
-async def test_a_pop_in_order_is_tried_again_with_the_next_leader(tmp_path) -> None:
+async def test_an_ordered_pop_can_be_retried_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         how = {"order": True, "invisible_time": LONG_MS, "max_msg_nums": 2}
@@ -106,7 +107,7 @@ async def test_a_pop_in_order_is_tried_again_with_the_next_leader(tmp_path) -> N
     assert 1 == len(states)
 
 
-async def test_a_handle_that_was_replaced_is_void_with_the_next_leader(tmp_path) -> None:
+async def test_a_replaced_handle_is_invalid_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
@@ -130,7 +131,7 @@ async def test_a_handle_that_was_replaced_is_void_with_the_next_leader(tmp_path)
     assert 1 == len(states)
 
 
-async def test_a_timed_message_is_recalled_with_the_next_leader(tmp_path) -> None:
+async def test_a_timed_message_can_be_recalled_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         first = await group.wait_leader()

@@ -1,4 +1,4 @@
-"""What passed in the last minute, hour and day."""
+"""Tests of the traffic statistics for the last minute, hour and day."""
 
 import pytest
 
@@ -27,7 +27,7 @@ START_S = 10 * DAY_S
         (DAY_S, TrafficWindows()),
     ],
 )
-def test_what_passed_grows_old(later_s, passed) -> None:
+def test_traffic_ages_out_of_each_window(later_s, passed) -> None:
     history = TrafficHistory()
     history.add(1, START_S)
     history.add(2, START_S)
@@ -35,7 +35,7 @@ def test_what_passed_grows_old(later_s, passed) -> None:
     assert passed == history.passed(START_S + later_s)
 
 
-def test_slots_of_the_past_are_dropped() -> None:
+def test_expired_slots_are_dropped() -> None:
     history = TrafficHistory()
     for second in range(0, 3 * DAY_S, 10):
         history.add(1, START_S + second)
@@ -44,7 +44,7 @@ def test_slots_of_the_past_are_dropped() -> None:
     assert TrafficWindows(minute=6, hour=360, day=8640) == history.passed(START_S + 3 * DAY_S - 10)
 
 
-def test_what_had_nothing_for_a_day_is_forgotten_within_an_hour() -> None:
+def test_a_history_that_is_idle_for_a_day_is_removed_within_an_hour() -> None:
     table: TrafficHistories[str] = TrafficHistories()
     table.add("old", 1, START_S)
     table.add("new", 1, START_S + DAY_S)
@@ -53,7 +53,7 @@ def test_what_had_nothing_for_a_day_is_forgotten_within_an_hour() -> None:
     assert ["new"] == list(table)
 
 
-def test_so_many_and_no_more(monkeypatch) -> None:
+def test_the_number_of_histories_is_limited(monkeypatch) -> None:
     monkeypatch.setattr(histories, "HISTORIES_MAX", 2)
     table: TrafficHistories[str] = TrafficHistories()
     for name in ("a", "b", "c", "a"):
@@ -63,7 +63,7 @@ def test_so_many_and_no_more(monkeypatch) -> None:
     assert TrafficWindows(minute=2, hour=2, day=2) == table.passed("a", START_S)
 
 
-def test_a_meter_that_is_dropped_has_been_noted() -> None:
+def test_a_dropped_meter_is_still_recorded_in_the_history() -> None:
     rates = Rates()
     for second in range(30):
         if second == 1:
@@ -77,7 +77,7 @@ def test_a_meter_that_is_dropped_has_been_noted() -> None:
     )
 
 
-def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
+def test_topics_may_be_added_and_removed_between_sampling_steps() -> None:
     rates = Rates()
     for topic in ("a", "b", "c"):
         rates.stored(topic, 1, 10)
@@ -92,7 +92,7 @@ def test_topics_may_come_and_go_between_the_steps_of_sampling() -> None:
     assert TrafficWindows(minute=1, hour=1, day=1) == rates.put_by_topic.passed("c")
 
 
-def test_a_new_day_notes_what_there_was_in_its_morning() -> None:
+def test_a_new_day_records_the_totals_as_its_baseline() -> None:
     rates = Rates()
     for day, put in ((1, 5), (1, 2), (2, 4), (3, 0)):
         rates.day_is((2026, 12, day))
@@ -102,7 +102,7 @@ def test_a_new_day_notes_what_there_was_in_its_morning() -> None:
     assert (0, 0) == (rates.got_mornings.yesterday, rates.got_mornings.today)
 
 
-# --- as the tools ask for it ---
+# --- requests from admin tools ---
 
 
 @pytest.fixture
@@ -134,7 +134,7 @@ def view(name: str, key: str) -> ViewStatistic:
         ("BROKER_GET_NUMS", CLUSTER, 4),
     ],
 )
-def test_a_statistic(harness, name, key, count) -> None:
+def test_a_statistic_is_returned_by_name_and_key(harness, name, key, count) -> None:
     found = parse(harness.ask(view(name, key)).body)
 
     assert {
@@ -156,11 +156,11 @@ def test_a_statistic(harness, name, key, count) -> None:
         ("GROUP_GET_FALL_SIZE", "orders@shop"),
     ],
 )
-def test_a_statistic_that_is_not_there(harness, name, key) -> None:
+def test_an_unknown_statistic_is_an_error(harness, name, key) -> None:
     assert 1 == harness.ask(view(name, key)).code
 
 
-def test_a_deleted_topic_is_forgotten(harness) -> None:
+def test_statistics_of_a_deleted_topic_are_removed(harness) -> None:
     harness.ask(DeleteTopic(topic="orders"))
     harness.rates.forget_topic("orders")
 
@@ -168,7 +168,7 @@ def test_a_deleted_topic_is_forgotten(harness) -> None:
     assert 1 == harness.ask(view("GROUP_GET_NUMS", "orders@shop")).code
 
 
-def test_a_deleted_group_is_forgotten(harness) -> None:
+def test_statistics_of_a_deleted_group_are_removed(harness) -> None:
     before = harness.ask(view("GROUP_GET_NUMS", "orders@shop")).code
     harness.rates.forget_group("shop")
 

@@ -1,4 +1,4 @@
-"""An `IndexedDict` finds the same keys as a search through a plain dictionary."""
+"""Tests that an `IndexedDict` finds the same keys as a scan of a plain dictionary."""
 
 import copy
 

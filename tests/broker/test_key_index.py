@@ -1,4 +1,4 @@
-"""The key index and searches, over a log that is a list of entries."""
+"""Tests of the key index and key searches over an in-memory log."""
 
 from functools import partial
 from types import SimpleNamespace
@@ -47,7 +47,7 @@ async def indexed(log: ListLog, folder, **how) -> KeyIndex:
 
 @pytest.fixture
 def small(monkeypatch):
-    """Ranges of two entries and files of two ranges."""
+    """Limit ranges to two entries and files to two ranges."""
     monkeypatch.setattr(key_index, "RANGE_BYTES", 1000)
     monkeypatch.setattr("dledger_py.broker.store.key_ranges.RANGE_BYTES", 1200)
     monkeypatch.setattr(key_index, "FILE_RANGES", 2)
@@ -60,12 +60,14 @@ def spans(index: KeyIndex) -> list[tuple[int, int]]:
 # --- the index ------------------------------------------------------------------------------------
 
 
-async def test_full_ranges_become_files_in_the_order_of_the_log(tmp_path, small) -> None:
+async def test_full_ranges_are_written_to_files_in_log_order(tmp_path, small) -> None:
     log = log_of(11)
     index = await indexed(log, tmp_path)
 
     assert [(1, 4), (5, 8)] == spans(index)
-    assert [(9, 10)] == [(each.first_index, each.last_index) for each in index.ranges]
+    assert [(9, 10)] == [
+        (key_range.first_index, key_range.last_index) for key_range in index.ranges
+    ]
     assert (11, log.entries[10].position) == (index.next_index, index.next_position)
 
 
@@ -75,7 +77,7 @@ async def test_only_applied_entries_are_indexed(tmp_path, small) -> None:
     assert 6 > index.next_index > 1
 
 
-async def test_a_start_continues_behind_the_key_files(tmp_path, small) -> None:
+async def test_indexing_resumes_after_the_last_key_file_on_startup(tmp_path, small) -> None:
     log = log_of(11)
     first = await indexed(log, tmp_path)
     again = index_of(log, tmp_path)
@@ -86,7 +88,7 @@ async def test_a_start_continues_behind_the_key_files(tmp_path, small) -> None:
 
 
 @pytest.mark.parametrize("change,left", [("another", []), ("shorter", [(1, 4)]), ("front", [])])
-async def test_files_of_another_log_are_removed(tmp_path, small, change, left) -> None:
+async def test_key_files_from_another_log_are_removed(tmp_path, small, change, left) -> None:
     await indexed(log_of(11), tmp_path)
     log = log_of(11, "other" if change == "another" else "k")
     if change == "front":
@@ -111,9 +113,7 @@ async def test_key_files_are_removed_with_their_entries(tmp_path, small) -> None
     assert ([], [], 15) == (index.files, list(tmp_path.iterdir()), index.next_index)
 
 
-async def test_an_index_that_retention_overtakes_restarts_at_the_first_entry(
-    tmp_path, small
-) -> None:
+async def test_an_index_overtaken_by_retention_restarts_at_the_first_entry(tmp_path, small) -> None:
     log = log_of(15)
     index = await indexed(log, tmp_path, applied=7)
     assert index.ranges
@@ -143,9 +143,7 @@ async def test_a_damaged_file_is_indexed_again(tmp_path, small) -> None:
 
 
 @pytest.mark.parametrize("error", [Corrupt("f", 0, "bad"), OSError("disk")])
-async def test_a_log_that_cannot_be_read_is_tried_again(
-    tmp_path, small, error, autojump_clock
-) -> None:
+async def test_a_failed_log_read_is_retried(tmp_path, small, error, autojump_clock) -> None:
     log = log_of(11)
     index = await indexed(log, tmp_path, applied=5)
     index.broker.applied_place = lambda: (log.end.index, log.end.position)
@@ -175,7 +173,7 @@ def test_indexing_takes_a_small_share_of_a_busy_brokers_time() -> None:
 
 @define(eq=False)
 class AnyQueue:
-    """Has every record at every position."""
+    """A fake queue index that accepts a record at any position."""
 
     def offset_of(self, topic: str, queue_id: int, position: int) -> int | None:
         return 0
@@ -194,7 +192,7 @@ def search_of(index: KeyIndex) -> KeySearch:
     return KeySearch(index.broker, index)
 
 
-async def test_an_incomplete_search_says_so(tmp_path, small, monkeypatch) -> None:
+async def test_an_incomplete_search_is_marked_as_incomplete(tmp_path, small, monkeypatch) -> None:
     """If the index is far behind, only the newest entries and the indexed ones are searched."""
     log = log_of(41)
     index = await indexed(log, tmp_path, applied=12)
@@ -229,7 +227,9 @@ async def test_the_number_of_waiting_searches_is_bounded(tmp_path, monkeypatch) 
     assert ["refused", 1] == results
 
 
-async def test_a_search_without_result_ends(tmp_path, small, monkeypatch) -> None:
+async def test_a_search_without_matches_stops_at_its_byte_limit(
+    tmp_path, small, monkeypatch
+) -> None:
     log = ListLog([put(record("k", topic="others", body=bytes(300)), topic="others")] * 41)
     index = await indexed(log, tmp_path)
     search = search_of(index)
@@ -247,4 +247,4 @@ async def test_entries_deleted_during_a_search_are_skipped(tmp_path, small) -> N
     index.files[0].path.unlink()
     found = [await search_of(index).find(wanted(f"k{n}"), 1) for n in (4, 7)]
 
-    assert [0, 1] == [len(each.records) for each in found]
+    assert [0, 1] == [len(result.records) for result in found]

@@ -1,4 +1,4 @@
-"""A broker finds messages by key and by unique id, in the log and in the key index."""
+"""Tests of message lookups by key and by unique id, in the log and in the key index."""
 
 import pytest
 import trio
@@ -22,7 +22,7 @@ FOR_EVER_MS = (1 << 63) - 1
 
 
 async def query(client, topic: str, key: str, *, begin_ms=0, end_ms=FOR_EVER_MS, **fields):
-    """The records found; an empty list if the broker found none."""
+    """Return the matching records, or an empty list if the broker found none."""
     request = QueryMessage(
         topic=topic,
         key=key,
@@ -40,14 +40,14 @@ async def found(client, topic: str, key: str, **fields) -> list[bytes]:
 
 
 def keyed(keys: str, unique: str = "") -> str:
-    """Properties as Java's client writes them: without a separator behind the last value."""
+    """Encode properties as the Java client does, with no separator after the last value."""
     unique_key = f"UNIQ_KEY\x01{unique}\x02" if unique else ""
     return f"TAGS\x01a\x02{unique_key}KEYS\x01{keys}"
 
 
 @pytest.fixture
 def small(monkeypatch):
-    """An index with small files that hardly pauses."""
+    """Configure the index with small files and very short pauses."""
     for module in (key_ranges, key_index):
         monkeypatch.setattr(module, "RANGE_BYTES", 1000)
     monkeypatch.setattr(key_index, "FILE_RANGES", 3)
@@ -56,7 +56,7 @@ def small(monkeypatch):
 
 
 async def wait_indexed(member) -> None:
-    """Wait until less than a range is not indexed."""
+    """Wait until less than one range remains unindexed."""
     index, broker = member.broker.key_index, member.broker
     with trio.fail_after(PATIENCE_S):
         while broker.context.applied_place()[1] - index.next_position >= 1000 or not index.files:
@@ -152,7 +152,7 @@ async def test_invalid_key_queries_are_refused(tmp_path, fields, code) -> None:
     assert code == caught.value.code
 
 
-async def test_a_body_that_looks_like_a_record_is_none(tmp_path) -> None:
+async def test_a_body_that_looks_like_a_record_is_not_matched(tmp_path) -> None:
     host = pack_host("127.0.0.1", 10911)
     fake = encode_record(
         queue_id=0,
@@ -191,7 +191,7 @@ async def test_messages_of_a_deleted_topic_are_not_found(tmp_path) -> None:
     assert ([], [b"after"]) == (deleted, again)
 
 
-async def test_an_answer_has_a_limit_and_the_newest_message_whatever_its_size(
+async def test_a_response_is_size_limited_but_always_includes_the_newest_message(
     tmp_path, monkeypatch
 ) -> None:
     monkeypatch.setattr(key_search, "BYTES_MAX", 900)
@@ -207,7 +207,7 @@ async def test_an_answer_has_a_limit_and_the_newest_message_whatever_its_size(
     assert [[101, 100], [1001]] == [list(map(len, bodies)) for bodies in (two, one)]
 
 
-async def test_at_most_64_come_back_and_32_with_one_unique_id(tmp_path) -> None:
+async def test_a_query_returns_at_most_64_messages_by_key_and_32_by_unique_id(tmp_path) -> None:
     properties = keyed("k", "the same")
     items = [BatchItem(0, b"%d" % number, properties.encode()) for number in range(70)]
     async with brokers(tmp_path, 1) as group:
@@ -221,7 +221,7 @@ async def test_at_most_64_come_back_and_32_with_one_unique_id(tmp_path) -> None:
     assert [64, 32, 3] == [len(bodies) for bodies in (by_key, by_id, few)]
 
 
-async def test_a_follower_finds_what_it_has_applied(tmp_path) -> None:
+async def test_a_follower_finds_the_messages_it_has_applied(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
@@ -250,7 +250,7 @@ async def test_the_index_finds_messages_beyond_the_unindexed_part(
             some = await found(client, "orders", "all", max_num=5)
 
     assert b"m2" + bytes(100) == old[0]
-    assert slices <= 3  # what is not indexed yet, and the one range that has it
+    assert slices <= 3  # The search reads the unindexed tail and the one range that has the key.
     assert [b"m%d" % n for n in reversed(range(40))] == [body.rstrip(b"\0") for body in every]
     assert every[:5] == some
 
@@ -272,7 +272,7 @@ def names_in(folder) -> list[str]:
 
 
 @pytest.mark.parametrize("damage", ["none", "body", "header", "missing", "unfinished"])
-async def test_a_start_reuses_key_files_and_rebuilds_corrupt_ones(tmp_path, small, damage) -> None:
+async def test_startup_reuses_key_files_and_rebuilds_corrupt_ones(tmp_path, small, damage) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -304,7 +304,8 @@ async def test_a_start_reuses_key_files_and_rebuilds_corrupt_ones(tmp_path, smal
                     await wait_indexed(member)
             answers = [await found(client, "orders", f"U{number}") for number in range(40)]
         with trio.fail_after(PATIENCE_S):
-            while before != names_in(folder)[: len(before)]:  # the last is written behind its index
+            # The last file is written after the index advances.
+            while before != names_in(folder)[: len(before)]:
                 await wait_next_poll()
 
     assert [[b"m%d" % n + bytes(100)] for n in range(40)] == answers
@@ -325,8 +326,8 @@ async def test_a_key_index_that_cannot_be_written_does_not_stop_the_broker(tmp_p
 
 
 @pytest.mark.parametrize("indexed", [False, True])
-async def test_older_messages_come_page_by_page(tmp_path, small, indexed) -> None:
-    """Also messages of one batch, which have the same time."""
+async def test_older_messages_are_returned_page_by_page(tmp_path, small, indexed) -> None:
+    """This includes messages from one batch, which share a timestamp."""
     items = [BatchItem(0, b"%d" % number, keyed("k").encode()) for number in range(70)]
     before, pages, bodies = None, [], []
     async with brokers(tmp_path, 1) as group:
@@ -340,7 +341,7 @@ async def test_older_messages_come_page_by_page(tmp_path, small, indexed) -> Non
                 await wait_indexed(member)
             while page := await query(client, "orders", "k", before_offset=before):
                 pages.append(len(page))
-                bodies += [each.body for each in page]
+                bodies += [message.body for message in page]
                 before = page[-1].physical_offset
 
     assert [64, 7] == pages

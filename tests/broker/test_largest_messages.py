@@ -1,4 +1,4 @@
-"""Whatever the broker accepts survives delays, transactions, retries, pops and dead-lettering."""
+"""Tests that any accepted message survives delays, transactions, retries and dead-lettering."""
 
 import pytest
 
@@ -51,7 +51,8 @@ class Shop:
     def send_largest(self, kind: str) -> Record:
         for size in range(LIMIT, 0, -1):
             self.own = {"UNIQ_KEY": "U1", "TAGS": "paid", "large": "x" * size}
-            text = props.encode(self.own | KINDS[kind])[:-1]  # as Java, without the last separator
+            # Omit the last separator, as Java does.
+            text = props.encode(self.own | KINDS[kind])[:-1]
             if len(text) > LIMIT:
                 continue
             if kind == "batch":
@@ -125,7 +126,7 @@ def test_the_largest_properties_survive_pops_and_become_a_dead_letter(shop, kind
 @pytest.mark.parametrize("kind", ["plain", "batch"])
 @pytest.mark.parametrize("retries", [1, 2], ids=["retry", "dead letter"])
 def test_a_consumer_can_send_the_largest_message_back_itself(shop, kind, retries) -> None:
-    """As Java's consumers do if they consume in order, or if a send-back has failed."""
+    """Java consumers do this when they consume in order, or when a send-back has failed."""
     record = shop.send_largest(kind)
     added = {"RETRY_TOPIC": shop.topic, "ORIGIN_MESSAGE_ID": record.offset_message_id}
     added |= {"MIN_OFFSET": "0", "MAX_OFFSET": "1", "CONSUME_START_TIME": "1" * 13, "DELAY": "3"}
@@ -148,7 +149,7 @@ def test_the_largest_dead_letter_can_be_sent_to_its_topic_again(tmp_path) -> Non
     assert letter["large"] == stored(shop.harness, "orders", 0)[1].property("large")
 
 
-def test_a_body_that_has_outgrown_the_setting_can_be_sent_back(tmp_path) -> None:
+def test_a_body_that_exceeds_a_lowered_size_limit_can_be_sent_back(tmp_path) -> None:
     shop = Shop(tmp_path, "short")
     body = bytes(shop.harness.context.config.max_message_bytes + 1)
 
@@ -162,7 +163,7 @@ def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path)
     shop.harness.machine.feature_level.number = 2
     shop.send_back(shop.send_largest("batch"))
 
-    assert 1 == shop.only(shop.retries).reconsume_times  # immediately
+    assert 1 == shop.only(shop.retries).reconsume_times  # The retry is not delayed.
 
 
 def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
@@ -173,7 +174,7 @@ def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
     shop.only("orders")
 
 
-def test_the_least_useful_bookkeeping_is_left_out_first() -> None:
+def test_the_least_useful_bookkeeping_properties_are_dropped_first() -> None:
     kept = {"large": "x" * (LIMIT - 30), "RETRY_TOPIC": "orders"}
     properties = {"TRACE_ON": "true", **kept, "ORIGIN_MESSAGE_ID": "0" * 32}
 

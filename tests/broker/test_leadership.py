@@ -1,4 +1,4 @@
-"""Handing writes on: what is sent again, what never is, and how long anything waits."""
+"""Tests of forwarding writes to the leader, including retries and timeouts."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -28,7 +28,7 @@ PATIENCE_S = 30
 
 @define(eq=False)
 class Gate:
-    """A member under test; its role is what the test says."""
+    """A member under test whose role is set by the test."""
 
     members: dict[str, str]
     wait_ms: int = 20_000
@@ -44,7 +44,7 @@ class Gate:
         broker = SimpleNamespace(
             client_address_of=self.members.get,
             view=lambda: self.view,
-            ledger=self,  # for `alone`
+            ledger=self,  # The ledger is only used for `alone`.
             redispatch=lambda connection, frame: self.redispatched.append(frame),
             flush=lambda: None,
         )
@@ -65,7 +65,7 @@ class Gate:
     async def wait_idle(self) -> None:
         with trio.fail_after(PATIENCE_S):
             while self.leadership.statistics().pending:
-                with trio.move_on_after(0.002):  # no event reports it
+                with trio.move_on_after(0.002):  # Poll, because there is no event for this.
                     await trio.sleep_forever()
 
     async def answer(self, **how) -> Frame:
@@ -76,7 +76,7 @@ class Gate:
 
 @asynccontextmanager
 async def gate(*leaders: FakeServer, addresses: tuple[str, ...] = (), **how) -> AsyncIterator[Gate]:
-    """The servers are the members n1, n2, …"""
+    """Yield a member whose peers n1, n2, … are the given servers."""
     found = [server.address for server in leaders] or list(addresses)
     members = {f"n{number}": address for number, address in enumerate(found, start=1)}
     made = Gate({"n0": "127.0.0.1:1"} | members, **how)
@@ -96,7 +96,7 @@ async def server() -> AsyncIterator[FakeServer]:
 
 
 def answering(*codes: int) -> Callable[..., bytes]:
-    """One code after the other, the last for ever."""
+    """Return a handler that responds with each code in turn and then repeats the last."""
     left = list(codes)
 
     def answer(peer, frame: Frame) -> bytes | None:
@@ -106,7 +106,7 @@ def answering(*codes: int) -> Callable[..., bytes]:
     return answer
 
 
-async def test_the_leaders_answer_is_handed_back_whole() -> None:
+async def test_the_leaders_response_is_returned_unchanged() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(0)
         async with gate(leader) as made:
@@ -120,7 +120,7 @@ async def test_the_leaders_answer_is_handed_back_whole() -> None:
 
 
 @pytest.mark.parametrize("code", [1, 2, 13, 16, 17, 29])
-async def test_other_refusals_of_the_leader_are_final(code) -> None:
+async def test_other_errors_from_the_leader_are_not_retried(code) -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(code, 0)
         async with gate(leader) as made:
@@ -130,7 +130,7 @@ async def test_other_refusals_of_the_leader_are_final(code) -> None:
     assert 1 == len(leader.requests)
 
 
-async def test_a_leader_that_certainly_did_nothing_is_asked_again() -> None:
+async def test_a_request_that_definitely_had_no_effect_is_retried() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(14, 14, 0)
         async with gate(leader) as made:
@@ -162,7 +162,7 @@ async def test_only_a_repeatable_request_is_repeated_when_its_outcome_is_unknown
     assert (code, requests) == (response.code, len(leader.requests))
 
 
-async def test_a_refusal_that_another_leader_would_not_lift_is_final() -> None:
+async def test_an_error_that_another_leader_would_also_return_is_not_retried() -> None:
     def full(peer, frame: Frame) -> bytes:
         fields = dict(DiskLow.fields)
         return encode_response(frame, 14, fields, remark="the broker's disk is nearly full")
@@ -176,7 +176,7 @@ async def test_a_refusal_that_another_leader_would_not_lift_is_final() -> None:
     assert 1 == len(leader.requests)
 
 
-async def test_its_last_words_are_handed_back_when_time_is_up() -> None:
+async def test_the_last_error_is_returned_on_timeout() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(14)
         async with gate(leader, wait_ms=2_000) as made:
@@ -203,7 +203,7 @@ async def test_a_request_whose_outcome_is_unknown_is_never_sent_again() -> None:
     assert [] == next_leader.requests
 
 
-async def test_silence_of_the_leader_is_an_unknown_outcome(monkeypatch) -> None:
+async def test_a_leader_that_does_not_respond_gives_an_unknown_outcome(monkeypatch) -> None:
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 2.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
@@ -214,7 +214,7 @@ async def test_silence_of_the_leader_is_an_unknown_outcome(monkeypatch) -> None:
     assert (1, 1) == (answer.code, len(leader.requests))
 
 
-async def test_a_deposed_leader_that_falls_silent_is_not_waited_for(monkeypatch) -> None:
+async def test_a_deposed_leader_that_stops_responding_is_not_waited_for(monkeypatch) -> None:
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 10 * PATIENCE_S)
     async with server() as leader, server() as next_leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
@@ -225,14 +225,15 @@ async def test_a_deposed_leader_that_falls_silent_is_not_waited_for(monkeypatch)
             made.become("follower", "n2")
             await made.wait_idle()
             answer = made.client.answers[-1]
-            # What did not arrive must not: the client tries again, and does more after that.
+            # An undelivered request must not arrive later, because the client retries and then
+            # sends further requests.
             await leader.wait_for(lambda: leader.ends == [anyio.BrokenResourceError])
 
     assert 1 == answer.code
     assert [] == next_leader.requests
 
 
-async def test_the_last_word_of_a_deposed_leader_is_handed_back(monkeypatch) -> None:
+async def test_a_late_response_from_a_deposed_leader_is_returned(monkeypatch) -> None:
     monkeypatch.setattr(module, "LAST_ANSWERS_S", PATIENCE_S)
     async with server() as leader, server() as next_leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
@@ -248,7 +249,9 @@ async def test_the_last_word_of_a_deposed_leader_is_handed_back(monkeypatch) -> 
     assert (0, "it was committed") == (answer.code, answer.remark)
 
 
-async def test_a_leader_that_was_only_lost_sight_of_keeps_its_time(monkeypatch) -> None:
+async def test_briefly_losing_contact_with_the_leader_does_not_shorten_its_timeout(
+    monkeypatch,
+) -> None:
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 2.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
@@ -264,7 +267,7 @@ async def test_a_leader_that_was_only_lost_sight_of_keeps_its_time(monkeypatch) 
     assert waited >= module.ANSWER_TIMEOUT_S
 
 
-async def test_dialling_a_deposed_leader_ends_soon_and_the_next_one_is_asked(monkeypatch) -> None:
+async def test_connecting_to_a_deposed_leader_is_abandoned_for_the_next_leader(monkeypatch) -> None:
 
     @asynccontextmanager
     async def black_hole(host, port, **how):
@@ -286,7 +289,7 @@ async def test_dialling_a_deposed_leader_ends_soon_and_the_next_one_is_asked(mon
     assert 0 == answer.code
 
 
-async def test_a_member_that_becomes_the_leader_answers_by_itself() -> None:
+async def test_a_member_that_becomes_the_leader_handles_the_request_itself() -> None:
     async with gate() as made:
         made.become("candidate", None)
         made.relay(b"waited")
@@ -312,7 +315,7 @@ async def test_without_a_leader_requests_wait_and_are_then_refused() -> None:
     assert waited >= 0.06
 
 
-async def test_a_member_that_hears_no_peer_waits_for_no_leader() -> None:
+async def test_a_member_that_cannot_reach_any_peer_does_not_wait_for_a_leader() -> None:
     async with gate(wait_ms=60_000, alone=True) as made:
         made.become("follower", None)
         answer = await made.answer()
@@ -320,7 +323,7 @@ async def test_a_member_that_hears_no_peer_waits_for_no_leader() -> None:
     assert 14 == answer.code
 
 
-async def test_a_leader_that_cannot_be_reached_is_tried_until_time_is_up() -> None:
+async def test_an_unreachable_leader_is_retried_until_the_timeout() -> None:
     ports = PortReservations()
     unreachable = f"127.0.0.1:{ports.take_any()}"
     async with server() as next_leader:
@@ -336,7 +339,7 @@ async def test_a_leader_that_cannot_be_reached_is_tried_until_time_is_up() -> No
     assert 0 == answer.code
 
 
-async def test_dialling_a_leader_that_swallows_everything_ends_with_the_wait(
+async def test_connecting_to_a_leader_that_drops_all_packets_times_out(
     monkeypatch, autojump_clock
 ) -> None:
     @asynccontextmanager
@@ -357,7 +360,7 @@ async def test_dialling_a_leader_that_swallows_everything_ends_with_the_wait(
     assert waited < 1
 
 
-async def test_a_client_that_left_is_not_forwarded_for() -> None:
+async def test_requests_from_a_disconnected_client_are_not_forwarded() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(0)
         async with gate(leader) as made:
@@ -371,7 +374,7 @@ async def test_a_client_that_left_is_not_forwarded_for() -> None:
     assert [] == leader.requests
 
 
-async def test_one_way_requests_are_carried_and_not_answered() -> None:
+async def test_one_way_requests_are_forwarded_without_a_response() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(0)
         async with gate(leader) as made:
@@ -382,14 +385,14 @@ async def test_one_way_requests_are_carried_and_not_answered() -> None:
     assert ([], 1) == (made.client.answers, made.client.completed)
 
 
-async def test_what_was_forwarded_once_is_not_forwarded_again() -> None:
+async def test_a_forwarded_request_is_not_forwarded_again() -> None:
     async with gate() as made:
         with pytest.raises(NoLeader):
             made.relay(**{FORWARDED_BY: "n2"})
 
 
 @pytest.mark.parametrize("name, bound", [("PENDING_MAX", 3), ("PENDING_BYTES_MAX", 3_500)])
-async def test_what_waits_is_bounded(monkeypatch, name, bound) -> None:
+async def test_waiting_requests_are_bounded(monkeypatch, name, bound) -> None:
     monkeypatch.setattr(module, name, bound)
     async with gate(wait_ms=60) as made:
         made.become("follower", None)
@@ -404,7 +407,7 @@ async def test_what_waits_is_bounded(monkeypatch, name, bound) -> None:
     assert 4 == len(made.client.answers)
 
 
-async def test_one_connection_serves_all_and_a_broken_one_is_replaced() -> None:
+async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = answering(0)
         async with gate(leader) as made:

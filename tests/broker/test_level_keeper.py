@@ -1,4 +1,4 @@
-"""The feature level of a group rises once all of its members know the new rules."""
+"""Tests that a broker group's feature level rises once all of its members support it."""
 
 from collections.abc import Mapping
 from types import SimpleNamespace
@@ -21,7 +21,7 @@ from tests.polling import wait_next_poll
 
 @define(eq=False)
 class Group:
-    """A leader's view of its group, with members that answer at these addresses."""
+    """A leader's view of a broker group whose members listen on the given addresses."""
 
     addresses: Mapping[str, str | None]
     level: FeatureLevel = field(factory=FeatureLevel)
@@ -45,7 +45,7 @@ class Group:
 
 
 def consensus() -> MemberHandler:
-    """A member that knows all levels."""
+    """Return the handler of a member that supports all feature levels."""
     return MemberHandler(SimpleNamespace(state=SimpleNamespace(feature_level=FeatureLevel())))
 
 
@@ -60,14 +60,17 @@ def consensus() -> MemberHandler:
     ],
     ids=lambda value: "+".join(value) or "alone" if isinstance(value, tuple) else str(value),
 )
-async def test_the_level_rises_once_all_members_know_it(monkeypatch, members, reached) -> None:
-    """An earlier release refuses the question; one that is down may be of an earlier release."""
+async def test_the_feature_level_rises_once_all_members_support_it(
+    monkeypatch, members, reached
+) -> None:
+    """An older release rejects the request, and a member that is down may run an older release."""
     servers = {
         "new": Server(with_refusals(routes((consensus(),))), (("127.0.0.1", 0),)),
         "old": Server(with_refusals(routes(())), (("127.0.0.1", 0),)),
     }
     addresses: dict[str, str | None] = {"unknown": None}
-    (silent,) = await trio.open_tcp_listeners(0, host="127.0.0.1")  # it accepts nothing
+    # This listener never accepts connections.
+    (silent,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     addresses["silent"] = f"127.0.0.1:{silent.socket.getsockname()[1]}"
     if "silent" in members:
         monkeypatch.setattr(level_keeper, "ASK_S", 0.05)
@@ -82,9 +85,9 @@ async def test_the_level_rises_once_all_members_know_it(monkeypatch, members, re
     assert reached == group.level.number
 
 
-async def test_a_new_group_goes_by_the_newest_rules(tmp_path) -> None:
+async def test_a_new_group_uses_the_highest_feature_level(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         members = [await group.wait_leader(), *await group.wait_followers()]
-        while not all(each.broker.context.state.feature_level.has(HIGHEST) for each in members):
+        while not all(member.broker.context.state.feature_level.has(HIGHEST) for member in members):
             await wait_next_poll()

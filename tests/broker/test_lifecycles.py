@@ -1,4 +1,4 @@
-"""What belonged to a deleted topic or group is gone, and its clients begin anew."""
+"""Tests that deleting a topic or consumer group removes its data and restarts its consumers."""
 
 import pytest
 
@@ -53,7 +53,7 @@ def send(harness: BrokerHarness, body: bytes, topic: str = "orders", **propertie
 
 
 def pull(harness: BrokerHarness, at: int, *, group: str = "shop", commits: int | None = None):
-    """What a consumer hears that goes on from an offset, and the bodies it gets."""
+    """Pull from an offset, and return the response details and the message bodies."""
     request = PullMessage(
         consumer_group=group,
         topic="orders",
@@ -86,8 +86,8 @@ def committed(harness: BrokerHarness, group: str = "shop") -> int:
 
 
 @pytest.mark.parametrize("stands", [0, 2, 5], ids=["at the start", "halfway", "at the end"])
-def test_a_running_consumer_gets_all_of_a_topic_that_was_made_again(harness, stands) -> None:
-    """Whatever offset it holds in memory, or commits while the topic is not there or new."""
+def test_a_running_consumer_receives_every_message_of_a_recreated_topic(harness, stands) -> None:
+    """This holds for any offset that it has in memory or commits during the re-creation."""
     for number in range(5):
         send(harness, b"old %d" % number)
     commit(harness, stands)
@@ -106,8 +106,8 @@ def test_a_running_consumer_gets_all_of_a_topic_that_was_made_again(harness, sta
     assert 8 == at
 
 
-def test_a_new_consumer_gets_all_of_a_topic_that_was_made_again(harness) -> None:
-    """Also if it asks before there is a message."""
+def test_a_new_consumer_receives_every_message_of_a_recreated_topic(harness) -> None:
+    """This holds even if it queries its offset before the first message arrives."""
     send(harness, b"old")
     make_again(harness)
     first = harness.ask(GetMinOffset(topic="orders", queue_id=0))
@@ -121,7 +121,7 @@ def test_a_new_consumer_gets_all_of_a_topic_that_was_made_again(harness) -> None
     assert (MOVED, 1, []) == pull(harness, 0, group="fresh")
 
 
-def test_a_delayed_message_of_a_deleted_topic_does_not_come(harness) -> None:
+def test_a_delayed_message_for_a_deleted_topic_is_not_delivered(harness) -> None:
     deferred = str(harness.now_ms + 60_000)
     send(harness, b"old", DELAY="3")
     send(harness, b"old timed", TIMER_DELIVER_MS=deferred)
@@ -132,7 +132,7 @@ def test_a_delayed_message_of_a_deleted_topic_does_not_come(harness) -> None:
     assert (0, 1, [b"new"]) == pull(harness, 0)
 
 
-def test_a_delayed_retry_of_a_deleted_topic_does_not_come(harness) -> None:
+def test_a_delayed_retry_for_a_deleted_topic_is_not_delivered(harness) -> None:
     again = {"RETRY_TOPIC": "orders", "DELAY": "3"}
     send(harness, b"old", topic="%RETRY%shop", **again)
     make_again(harness)
@@ -144,7 +144,7 @@ def test_a_delayed_retry_of_a_deleted_topic_does_not_come(harness) -> None:
 
 @pytest.mark.parametrize("properties", [{}, {"DELAY": "3"}], ids=["at once", "delayed"])
 def test_a_message_of_a_deleted_topic_may_be_sent_again(harness, properties) -> None:
-    """It is not taken for the one that went with the topic."""
+    """It is not treated as a duplicate of the message that was deleted with the topic."""
     send(harness, b"order", **properties)
     make_again(harness)
     send(harness, b"order", **properties)
@@ -168,7 +168,7 @@ def test_a_half_message_of_a_deleted_topic_is_not_committed(harness) -> None:
 # --- groups ---
 
 
-def test_a_group_that_is_deleted_with_its_offsets_takes_its_retries_along(harness) -> None:
+def test_deleting_a_group_with_its_offsets_also_deletes_its_retries(harness) -> None:
     send(harness, b"again", topic="%RETRY%shop")
     harness.ask(DeleteGroup(group_name="shop"))
     kept = "%RETRY%shop" in harness.machine.topics
@@ -181,7 +181,7 @@ def test_a_group_that_is_deleted_with_its_offsets_takes_its_retries_along(harnes
     assert "shop" not in harness.machine.groups
 
 
-def test_running_consumers_of_a_group_that_is_deleted_with_its_offsets_begin_anew(harness) -> None:
+def test_running_consumers_start_over_when_their_group_and_offsets_are_deleted(harness) -> None:
     for number in range(5):
         send(harness, b"%d" % number)
     commit(harness, 4)
@@ -199,7 +199,7 @@ def test_a_late_commit_does_not_outlive_its_group(harness) -> None:
     harness.client = harness.connect()
     late = UpdateConsumerOffset(consumer_group="shop", topic="orders", queue_id=0, commit_offset=1)
     harness.put(DeleteGroup(group_name="shop", clean_offset=True))
-    harness.put(late, one_way=True)  # the group is still there
+    harness.put(late, one_way=True)  # The group still exists.
     harness.end_iteration()
     harness.ticks_ms += 1000
     harness.end_iteration()

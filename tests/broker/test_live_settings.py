@@ -1,4 +1,4 @@
-"""Changing settings while a broker runs."""
+"""Tests of changing settings while a broker is running."""
 
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ async def shown(member: Member) -> dict[str, str]:
 
 
 async def code_of(asked: Any) -> int:
-    """0, or the code of the refusal."""
+    """Return 0 on success, or the error code."""
     try:
         await asked
     except ResponseError as error:
@@ -38,7 +38,7 @@ async def code_of(asked: Any) -> int:
 
 
 async def send_v2(connection: Connection, topic: str, properties: str) -> int:
-    """A send in the short spelling, as Java's clients do it: its code."""
+    """Send a message with the short field names that Java clients use, and return the code."""
     request = SendMessage(
         producer_group="pg", topic=topic, queue_id=0, default_topic="TBW102", properties=properties
     )
@@ -142,7 +142,7 @@ async def test_automatic_creation_of_groups_can_be_changed(tmp_path: Path) -> No
     assert not broker.context.config.auto_create_groups
 
 
-async def test_a_member_that_missed_a_change_is_named(tmp_path: Path) -> None:
+async def test_a_member_that_missed_a_change_is_reported(tmp_path: Path) -> None:
     async with brokers(tmp_path, 3) as group:
         leader = await started(group)
         gone = next(node for node in group.members if node != leader.node)
@@ -190,7 +190,7 @@ async def test_a_refused_change_changes_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ['{"maxMessageSize":"9","newer":"1","transactionCheckMax":"0"}', "torn {", "[1]", ""]
 )
-async def test_a_file_of_another_release_or_none_does_not_stop_a_start(
+async def test_a_missing_or_incompatible_settings_file_does_not_prevent_startup(
     tmp_path: Path, text: str
 ) -> None:
     (tmp_path / "n0").mkdir()
@@ -203,7 +203,7 @@ async def test_a_file_of_another_release_or_none_does_not_stop_a_start(
 
 
 async def test_the_leader_is_the_broker_with_id_0(tmp_path: Path) -> None:
-    """As for name servers, whatever its node."""
+    """As on name servers, this does not depend on which node is the leader."""
     async with brokers(tmp_path, 3) as group:
         leader = await started(group)
         await group.wait_followers()
@@ -214,7 +214,7 @@ async def test_the_leader_is_the_broker_with_id_0(tmp_path: Path) -> None:
         found[leader.node]["brokerRole"],
     )
     assert {(str(int(node[1:]) + 1), "SLAVE") for node in found if node != leader.node} == {
-        (each["brokerId"], each["brokerRole"])
-        for node, each in found.items()
+        (settings["brokerId"], settings["brokerRole"])
+        for node, settings in found.items()
         if node != leader.node
     }

@@ -1,4 +1,4 @@
-"""Queue locks: pages 06 §10 and 07 §7."""
+"""Tests of queue locks."""
 
 import pytest
 
@@ -52,7 +52,7 @@ def test_a_queue_is_locked_until_it_is_unlocked(harness) -> None:
 
 
 def test_an_unknown_group_can_lock_queues(harness) -> None:
-    """A consumer in order behind Apache's proxy locks before it pulls, and sends no heartbeat."""
+    """An ordered consumer behind Apache's proxy locks before it pulls and sends no heartbeat."""
     assert [0, 1] == lock(harness, "one", 0, 1, group="new")
     assert [] == lock(harness, "two", 0, group="new")
     assert 0 == harness.ask(UnlockQueues(), body("one", 0, group="new")).code
@@ -67,7 +67,7 @@ def test_a_lock_expires_after_a_minute(harness) -> None:
     assert [0] == lock(harness, "two", 0)
 
 
-def test_the_answer_is_written_as_clients_read_it(harness) -> None:
+def test_the_lock_response_has_the_format_that_clients_expect(harness) -> None:
     go = b'{"consumerGroup":"shop","clientId":"one","mqSet":[{"topic":"orders","brokerName":"%s",'
     go = go % BROKER.encode() + b'"queueId":3}]}'
 
@@ -83,7 +83,7 @@ def test_queues_of_another_broker_cannot_be_locked(harness) -> None:
     assert [0] == lock(harness, "two", 0)
 
 
-def test_a_lock_counts_once_it_is_applied(harness) -> None:
+def test_a_lock_takes_effect_once_it_is_applied(harness) -> None:
     answered = len(harness.client.answers)
     harness.put(LockQueues(), body("one", 0))
     assert answered == len(harness.client.answers)
@@ -123,7 +123,7 @@ def test_followers_forward_lock_requests(harness) -> None:
         (body("one", -1, 4), 0, None),
     ],
 )
-def test_bad_requests_get_a_clear_answer(harness, sent, code, remark) -> None:
+def test_invalid_requests_get_a_clear_error(harness, sent, code, remark) -> None:
     answer = harness.ask(LockQueues(), sent)
 
     assert code == answer.code

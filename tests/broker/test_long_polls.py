@@ -1,4 +1,4 @@
-"""Thousands of held pulls: an event that ends them all does not block the event loop."""
+"""Tests that waking thousands of long polls with one event does not block the event loop."""
 
 from typing import Any
 
@@ -30,7 +30,7 @@ def ends() -> dict[str, Any]:
     }
 
 
-async def test_many_pulls_woken_at_once_run_a_few_at_a_time_and_in_order() -> None:
+async def test_many_pulls_woken_together_run_a_few_at_a_time_and_in_order() -> None:
     for name, end in ends().items():
         polls = LongPolls()
         ran: list[int] = []
@@ -50,7 +50,7 @@ async def test_many_pulls_woken_at_once_run_a_few_at_a_time_and_in_order() -> No
         assert (statistics.expired > 0) == (name == "time")
 
 
-def test_a_stopping_member_answers_all_held_pulls_at_once() -> None:
+def test_a_stopping_member_responds_to_all_long_polls_immediately() -> None:
     polls, ran = LongPolls(), list[int]()
     hold(polls, ran)
     polls.wake("T", 0, [0])
@@ -71,8 +71,8 @@ def test_a_postponed_pull_is_dropped_with_its_connection() -> None:
     assert ran == [*range(COUNT - 2)]
 
 
-def test_a_postponed_pull_is_held_again_if_its_message_is_gone() -> None:
-    """Others took it first; the next message is for those that still wait."""
+def test_a_postponed_pull_waits_again_if_its_message_was_taken() -> None:
+    """Other pulls took the message first, so the next message goes to those still waiting."""
     polls, ran = LongPolls(), list[int]()
     there = [True]
     hold(polls, ran, has_match=lambda: there[0])
@@ -88,7 +88,7 @@ def test_a_postponed_pull_is_held_again_if_its_message_is_gone() -> None:
     assert len(ran) == COUNT
 
 
-def test_a_message_of_another_tag_postpones_no_pull() -> None:
+def test_a_message_with_another_tag_does_not_postpone_a_pull() -> None:
     polls, ran = LongPolls(), list[int]()
     hold(polls, ran, tag_codes=frozenset([7]))
     polls.wake("T", 0, [8])

@@ -1,6 +1,6 @@
-"""The work for one more topic or group does not depend on how many there are.
+"""Tests that the cost of one more topic or group does not depend on how many already exist.
 
-Work is counted in executed lines of the broker, the name server and the client, not in time.
+The cost is measured in executed lines of the broker, name server and client, not in time.
 """
 
 import sys
@@ -29,7 +29,7 @@ SOURCES = tuple(
 )
 MANY = 200
 REPEATS = 3
-"""Periodic tasks run now and then, so only the least work of each function counts."""
+"""Periodic tasks run in some repetitions, so each function's lowest line count is used."""
 PERIODIC = (
     "rates.Rates.sampling",
     "rates.Tally.sampling",
@@ -37,14 +37,14 @@ PERIODIC = (
     "ticking.",
     "connection.Connection._sweep",
 )
-"""These run so often that a slow machine may have them in every repetition."""
+"""These run so often that they may appear in every repetition on a slow machine."""
 TIMEOUT_S = 60
 HOUR_MS = 3_600_000
 
 
 @contextmanager
 def counted_lines():
-    """Yields a counter that has the lines of each function once the block has ended."""
+    """Yield a counter that holds the executed lines per function once the block exits."""
     lines, by_code = Counter(), Counter()
 
     def on_line(frame, _event, _argument):
@@ -127,7 +127,7 @@ async def test_one_more_topic_or_group_costs_the_same_among_many():
         among_many = await least_work("many")
         waiting.cancel_scope.cancel()
 
-    # A pass through all topics or groups takes at least one line for each, in every repetition.
+    # A scan of all topics or groups would execute at least one line per item in every repetition.
     assert {} == {
         function: (among_few[function], lines)
         for function, lines in among_many.items()

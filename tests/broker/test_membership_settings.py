@@ -1,4 +1,4 @@
-"""`members` is enough for a replicated group; contradicting settings are refused."""
+"""Tests that `members` alone configures a broker group, and that conflicts are rejected."""
 
 import re
 
@@ -23,19 +23,19 @@ def group(name: str, port: int, nodes: int = 3, **settings) -> GroupSettings:
     return GroupSettings(broker_name=name, members=members, **settings)
 
 
-# --- what follows from members -------------------------------------------------------------------
+# --- settings derived from members ----------------------------------------------------------------
 
 
-def test_members_alone_make_a_replicated_group() -> None:
+def test_members_alone_configures_a_replicated_group() -> None:
     config = broker(node="n1")
     ledger = config.ledger_config()
 
     assert "10.0.0.2:10911" == config.listen == config.advertised
     assert PEERS == config.ledger.peers == ledger.peers
-    assert ledger.listen is None  # at its entry in peers
+    assert ledger.listen is None  # It listens on its address in `peers`.
 
 
-def test_peers_listen_where_clients_do_if_that_is_another_address_than_members_has() -> None:
+def test_the_peer_listener_uses_the_client_listen_host_if_members_has_another() -> None:
     everywhere = broker(listen="0.0.0.0:10911").ledger_config()
     behind_nat = broker(listen="[::]:20911").ledger_config()
     told = broker(listen="0.0.0.0:10911", ledger={"listen": "10.0.0.1:7"}).ledger_config()
@@ -52,25 +52,25 @@ def test_given_peer_addresses_are_used() -> None:
     assert (peers, None) == (config.peers, config.listen)
 
 
-def test_a_member_that_is_alone_opens_no_port_for_peers_to_the_network() -> None:
+def test_a_single_member_does_not_expose_a_peer_port_to_the_network() -> None:
     assert {"n0": "127.0.0.1:0"} == broker({"n0": "10.0.0.1:10911"}).ledger_config().peers
 
 
-def test_a_member_that_joins_finds_the_others_by_members() -> None:
+def test_a_joining_member_finds_its_peers_from_the_members_setting() -> None:
     config = broker({**MEMBERS, "n3": "10.0.0.4:10911"}, node="n3", ledger={"join": True})
 
     assert {**PEERS, "n3": "10.0.0.4:10912"} == config.ledger_config().peers
 
 
-def test_groups_of_one_process_share_the_port_for_peers_in_whatever_order_they_stand() -> None:
+def test_groups_in_one_process_share_the_peer_port_regardless_of_their_order() -> None:
     groups = (group("broker-b", 11011), group("broker-a", 10911), group("broker-c", 11111, 1))
     config = BrokerConfig(groups=groups)
 
     assert PEERS == config.ledger.peers
     assert ["10.0.0.1:11011", "10.0.0.1:10911", "10.0.0.1:11111"] == [
-        each.listen for each in config.groups
+        settings.listen for settings in config.groups
     ]
-    assert [3, 3, 1] == [len(each.ledger.peers) for each in config.by_group()]
+    assert [3, 3, 1] == [len(group_config.ledger.peers) for group_config in config.by_group()]
 
 
 def test_derived_addresses_can_be_given_explicitly() -> None:
@@ -84,7 +84,7 @@ def test_derived_addresses_can_be_given_explicitly() -> None:
         assert config == again
 
 
-def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
+def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> None:
     path = tmp_path / "n1.toml"
     members = ", ".join(f'{node} = "{address}"' for node, address in MEMBERS.items())
     path.write_text(f'node = "n1"\nmembers = {{ {members} }}')
@@ -99,13 +99,13 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
     assert broker(node="n1") == load_with_origins(BrokerConfig, path).config
 
 
-# --- what contradicts it -------------------------------------------------------------------------
+# --- conflicting settings -------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "settings, complaint",
     [
-        # A name in one of the lists only.
+        # A name appears in only one of the lists.
         ({"node": "n3"}, "members does not list this node, 'n3', only n0, n1, n2"),
         (
             {"peers": {"n0": PEERS["n0"]}},
@@ -123,7 +123,7 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
             {"members": {"n3": "10.0.0.4:10911"}, "node": "n3", "ledger": {"join": True}},
             "ledger.join: members must list 'n3' and at least one existing member",
         ),
-        # One address for two.
+        # Two members share an address.
         (
             {"members": {**MEMBERS, "n2": "10.0.0.2:10911"}},
             "members.n1 = '10.0.0.2:10911' and members.n2 = '10.0.0.2:10911' are the same address;"
@@ -141,7 +141,7 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
             {"members": {"n0": "127.0.0.1:10911", "n1": "127.0.0.1:10912"}},
             "members.n1 = '127.0.0.1:10912' and ledger.peers.n0 (derived from members as port + 1)",
         ),
-        # Ports of this node that meet each other, or another member's.
+        # This node's ports conflict with each other or with another member's.
         ({"peers": MEMBERS}, "listen and ledger.peers both use port 10911 on 'n0'"),
         (
             {"peers": {**PEERS, "n0": "10.0.0.1:10909"}},
@@ -155,7 +155,7 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
             {"members": {"n0": "127.0.0.1:10913", "n1": "127.0.0.1:10911"}},
             "the vip port of members.n0 (port - 2) = '127.0.0.1:10911' are the same address",
         ),
-        # What is not an address to dial.
+        # An address cannot be connected to.
         (
             {"members": {**MEMBERS, "n1": "10.0.0.2:0"}},
             "members.n1 = '10.0.0.2:0' is not an address",
@@ -182,7 +182,7 @@ def test_the_printed_settings_show_what_follows_from_members(tmp_path) -> None:
         ({"namesrv": ("10.0.0.1:0",)}, "namesrv: '10.0.0.1:0' has no port"),
     ],
 )
-def test_contradicting_settings_are_refused_with_a_correct_example(settings, complaint) -> None:
+def test_conflicting_settings_are_rejected_with_a_correct_example(settings, complaint) -> None:
     with pytest.raises(ValueError, match=re.escape(complaint)):
         broker(**{"members": MEMBERS, **settings})
 
@@ -200,7 +200,7 @@ def test_contradicting_settings_are_refused_with_a_correct_example(settings, com
         ),
     ],
 )
-def test_contradicting_groups_are_refused(groups, peers, complaint) -> None:
+def test_conflicting_groups_are_rejected(groups, peers, complaint) -> None:
     with pytest.raises(ValueError, match=re.escape(complaint)):
         BrokerConfig(groups=tuple(groups), ledger=LedgerSettings(peers=peers))
 
@@ -208,24 +208,24 @@ def test_contradicting_groups_are_refused(groups, peers, complaint) -> None:
 @pytest.mark.parametrize(
     "settings",
     [
-        # One public address with a port for each, and a private network for peers.
+        # The members share a public address with one port each, and peers use a private network.
         {
             "listen": "0.0.0.0:10911",
             "members": {"n0": "198.51.100.1:30913", "n1": "198.51.100.1:30911"},
             "peers": {"n0": "10.0.0.1:10912", "n1": "10.0.0.2:10912"},
         },
-        {"listen": "127.0.0.1:10911"},  # behind a proxy on this machine
+        {"listen": "127.0.0.1:10911"},  # The broker is behind a local proxy.
         {"members": {"n0": "127.0.0.1:10911", "n1": "127.0.0.2:10911"}},
         {"members": {"n0": "[2001:db8::1]:10911", "n1": "[2001:db8::2]:10911"}},
         {"members": {"n0": "127.0.0.1:10913", "n1": "127.0.0.1:10911"}, "vip": False},
         {"members": {}, "listen": "127.0.0.1:0", "namesrv": ()},
     ],
 )
-def test_settings_that_make_sense_are_accepted(settings) -> None:
+def test_consistent_settings_are_accepted(settings) -> None:
     broker(**{"members": MEMBERS, **settings})
 
 
-def test_two_spellings_of_one_address_are_the_same_place() -> None:
+def test_two_spellings_of_the_same_address_are_equivalent() -> None:
     assert same_place("[2001:DB8:0::1]:1") == same_place("[2001:db8::1]:1")
     assert same_place("[::ffff:10.0.0.1]:1") == same_place("10.0.0.1:1")
     assert same_place("10.0.0.1:1") != same_place("10.0.0.1:2")

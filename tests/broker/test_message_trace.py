@@ -1,4 +1,4 @@
-"""The topic to which clients send what became of messages."""
+"""Tests of the topic to which clients send message traces."""
 
 from pathlib import Path
 from typing import Any
@@ -21,8 +21,10 @@ def query(key: str) -> QueryMessage:
     )
 
 
-async def test_traces_are_taken_and_found_by_each_message_they_tell_of(tmp_path: Path) -> None:
-    """Even where topics are not created on use."""
+async def test_traces_are_stored_and_found_by_each_message_that_they_mention(
+    tmp_path: Path,
+) -> None:
+    """This works even if automatic topic creation is disabled."""
     async with brokers(tmp_path, 1, auto_create_topics=False) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -38,8 +40,8 @@ async def test_traces_are_taken_and_found_by_each_message_they_tell_of(tmp_path:
 
 
 @pytest.mark.parametrize("settings", [{"trace_topic": False}], ids=str)
-async def test_it_can_be_left_out(tmp_path: Path, settings: dict[str, Any]) -> None:
-    """It is then made on use, as any other."""
+async def test_the_trace_topic_can_be_disabled(tmp_path: Path, settings: dict[str, Any]) -> None:
+    """It is then created on first use, like any other topic."""
     async with brokers(tmp_path, 1, **settings) as group:
         await group.start()
         leader = await group.wait_leader()

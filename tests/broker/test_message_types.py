@@ -1,4 +1,4 @@
-"""Message types of topics, and topic attributes that are kept or refused."""
+"""Tests of topic message types and the validation of topic attributes."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def test_every_delay_property_makes_a_delay_message(harness, properties: dict[st
 
 
 def test_a_topic_without_a_type_accepts_normal_messages(harness) -> None:
-    """One that a send makes does not say anything either."""
+    """A topic that is created automatically by a send has no type either."""
     for topic in ("plain", "made-on-use"):
         first = SendMessage(
             producer_group="pg", topic=topic, queue_id=0, default_topic="TBW102", properties=""
@@ -69,7 +69,7 @@ def test_a_topic_without_a_type_accepts_normal_messages(harness) -> None:
         assert 13 == harness.ask(send(topic, MESSAGES["FIFO"]), b"x", code=310).code
 
 
-def test_the_type_of_each_message_of_a_batch_is_checked(harness) -> None:
+def test_the_type_of_each_message_in_a_batch_is_checked(harness) -> None:
     sharded = BatchItem(0, b"x", encode(MESSAGES["FIFO"]).encode())
     plain = BatchItem(0, b"x", b"")
 
@@ -87,7 +87,7 @@ def test_retries_of_any_type_are_accepted(harness, kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", MESSAGES)
-def test_message_types_are_checked_only_if_the_settings_say_so(tmp_path, kind: str) -> None:
+def test_message_types_are_checked_only_if_enabled_in_the_settings(tmp_path, kind: str) -> None:
     harness = BrokerHarness(tmp_path)
     harness.ask(create("orders", "+message.type=FIFO"))
 
@@ -107,7 +107,7 @@ KEPT = ("+queue.type=SimpleCQ", "+cleanup.policy=DELETE", "+reserve.time=-1", "+
 
 @pytest.mark.parametrize("attributes", [*REFUSED, *KEPT])
 def test_a_message_type_attribute_is_checked(tmp_path, attributes: str) -> None:
-    """Alike when several topics are made at once."""
+    """The same check applies when several topics are created in one request."""
     harness = BrokerHarness(tmp_path)
     code, remark = REFUSED.get(attributes, (0, ""))
     key, _, value = attributes.partition("=")

@@ -1,5 +1,8 @@
-"""Names with a namespace in front, as Java's and Go's clients write them: `ns%orders`, `ns%shop`,
-`%RETRY%ns%shop`. To the broker they are just names, so nothing may ever look for a `%`."""
+"""Tests of names with a namespace prefix, as Java and Go clients write them.
+
+Examples are `ns%orders`, `ns%shop` and `%RETRY%ns%shop`. The broker treats them as ordinary names,
+so it must never search a name for `%`.
+"""
 
 import pytest
 
@@ -36,7 +39,7 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def send(harness: BrokerHarness, topic: str, body: bytes, **properties: str) -> None:
-    """The first makes the topic, as RocketMQ lets producers do."""
+    """Send a message. As in RocketMQ, the first send creates the topic."""
     request = SendMessage(
         producer_group="MQ_INST_1%pg",
         topic=topic,
@@ -48,7 +51,7 @@ def send(harness: BrokerHarness, topic: str, body: bytes, **properties: str) -> 
 
 
 def pulled(harness: BrokerHarness, topic: str, group: str = "MQ_INST_1%shop") -> list[Record]:
-    """By the subscription of the heartbeat."""
+    """Pull with the subscription that the heartbeat registered."""
     request = PullMessage(
         consumer_group=group, topic=topic, queue_id=0, queue_offset=0, max_msg_nums=32, sys_flag=0
     )
@@ -56,7 +59,7 @@ def pulled(harness: BrokerHarness, topic: str, group: str = "MQ_INST_1%shop") ->
     return decode_records(answer.body) if answer.code == 0 else []
 
 
-def test_namespaces_do_not_mix(harness) -> None:
+def test_namespaces_are_isolated_from_each_other(harness) -> None:
     for name in NAMESPACES:
         (record,) = pulled(harness, f"{name}%orders", f"{name}%shop")
         assert (name.encode(), f"{name}%orders") == (record.body, record.topic)
@@ -74,7 +77,7 @@ def test_namespaces_do_not_mix(harness) -> None:
     )
 
 
-def test_what_is_sent_back_comes_again_and_is_given_up_at_last(harness) -> None:
+def test_a_message_sent_back_is_retried_and_finally_becomes_a_dead_letter(harness) -> None:
     harness.ask(
         CreateGroup(), encode_body(GroupConfig(group_name="MQ_INST_1%shop", retry_max_times=1))
     )
@@ -108,17 +111,19 @@ def stored(harness: BrokerHarness, topic: str) -> list[Record]:
     return decode_records(harness.ask(request).body)
 
 
-def test_delays_and_transactions_find_their_topic(harness) -> None:
+def test_delayed_and_transactional_messages_reach_their_namespaced_topic(harness) -> None:
     send(harness, "MQ_INST_1%orders", b"later", DELAY="1")
     go_on(harness, 1000)
     send(harness, "MQ_INST_1%orders", b"half", TRAN_MSG="true", PGROUP="MQ_INST_1%pg")
     (half,) = stored(harness, "RMQ_SYS_TRANS_HALF_TOPIC")
 
-    assert [b"MQ_INST_1", b"later"] == [each.body for each in pulled(harness, "MQ_INST_1%orders")]
+    assert [b"MQ_INST_1", b"later"] == [
+        message.body for message in pulled(harness, "MQ_INST_1%orders")
+    ]
     assert "MQ_INST_1%orders" == properties_of(half.properties)["REAL_TOPIC"]
 
 
-def test_queues_are_locked_for_the_group_of_a_namespace(harness) -> None:
+def test_queues_are_locked_for_a_namespaced_group(harness) -> None:
     for name in NAMESPACES:
         body = (
             f'{{"consumerGroup":"{name}%shop","clientId":"c-{name}","mqSet":'
@@ -127,7 +132,7 @@ def test_queues_are_locked_for_the_group_of_a_namespace(harness) -> None:
         assert b'"queueId":0' in harness.ask(LockQueues(), body.encode()).body
 
 
-async def test_operators_use_the_whole_name(harness) -> None:
+async def test_operators_use_the_full_name_including_the_namespace(harness) -> None:
     reset = ResetOffsets(group="MQ_INST_1%shop", topic="MQ_INST_1%orders", timestamp=-1)
     assert 0 == harness.ask(reset).code
     stats = decode_body(
@@ -146,8 +151,8 @@ async def test_operators_use_the_whole_name(harness) -> None:
 
 
 @pytest.mark.parametrize("fields", [{"nsd": "true", "ns": "MQ_INST_1"}, {"ns": "MQ_INST_1"}])
-def test_the_second_kind_of_namespace_changes_nothing(harness, fields) -> None:
-    """Java's `namespaceV2` says it in fields of its own, which RocketMQ's broker does not read."""
+def test_namespace_v2_fields_are_ignored(harness, fields) -> None:
+    """Java's `namespaceV2` uses separate fields, which RocketMQ's broker does not read."""
     request = SendMessage(producer_group="pg", topic="plain", queue_id=0, default_topic="TBW102")
     assert 0 == header_code(harness, request, fields)
     assert {"plain"} == {name for name in harness.machine.topics.names() if "plain" in name}

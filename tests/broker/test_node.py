@@ -1,4 +1,4 @@
-"""Members of two groups in each of three processes, which are one process here."""
+"""Tests of three nodes that each host members of two broker groups, all in the test process."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -22,7 +22,7 @@ GROUPS = ("broker-a", "broker-b")
 
 @define(eq=False)
 class Process:
-    """A node that runs, or ran."""
+    """A node that is running or has stopped."""
 
     node: Node
     scope: trio.CancelScope = field(factory=trio.CancelScope)
@@ -79,8 +79,8 @@ class Cluster:
                 for group in GROUPS
             ),
         )
-        for each in config.by_group():
-            each.data_dir.mkdir(parents=True, exist_ok=True)
+        for group_config in config.by_group():
+            group_config.data_dir.mkdir(parents=True, exist_ok=True)
         made = Node(config, on_ready=lambda: self.tell(node))
         for broker in made.brokers:
             broker.context.ledger.on_role_change(lambda view: self.tell())
@@ -100,7 +100,8 @@ class Cluster:
 
     async def wait_until(self, condition):
         while not (found := condition()):
-            with trio.move_on_after(LOOK_S):  # no callback reports a loaded deduplication cache
+            # Poll, because no callback reports that the deduplication cache has loaded.
+            with trio.move_on_after(LOOK_S):
                 await self._news.wait()
         return found
 
@@ -126,13 +127,13 @@ async def cluster(folder: Path) -> AsyncIterator[Cluster]:
 
 
 async def store(cluster: Cluster, group: str, body: bytes) -> int:
-    """Send to the group's leader; the answer's code."""
+    """Send a message to the group's leader and return the response code."""
     leader = await cluster.wait_leader(group)
     async with open_connection(*leader.context.server.addresses[0]) as client:
         return (await send(client, "orders", body)).code
 
 
-async def test_each_group_has_a_log_of_its_own_and_all_share_a_port_for_peers(tmp_path) -> None:
+async def test_each_group_has_its_own_log_and_all_groups_share_one_peer_port(tmp_path) -> None:
     async with cluster(tmp_path) as running:
         running.start()
         await running.wait_until(lambda: set(NODES) <= set(running.ready))
@@ -162,7 +163,7 @@ async def test_each_group_has_a_log_of_its_own_and_all_share_a_port_for_peers(tm
     assert all((tmp_path / node / group / "LOCK").exists() for node in NODES for group in GROUPS)
 
 
-async def test_leaderships_are_spread_as_the_groups_prefer_and_handed_over_at_a_stop(
+async def test_leadership_goes_to_preferred_nodes_and_is_transferred_at_shutdown(
     tmp_path,
 ) -> None:
     preferred = {"broker-a": "n0", "broker-b": "n0"}
@@ -178,10 +179,11 @@ async def test_leaderships_are_spread_as_the_groups_prefer_and_handed_over_at_a_
         steps = {g: successors[g].context.ledger.view.term - terms[g] for g in GROUPS}
 
     assert running.processes["n0"].error is None
-    assert {"broker-a": 1, "broker-b": 1} == steps  # handed over: no election timeout
+    # Leadership was transferred without an election timeout.
+    assert {"broker-a": 1, "broker-b": 1} == steps
 
 
-async def test_a_member_that_cannot_go_on_ends_the_process_and_the_others_take_over(
+async def test_a_fatal_member_error_stops_the_process_and_other_nodes_take_over(
     tmp_path,
 ) -> None:
     async with cluster(tmp_path) as running:
@@ -201,7 +203,7 @@ async def test_a_member_that_cannot_go_on_ends_the_process_and_the_others_take_o
     assert 1 == sum(ends)
 
 
-async def test_a_taken_peer_port_is_reported_before_anything_is_opened(tmp_path) -> None:
+async def test_a_peer_port_in_use_is_reported_before_anything_is_opened(tmp_path) -> None:
     async with cluster(tmp_path) as running:
         host, _, port = running.peers["n0"].rpartition(":")
         (taken,) = await trio.open_tcp_listeners(int(port), host=host)
@@ -210,7 +212,7 @@ async def test_a_taken_peer_port_is_reported_before_anything_is_opened(tmp_path)
                 running.make("n0")
 
 
-async def test_a_folder_that_cannot_be_made_is_named_in_one_line(tmp_path) -> None:
+async def test_a_directory_that_cannot_be_created_is_reported_in_one_line(tmp_path) -> None:
     (tmp_path / "file").touch()
 
     with pytest.raises(FailStop, match=r"the data directory cannot be created: .*/file/n0'"):

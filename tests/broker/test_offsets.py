@@ -1,4 +1,4 @@
-"""Consumer offsets and the ends of queues: page 07 §4 and §5."""
+"""Tests of consumer offsets and of the minimum and maximum offsets of queues."""
 
 import pytest
 
@@ -59,7 +59,7 @@ def offset(harness: BrokerHarness, request) -> int | None:
         (3, None, False, -22),
         (3, 2, False, 2),
         (3, 0, False, 0),
-        (3, 99, None, 99),  # no check against the end
+        (3, 99, None, 99),  # The offset is not checked against the end of the queue.
         (3, -1, False, -22),
     ],
 )
@@ -75,7 +75,7 @@ def test_a_new_group_starts_at_the_first_message_or_at_the_end(
 
 
 def test_a_consumer_that_starts_with_its_topic_gets_the_first_messages(harness) -> None:
-    """It asks where its group stands, and if that is not found, where the queue ends."""
+    """The consumer queries its group's offset and, if there is none, the end of the queue."""
     starts = offset(harness, query())
     send(harness, 3)
     if starts < 0:
@@ -114,7 +114,7 @@ def test_commits_for_missing_groups_and_queues_are_refused(harness, request_, co
     assert code == harness.ask(request_).code
 
 
-def test_begin_and_end_of_a_queue(harness) -> None:
+def test_a_queue_reports_its_min_and_max_offsets(harness) -> None:
     send(harness, 4)
 
     assert (0, 4) == (
@@ -127,7 +127,7 @@ def test_begin_and_end_of_a_queue(harness) -> None:
 # --- commits ---
 
 
-def test_one_way_commits_are_gathered_into_one_entry(harness) -> None:
+def test_one_way_commits_are_batched_into_one_entry(harness) -> None:
     before = harness.ledger.entries
     for number in range(10):
         harness.ask(commit(number), one_way=True)
@@ -139,7 +139,7 @@ def test_one_way_commits_are_gathered_into_one_entry(harness) -> None:
     assert 9 == harness.machine.offsets.get(GROUP, "orders", 0)
 
 
-def test_the_wall_clock_may_jump_while_commits_are_gathered(harness) -> None:
+def test_the_wall_clock_may_jump_while_commits_are_batched(harness) -> None:
     harness.ask(commit(7), one_way=True)
     harness.now_ms -= 3_600_000
     harness.ticks_ms += 50
@@ -153,7 +153,7 @@ def test_an_offset_query_sees_pending_one_way_commits(harness) -> None:
     assert 5 == offset(harness, query())
 
     harness.put(commit(6), one_way=True)
-    harness.commits.propose()  # in flight, not applied
+    harness.commits.propose()  # The commit is in flight but not yet applied.
     harness.put(query())
     assert not harness.ledger.barriers
     harness.end_iteration()
@@ -192,7 +192,7 @@ def test_followers_forward_offset_queries_that_must_be_current(harness) -> None:
     assert 0 == here.code
 
 
-# --- by time ---
+# --- lookups by time ---
 
 
 @pytest.mark.parametrize(
@@ -207,11 +207,11 @@ def test_followers_forward_offset_queries_that_must_be_current(harness) -> None:
         (-1, "UPPER", 0),
         (15, "upper", 1),
         (99, "UPPER", 2),
-        (25, "MIDDLE", 3),  # of a newer release: Apache's brokers read it as LOWER
+        (25, "MIDDLE", 3),  # Apache's brokers treat an unknown value from a newer release as LOWER.
     ],
 )
 @pytest.mark.parametrize("cached", [True, False])
-async def test_searching_by_time(harness, time_ms, boundary, found, cached) -> None:
+async def test_an_offset_is_found_by_timestamp(harness, time_ms, boundary, found, cached) -> None:
     start_ms = harness.now_ms
     send(harness, 3, every_ms=10)
     harness.ledger.cached = cached
@@ -222,7 +222,7 @@ async def test_searching_by_time(harness, time_ms, boundary, found, cached) -> N
     assert found == (await harness.ask_async(request)).header.offset
 
 
-async def test_the_earliest_time_of_a_queue(harness) -> None:
+async def test_a_queue_reports_its_earliest_store_time(harness) -> None:
     start_ms = harness.now_ms
     send(harness, 2, every_ms=10)
 

@@ -1,4 +1,4 @@
-"""One real broker on a folder of its own, spoken to over loopback."""
+"""Tests of a single real broker with its own data directory, over loopback connections."""
 
 import errno
 import os
@@ -61,7 +61,7 @@ def bodies(reply) -> list[bytes]:
     return [record.body for record in decode_records(reply.body)]
 
 
-async def test_what_is_sent_can_be_pulled_counted_and_viewed(tmp_path) -> None:
+async def test_sent_messages_can_be_pulled_counted_and_viewed(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -110,7 +110,7 @@ async def test_a_held_pull_gets_the_next_message(tmp_path) -> None:
     assert [[b"second"]] == [bodies(answer) for answer in answers]
 
 
-async def test_a_held_pull_is_answered_when_its_time_is_up_and_when_the_broker_stops(
+async def test_a_long_poll_returns_on_timeout_and_on_broker_shutdown(
     tmp_path,
 ) -> None:
     async with brokers(tmp_path, 1) as group:
@@ -134,7 +134,7 @@ async def test_a_held_pull_is_answered_when_its_time_is_up_and_when_the_broker_s
     assert [19] == [answer.code for answer in answers]
 
 
-async def test_a_restart_finds_everything(tmp_path) -> None:
+async def test_all_data_survives_a_restart(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -161,18 +161,18 @@ async def test_a_restart_finds_everything(tmp_path) -> None:
     assert [b"%d" % number for number in range(0, 20, 2)] == bodies(pulled[0])
     assert [b"%d" % number for number in range(1, 20, 2)] == bodies(pulled[1])
     assert (7, 10) == (offset.header.offset, last.header.queue_offset)
-    assert not stale.exists()  # the index is built anew
+    assert not stale.exists()  # The index is rebuilt.
     assert before.body == after.body
 
 
-async def test_a_killed_broker_has_lost_nothing_it_acknowledged(tmp_path) -> None:
+async def test_a_killed_broker_loses_no_acknowledged_writes(tmp_path) -> None:
     async with brokers(tmp_path, 1, flush="sync") as group:
         await group.start()
         member = await group.wait_leader()
         async with dial(member) as client:
             for number in range(5):
                 await send(client, "orders", b"%d" % number)
-            # What a kill at this moment would leave behind.
+            # Copy the files that a kill at this moment would leave behind.
             shutil.copytree(tmp_path / "n0", tmp_path / "killed")
         await group.stop("n0")
         await group.start("n0", data_dir=tmp_path / "killed")
@@ -183,13 +183,13 @@ async def test_a_killed_broker_has_lost_nothing_it_acknowledged(tmp_path) -> Non
     assert [b"%d" % number for number in range(5)] == bodies(pulled)
 
 
-async def test_a_second_broker_on_the_same_folder_leaves_the_first_alone(tmp_path) -> None:
+async def test_a_second_broker_on_the_same_directory_does_not_disturb_the_first(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
         async with dial(member) as client:
             items = encode_batch_body([BatchItem(0, b"%d" % n, b"") for n in range(600)])
-            await send(client, "orders", items, batch=True)  # part of the index is in files
+            await send(client, "orders", items, batch=True)  # Part of the index is now in files.
             await group.start("n0")
             intruder = group.members["n0"]
             await intruder.ended.wait()
@@ -200,7 +200,7 @@ async def test_a_second_broker_on_the_same_folder_leaves_the_first_alone(tmp_pat
     assert 32 == len(bodies(pulled))
 
 
-async def test_topics_come_go_and_come_back_empty(tmp_path) -> None:
+async def test_a_deleted_and_recreated_topic_is_empty(tmp_path) -> None:
     create = CreateTopic(topic="t", read_queue_nums=1, write_queue_nums=1, perm=6)
     async with brokers(tmp_path, 1) as group:
         await group.start()
@@ -228,7 +228,7 @@ async def test_topics_come_go_and_come_back_empty(tmp_path) -> None:
     assert (21, 1) == (moved.code, moved.header.next_begin_offset)
     assert (19, 1) == (pulled.code, pulled.header.max_offset)
     assert "t" in table["topicConfigTable"]
-    assert 1 == table["dataVersion"]["stateVersion"]  # the first leader's term
+    assert 1 == table["dataVersion"]["stateVersion"]  # This is the first leader's term.
 
 
 async def test_operators_see_topics_groups_and_clients(tmp_path) -> None:
@@ -257,7 +257,9 @@ async def test_operators_see_topics_groups_and_clients(tmp_path) -> None:
 
     key = '{"brokerName":"broker-a","queueId":0,"topic":"orders"}'
     assert {"consumerIdList": ["c1"]} == ids
-    assert ["c1"] == [each["clientId"] for each in parse(connections.body)["connectionSet"]]
+    assert ["c1"] == [
+        connection["clientId"] for connection in parse(connections.body)["connectionSet"]
+    ]
     assert (1, 1) == (
         progress["offsetTable"][key]["brokerOffset"],
         progress["offsetTable"][key]["consumerOffset"],
@@ -272,7 +274,7 @@ async def test_operators_see_topics_groups_and_clients(tmp_path) -> None:
     assert (1, "no consumer for this group, shop") == left
 
 
-async def test_unknown_requests_are_answered_and_missing_fields_are_named(tmp_path) -> None:
+async def test_unknown_requests_and_missing_fields_get_specific_errors(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -298,7 +300,7 @@ async def test_unknown_requests_are_answered_and_missing_fields_are_named(tmp_pa
     assert "'many'" in answers[3].remark
 
 
-async def test_an_unknown_command_ends_the_process_with_its_reason(tmp_path) -> None:
+async def test_an_unknown_command_stops_the_process_with_a_reason(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -315,7 +317,7 @@ async def test_an_unknown_command_ends_the_process_with_its_reason(tmp_path) -> 
     assert isinstance(completed[0], Indefinite)
 
 
-async def test_damage_under_a_message_ends_the_process(tmp_path) -> None:
+async def test_a_corrupt_message_stops_the_process(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -331,7 +333,7 @@ async def test_damage_under_a_message_ends_the_process(tmp_path) -> None:
     assert isinstance(member.error, FailStop)
 
 
-async def test_a_disk_that_cannot_be_read_ends_the_process(tmp_path, monkeypatch) -> None:
+async def test_a_disk_read_error_stops_the_process(tmp_path, monkeypatch) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -346,7 +348,7 @@ async def test_a_disk_that_cannot_be_read_ends_the_process(tmp_path, monkeypatch
     assert "Input/output error" in str(member.error)
 
 
-async def test_a_cold_read_that_finds_damage_ends_the_process(tmp_path, monkeypatch) -> None:
+async def test_a_cold_read_that_finds_corruption_stops_the_process(tmp_path, monkeypatch) -> None:
     def cold_and_broken(_log, _position, _length, *, nowait=False) -> None:
         raise BlockingIOError if nowait else OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -365,7 +367,7 @@ async def test_a_cold_read_that_finds_damage_ends_the_process(tmp_path, monkeypa
     assert isinstance(member.error, FailStop)
 
 
-async def test_a_crashed_actor_comes_back_and_so_do_those_that_need_it(
+async def test_a_crashed_actor_is_restarted_together_with_its_dependants(
     tmp_path, monkeypatch
 ) -> None:
     async with brokers(tmp_path, 1) as group:
@@ -376,7 +378,7 @@ async def test_a_crashed_actor_comes_back_and_so_do_those_that_need_it(
         async with dial(member) as client:
             await send(client, "orders", b"before")
             with monkeypatch.context() as broken:
-                broken.setattr(LongPolls, "expire", _crash)  # the clock calls it
+                broken.setattr(LongPolls, "expire", _crash)  # The ticker calls this method.
                 await client.wait_closed()
         while broker.context.server is server or not broker.context.server.addresses:
             await wait_next_poll()
@@ -388,7 +390,7 @@ async def test_a_crashed_actor_comes_back_and_so_do_those_that_need_it(
     assert member.error is None
 
 
-async def test_a_ledger_that_ends_by_itself_ends_the_process(tmp_path) -> None:
+async def test_a_ledger_that_exits_unexpectedly_stops_the_process(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -398,7 +400,7 @@ async def test_a_ledger_that_ends_by_itself_ends_the_process(tmp_path) -> None:
     assert isinstance(member.error, FailStop)
 
 
-async def test_a_taken_port_is_said(tmp_path) -> None:
+async def test_a_port_in_use_is_reported(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         taken = f"127.0.0.1:{group.members['n0'].address[1]}"
@@ -413,7 +415,7 @@ async def test_a_taken_port_is_said(tmp_path) -> None:
     assert "is in use" in str(second.error)
 
 
-async def test_the_vip_port_answers_too(tmp_path) -> None:
+async def test_the_vip_port_also_serves_requests(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         port = group.ports.take_any_with_vip()
         address = f"127.0.0.1:{port}"

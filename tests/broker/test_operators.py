@@ -1,4 +1,4 @@
-"""Topics, groups and figures, as operators' tools ask for them."""
+"""Tests of the topic, consumer group and statistics requests that admin tools send."""
 
 import pytest
 
@@ -60,14 +60,14 @@ def create(name: str = "orders", **fields) -> CreateTopic:
     ],
     ids=str,
 )
-def test_making_a_topic(harness, request_, code) -> None:
+def test_creating_a_topic_returns_the_expected_code(harness, request_, code) -> None:
     topics = len(harness.machine.topics)
 
     assert code == harness.ask(request_).code
     assert (code == 0) == (len(harness.machine.topics) > topics)
 
 
-def test_a_topics_settings_are_given_back_in_javas_words(harness) -> None:
+def test_topic_settings_are_returned_with_java_field_names(harness) -> None:
     harness.ask(create(perm=4, order=True, attributes="+message.type=FIFO"))
 
     assert {
@@ -82,7 +82,7 @@ def test_a_topics_settings_are_given_back_in_javas_words(harness) -> None:
     } == parse(harness.ask(GetTopic(topic="orders")).body)
 
 
-def test_an_unchanged_topic_keeps_the_version_of_the_table(harness) -> None:
+def test_an_unchanged_topic_keeps_the_data_version(harness) -> None:
     versions = []
     for request in (create(), create(), create(perm=4)):
         harness.now_ms += 1
@@ -95,7 +95,7 @@ def test_an_unchanged_topic_keeps_the_version_of_the_table(harness) -> None:
 
 
 @pytest.mark.parametrize("name, code", [("orders", 0), ("none", 0), ("TBW102", 29)])
-def test_deleting_a_topic(harness, name, code) -> None:
+def test_deleting_a_topic_returns_the_expected_code(harness, name, code) -> None:
     harness.ask(create())
 
     assert code == harness.ask(DeleteTopic(topic=name)).code
@@ -113,7 +113,7 @@ def test_system_topics_are_listed(harness) -> None:
 # --- groups ---
 
 
-def test_a_group_comes_and_goes(harness) -> None:
+def test_a_group_can_be_created_and_deleted(harness) -> None:
     body = encode_body(GroupConfig(group_name="shop", retry_max_times=3))
     made = harness.ask(CreateGroup(), body).code
     found = parse(harness.ask(GetGroup(group="shop")).body)
@@ -137,12 +137,12 @@ def test_a_group_comes_and_goes(harness) -> None:
         (b"rubbish", 1),
     ],
 )
-def test_a_group_that_cannot_be_is_refused(harness, body, code) -> None:
+def test_an_invalid_group_is_rejected(harness, body, code) -> None:
     assert code == harness.ask(CreateGroup(), body).code
 
 
 @pytest.mark.parametrize("clean, left", [(False, ("orders",)), (True, ())])
-def test_deleting_a_group_may_take_its_offsets_along(harness, clean, left) -> None:
+def test_deleting_a_group_optionally_deletes_its_offsets(harness, clean, left) -> None:
     harness.ask(create())
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="shop")))
     harness.ask(
@@ -153,14 +153,14 @@ def test_deleting_a_group_may_take_its_offsets_along(harness, clean, left) -> No
     assert left == harness.machine.offsets.topics_of("shop")
 
 
-def test_predefined_groups_stay(harness) -> None:
+def test_predefined_groups_cannot_be_deleted(harness) -> None:
     assert 29 == harness.ask(DeleteGroup(group_name="TOOLS_CONSUMER")).code
 
 
 @pytest.mark.parametrize(
     "request_", [create(), DeleteTopic(topic="x"), CreateGroup(), DeleteGroup(group_name="g")]
 )
-def test_followers_hand_changes_on_unread(harness, request_) -> None:
+def test_followers_forward_changes_without_parsing_them(harness, request_) -> None:
     harness.leadership.leads = False
     entries = harness.ledger.entries
     harness.ask(request_)
@@ -169,10 +169,10 @@ def test_followers_hand_changes_on_unread(harness, request_) -> None:
     assert entries == harness.ledger.entries
 
 
-# --- figures ---
+# --- statistics ---
 
 
-async def test_where_queues_begin_and_end(harness) -> None:
+async def test_topic_statistics_report_the_offset_range_of_each_queue(harness) -> None:
     harness.ask(create())
     harness.ask(SendMessage(producer_group="p", topic="orders", queue_id=1), b"x")
     answer = await harness.ask_async(GetTopicStats(topic="orders"))
@@ -196,7 +196,7 @@ async def test_where_queues_begin_and_end(harness) -> None:
         ({"topic": "none"}, set()),
     ],
 )
-async def test_how_far_a_group_is(harness, fields, topics) -> None:
+async def test_consume_statistics_report_the_progress_of_a_group(harness, fields, topics) -> None:
     harness.ask(create())
     harness.ask(create("other"))
     harness.beat("shop", "orders")
@@ -248,7 +248,7 @@ async def test_a_topic_that_a_group_has_left_has_no_lag(harness, fields, told) -
 
 
 @pytest.mark.parametrize("consumed, queues", [(0, {0, 1}), (1, {0})])
-async def test_messages_in_queues_that_are_not_read_count_until_consumed(
+async def test_messages_in_unreadable_queues_count_until_consumed(
     harness, consumed, queues
 ) -> None:
     harness.ask(create())
@@ -270,19 +270,19 @@ async def test_messages_in_queues_that_are_not_read_count_until_consumed(
     assert {0, 1} == numbers(stats.body)
 
 
-def test_who_is_connected(harness) -> None:
+def test_connected_clients_are_listed(harness) -> None:
     offline = harness.ask(GetConsumerConnections(consumer_group="shop")).code
     no_producers = harness.ask(GetProducerConnections(producer_group="pg")).code
     harness.beat("shop", "orders", "TagA")
     found = parse(harness.ask(GetConsumerConnections(consumer_group="shop")).body)
 
     assert (206, 1) == (offline, no_producers)
-    assert ["10.0.0.9:54321"] == [each["clientAddr"] for each in found["connectionSet"]]
+    assert ["10.0.0.9:54321"] == [connection["clientAddr"] for connection in found["connectionSet"]]
     assert "TagA" == found["subscriptionTable"]["orders"]["subString"]
     assert ("CLUSTERING", "CONSUME_PASSIVELY") == (found["messageModel"], found["consumeType"])
 
 
-def test_every_producer_is_listed_with_when_it_was_heard(harness) -> None:
+def test_every_producer_is_listed_with_its_last_heartbeat_time(harness) -> None:
     harness.produce("pg")
     harness.ticks_ms += 5_000
     harness.now_ms += 5_000
@@ -304,7 +304,7 @@ def test_every_producer_is_listed_with_when_it_was_heard(harness) -> None:
     assert {"pg": [info("c1", harness.now_ms - 5_000), late], "other": [late]} == found
 
 
-def test_who_consumes_a_topic_now_or_did(harness) -> None:
+def test_current_and_former_consumer_groups_of_a_topic_are_listed(harness) -> None:
     harness.ask(create())
     harness.beat("now", "orders")
     harness.beat("did", "other", client_id="c2")

@@ -1,4 +1,7 @@
-"""A name server that offers it gets only the changed topics, and ends up with the same routes."""
+"""Tests of partial registrations, which send a name server only the topics that changed.
+
+They are used only if the name server supports them, and must produce the same routes.
+"""
 
 import pytest
 
@@ -25,7 +28,7 @@ def names_in(body):
     return set(body.topic_config_serialize_wrapper.topic_config_table)
 
 
-def test_a_complete_registration_is_sent_once_per_period_however_often_topics_change():
+def test_a_full_registration_is_sent_once_per_period_however_often_topics_change():
     topics = Topics()
     updates = TopicUpdates(topics, period_s=30)
     sent = []
@@ -70,7 +73,7 @@ async def test_only_deleted_topics_lose_their_routes_where_registrations_delete_
         assert before | {"kept", "last"} == set(await admin.topic_list())
 
 
-async def test_a_change_of_topics_still_ends_a_wiped_write_permission():
+async def test_a_topic_change_still_restores_a_wiped_write_permission():
     async with open_cluster() as cluster:
         admin = Admin(cluster.address, PATIENCE_S)
         await admin.update_topic("old")

@@ -1,4 +1,4 @@
-"""What a topic's permission allows, handler by handler: 2 write, 4 read, 6 both, 0 nothing."""
+"""Tests of topic permissions in each handler (2 is write, 4 is read, 6 is both, 0 is neither)."""
 
 from pathlib import Path
 
@@ -43,7 +43,7 @@ def sent(harness: BrokerHarness, topic: str, code: int = 310) -> int:
 
 
 def pulled(harness: BrokerHarness, topic: str, **fields: int) -> int:
-    """0 of messages, 19 if there are none, or a refusal."""
+    """Pull and return the code: 0 for messages, 19 for no messages, or an error code."""
     request = PullMessage(
         consumer_group="TOOLS_CONSUMER",
         topic=topic,
@@ -76,7 +76,7 @@ def test_a_batch_needs_the_write_bit(harness) -> None:
     assert [16, 0] == codes
 
 
-def test_a_held_pull_is_refused_once_reading_is_not_allowed(harness) -> None:
+def test_a_long_poll_is_rejected_when_read_permission_is_removed(harness) -> None:
     held = PullMessage(
         consumer_group="TOOLS_CONSUMER",
         topic="orders",
@@ -98,15 +98,15 @@ def test_a_held_pull_is_refused_once_reading_is_not_allowed(harness) -> None:
 def test_sending_back_needs_the_write_bit_of_the_retry_topic(harness, perm: int, code: int) -> None:
     sent(harness, "orders")
     (record,) = decode_records(_messages(harness, "orders"))
-    allow(harness, "orders", 0)  # of no importance
+    allow(harness, "orders", 0)  # The original topic's permission is irrelevant.
     allow(harness, RETRY, perm)
     back = SendBack(offset=record.physical_offset, delay_level=1, group="shop")
 
     assert code == harness.ask(back).code
 
 
-def test_what_waits_is_delivered_whatever_the_permission_by_then(harness) -> None:
-    """It was acknowledged."""
+def test_a_delayed_message_is_delivered_even_if_the_permission_was_removed(harness) -> None:
+    """The send has already been acknowledged."""
     request = SendMessage(
         producer_group="pg", topic="orders", queue_id=0, properties=encode({"DELAY": "1"})
     )
@@ -131,8 +131,10 @@ def _messages(harness: BrokerHarness, topic: str) -> bytes:
 
 
 async def test_a_group_without_write_permission_gets_no_more_sends(tmp_path: Path) -> None:
-    """wipeWritePerm: name servers route no sends to it; those that come all the same are taken, as
-    by RocketMQ's brokers. addWritePerm undoes it."""
+    """After `wipeWritePerm`, name servers route no sends to the broker group.
+
+    Sends that arrive anyway are accepted, as in RocketMQ. `addWritePerm` restores the routes.
+    """
     server = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=tmp_path))
     async with trio.open_nursery() as nursery:
         ((_, port),) = await nursery.start(server.run)
@@ -143,7 +145,7 @@ async def test_a_group_without_write_permission_gets_no_more_sends(tmp_path: Pat
             await group.members["n0"].broker.context.registrar.wait_registered()
             admin = Admin(name_server)
             await admin.update_topic("orders", cluster="DefaultCluster")
-            with trio.fail_after(PATIENCE_S):  # a registration that comes later would undo it
+            with trio.fail_after(PATIENCE_S):  # A later registration would undo the wipe.
                 while "orders" not in await admin.topic_list():
                     pass
             async with connect(name_server) as client:

@@ -1,4 +1,4 @@
-"""Acknowledging, redelivery and the invisible time of popped messages: page 08 §4."""
+"""Tests of the acknowledgement, redelivery and invisible time of popped messages."""
 
 import pytest
 from attrs import asdict, evolve, fields
@@ -75,7 +75,7 @@ def row(handles: list[Handle], **how) -> BatchAck:
 # --- acknowledging -------------------------------------------------------------------------------
 
 
-def test_a_group_stands_at_the_first_unacknowledged_message(harness) -> None:
+def test_the_group_offset_is_at_the_first_unacknowledged_message(harness) -> None:
     harness.send(b"0", b"1", b"2")
     handles = harness.pop().handles
     steps = []
@@ -91,7 +91,7 @@ def test_a_group_stands_at_the_first_unacknowledged_message(harness) -> None:
 def test_a_handle_from_apaches_proxy_acknowledges_its_message(harness) -> None:
     harness.send(b"0", b"1")
     first, second = harness.pop().handles
-    position = " 4096"  # what the proxy appends: where the message stands in the log
+    position = " 4096"  # The proxy appends the message's log position.
     ends = harness.ack(first, extra_info=first.encode() + position)
     again = ChangeInvisibleTime(
         consumer_group=GROUP,
@@ -106,7 +106,7 @@ def test_a_handle_from_apaches_proxy_acknowledges_its_message(harness) -> None:
     assert 0 == harness.ask(again).code
 
 
-def test_an_acknowledgement_is_answered_once_it_is_applied(harness) -> None:
+def test_an_acknowledgement_succeeds_once_it_is_applied(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     harness.put(ack(handle))
@@ -118,7 +118,7 @@ def test_an_acknowledgement_is_answered_once_it_is_applied(harness) -> None:
     assert [0] == [answer.code for answer in harness.client.answers[before:]]
 
 
-def test_acknowledgements_of_one_iteration_share_an_entry(harness) -> None:
+def test_acknowledgements_in_one_iteration_share_an_entry(harness) -> None:
     harness.send(*(b"%d" % number for number in range(20)))
     handles = harness.pop().handles
     before = harness.ledger.entries
@@ -130,7 +130,7 @@ def test_acknowledgements_of_one_iteration_share_an_entry(harness) -> None:
     assert 20 == progress(harness)
 
 
-def test_a_second_acknowledgement_is_a_success_and_changes_nothing(harness) -> None:
+def test_a_second_acknowledgement_succeeds_and_changes_nothing(harness) -> None:
     harness.send(b"0", b"1")
     handle, other = harness.pop().handles
 
@@ -188,19 +188,19 @@ def test_an_acknowledgement_with_unknown_outcome_is_reported(harness, error, cod
     assert 0 == in_flight(harness)
 
 
-def test_many_messages_are_acknowledged_at_once(harness) -> None:
+def test_many_messages_can_be_acknowledged_in_one_batch(harness) -> None:
     harness.send(*(b"%d" % number for number in range(12)))
     harness.send(b"x", queue_id=1)
     handles = harness.pop().handles
-    of = {q: [h for h in handles if h.queue_id == q] for q in (0, 1)}
+    by_queue = {q: [h for h in handles if h.queue_id == q] for q in (0, 1)}
     rows = (
-        row([of[0][number] for number in (0, 3, 9)]),
-        row(of[1]),
-        row(of[1], topic="nowhere"),
-        row(of[1], origin="7"),
-        row(of[1], bits="no base 64"),
-        row(of[1], first_offset=2**63 - 1, bits=ack_bits(0, [0, 2])),
-        row(of[1], queue_id=7),
+        row([by_queue[0][number] for number in (0, 3, 9)]),
+        row(by_queue[1]),
+        row(by_queue[1], topic="nowhere"),
+        row(by_queue[1], origin="7"),
+        row(by_queue[1], bits="no base 64"),
+        row(by_queue[1], first_offset=2**63 - 1, bits=ack_bits(0, [0, 2])),
+        row(by_queue[1], queue_id=7),
     )
     answer = harness.ask(AckMessages(), batch(*rows))
 
@@ -211,7 +211,7 @@ def test_many_messages_are_acknowledged_at_once(harness) -> None:
     assert 208 == harness.ask(AckMessages()).code
 
 
-def test_too_many_acknowledgements_at_once_are_refused(harness) -> None:
+def test_an_oversized_acknowledgement_batch_is_rejected(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     bits = ack_bits(0, range(8_000))
@@ -222,7 +222,7 @@ def test_too_many_acknowledgements_at_once_are_refused(harness) -> None:
 
 
 def test_the_largest_batch_fits_one_entry_with_earlier_acknowledgements() -> None:
-    """A payload that is too long is an error of ours, which ends every connection."""
+    """An oversized payload is an internal error, which would close every connection."""
     most = 2**63 - 1
     named = ("g" * GROUP_LENGTH_MAX, "t" * DERIVED_TOPIC_LENGTH_MAX, most, most, most)
     command = AcknowledgeMessages(
@@ -234,7 +234,7 @@ def test_the_largest_batch_fits_one_entry_with_earlier_acknowledgements() -> Non
     assert len(encode_command(command)) <= fields(LedgerConfig).payload_max_bytes.default
 
 
-def test_acknowledgements_of_missing_groups_are_dropped(harness) -> None:
+def test_acknowledgements_for_missing_groups_are_dropped(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     harness.put(AckMessages(), batch(row([handle], group="g" * 9_000), row([handle])))
@@ -244,8 +244,7 @@ def test_acknowledgements_of_missing_groups_are_dropped(harness) -> None:
     assert 200 > len(entry[0])
 
 
-def test_a_batch_names_offsets_by_javas_bit_set() -> None:
-    """Page 06 §10."""
+def test_a_batch_encodes_offsets_as_a_java_bit_set() -> None:
     assert "CQI=" == ack_bits(100, [100, 103, 109])
     assert [100, 103, 109] == row([_handle(100)], bits="CQI=").offsets()
 
@@ -261,7 +260,7 @@ def test_a_follower_forwards_acknowledgements(harness) -> None:
     assert [200051, 200151, 200053] == [frame.code for frame in harness.leadership.relayed]
 
 
-# --- when the time is over -----------------------------------------------------------------------
+# --- expiry of the invisible time -----------------------------------------------------------------
 
 
 def test_an_unacknowledged_message_is_redelivered_after_its_invisible_time(harness) -> None:
@@ -283,7 +282,7 @@ def test_an_unacknowledged_message_is_redelivered_after_its_invisible_time(harne
     assert first.records[0].offset_message_id == record.property(props.ORIGIN_MESSAGE_ID)
     assert "orders" == record.property(props.RETRY_TOPIC)
     assert (Origin.RETRY_V2, RETRIES) == (handle.origin, handle.real_topic(GROUP, "orders"))
-    assert [0, 0] == [harness.ack(each) for each in again.handles]
+    assert [0, 0] == [harness.ack(handle) for handle in again.handles]
     harness.passes(10 * INVISIBLE_MS)
     assert 210 == harness.pop().code
     assert 2 == progress(harness, RETRIES)
@@ -298,13 +297,13 @@ def test_a_held_pop_gets_a_redelivered_message(harness) -> None:
     assert [b"0"] == Got(heard()).bodies
 
 
-def test_an_acknowledgement_that_comes_late_counts_until_the_message_is_moved(harness) -> None:
+def test_a_late_acknowledgement_takes_effect_until_the_message_is_moved(harness) -> None:
     harness.send(b"0", b"1")
     handles = harness.pop().handles
     harness.now_ms += INVISIBLE_MS + 5
     assert 0 == harness.ack(handles[0])
     harness.passes(0)
-    assert 0 == harness.ack(handles[1])  # too late, and nothing to be done about it
+    assert 0 == harness.ack(handles[1])  # This is too late to have any effect.
 
     assert [b"1"] == harness.pop().bodies
 
@@ -326,7 +325,7 @@ def test_a_message_acknowledged_during_its_redelivery_is_not_redelivered(harness
     assert 1 == len(harness.machine.declined_puts.state())
 
 
-def test_a_retry_that_fails_is_retried_in_the_same_topic_and_then_given_up(harness) -> None:
+def test_a_failed_retry_stays_in_the_same_topic_until_it_becomes_a_dead_letter(harness) -> None:
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name=GROUP, retry_max_times=2)))
     harness.send(b"0", tag="red")
     times = []
@@ -350,7 +349,7 @@ def test_a_retry_that_fails_is_retried_in_the_same_topic_and_then_given_up(harne
 
 
 def test_a_message_with_the_highest_retry_count_is_a_dead_letter(harness) -> None:
-    """A producer writes the number, and a failed redelivery keeps all the others waiting."""
+    """The producer controls the count, and a failed redelivery would block all the others."""
     most = 2**31 - 1
     request = SendMessage(producer_group="p", topic="orders", queue_id=0, reconsume_times=most)
     harness.ask(request, b"0")
@@ -362,7 +361,7 @@ def test_a_message_with_the_highest_retry_count_is_a_dead_letter(harness) -> Non
 
 
 def test_some_pops_search_retries_first(harness) -> None:
-    """However much new there is: in one pop of five."""
+    """One pop in five does so, however many new messages are waiting."""
     harness.send(b"old")
     harness.pop(invisible_time=1)
     harness.passes(1)
@@ -393,7 +392,8 @@ def test_a_retry_without_room_for_properties_keeps_its_own(harness) -> None:
     harness.passes(1)
     frame = harness.ask(pop())
 
-    # No room for the handle: the client makes it of the offsets, as of any other message.
+    # There is no room for the handle, so the client builds it from the offsets, as it does for any
+    # other message.
     assert 0 == frame.code
     assert "2 0 0" == frame.fields["startOffsetInfo"]
 
@@ -412,7 +412,7 @@ def test_redelivery_waits_until_the_retry_topic_has_a_queue(harness) -> None:
     assert [b"0"] == harness.pop().bodies
 
 
-def test_a_pop_in_order_waits_for_messages_popped_without_order(harness) -> None:
+def test_an_ordered_pop_waits_for_messages_from_unordered_pops(harness) -> None:
     harness.send(b"0")
     harness.pop(invisible_time=1)
     harness.now_ms += 1
@@ -449,7 +449,7 @@ def test_a_lost_redelivery_is_proposed_again(harness) -> None:
     assert [b"0"] == harness.pop().bodies
 
 
-def test_the_log_is_kept_for_popped_messages_in_flight(harness) -> None:
+def test_the_log_is_retained_for_popped_messages_in_flight(harness) -> None:
     assert harness.redelivery.first_needed_position() is None
     harness.send(b"0", b"1")
     handles = harness.pop().handles
@@ -464,7 +464,7 @@ def test_the_log_is_kept_for_popped_messages_in_flight(harness) -> None:
     assert harness.redelivery.first_needed_position() is None
 
 
-def test_the_log_is_not_kept_for_abandoned_pops_in_order(harness) -> None:
+def test_the_log_is_not_retained_for_abandoned_ordered_pops(harness) -> None:
     harness.send(b"0")
     harness.pop(order=True)
     assert harness.redelivery.first_needed_position() is not None
@@ -473,7 +473,7 @@ def test_the_log_is_not_kept_for_abandoned_pops_in_order(harness) -> None:
     assert harness.redelivery.first_needed_position() is None
 
 
-# --- another time --------------------------------------------------------------------------------
+# --- changing the invisible time ------------------------------------------------------------------
 
 
 def test_a_consumer_can_extend_the_invisible_time(harness) -> None:
@@ -489,7 +489,7 @@ def test_a_consumer_can_extend_the_invisible_time(harness) -> None:
         reply.revive_qid,
     )
     harness.passes(INVISIBLE_MS)
-    assert [b"1"] == harness.pop().bodies  # the other one's time was over
+    assert [b"1"] == harness.pop().bodies  # The other message's invisible time has expired.
     harness.ack(other)
     new = evolve(handle, first_offset=handle.offset, pop_ms=reply.pop_time)
     harness.ack(handle)
@@ -561,10 +561,10 @@ def test_a_full_table_refuses_new_invisible_times(harness, monkeypatch) -> None:
     assert 0 == harness.ack(handle)
 
 
-# --- in order ------------------------------------------------------------------------------------
+# --- ordered pops ---------------------------------------------------------------------------------
 
 
-def test_in_order_a_queue_has_one_consumer_at_a_time(harness) -> None:
+def test_an_ordered_queue_has_one_consumer_at_a_time(harness) -> None:
     harness.send(b"0", b"1", b"2")
     got = harness.pop(order=True, max_msg_nums=2)
     heard = waiting(harness, order=True)
@@ -579,16 +579,16 @@ def test_in_order_a_queue_has_one_consumer_at_a_time(harness) -> None:
     assert 2 == progress(harness)
 
 
-def test_pops_in_order_block_only_their_queue(harness) -> None:
+def test_ordered_pops_block_only_their_own_queue(harness) -> None:
     harness.send(b"0")
     harness.send(b"1", queue_id=1)
     got = [harness.pop(order=True, max_msg_nums=1) for _ in range(3)]
 
-    assert [[b"0"], [b"1"]] == sorted(each.bodies for each in got if each.bodies)
+    assert [[b"0"], [b"1"]] == sorted(response.bodies for response in got if response.bodies)
     assert 210 == got[2].code
 
 
-def test_in_order_a_message_is_redelivered_in_its_queue_and_counted(harness) -> None:
+def test_an_ordered_message_is_redelivered_in_its_queue_and_counted(harness) -> None:
     harness.send(b"0", b"1", b"2")
     got = harness.pop(order=True)
     harness.ack(got.handles[1])
@@ -601,7 +601,7 @@ def test_in_order_a_message_is_redelivered_in_its_queue_and_counted(harness) -> 
     assert [b"0", b"2"] == again.bodies
     assert [1, 0] == again.counts
     assert "0 qo0%0 1;0 0 0" == again.reply.order_count_info
-    harness.ack(got.handles[0])  # a handle of before
+    harness.ack(got.handles[0])  # This handle is outdated.
     assert 2 == in_flight(harness)
     assert [0, 0] == [harness.ack(handle) for handle in again.handles]
     assert 3 == progress(harness)
@@ -620,7 +620,7 @@ def test_a_repeated_attempt_id_gets_the_same_messages(harness) -> None:
     assert [b"1"] == harness.pop(order=True).bodies
 
 
-def test_in_order_an_invisible_time_of_0_frees_the_queue(harness) -> None:
+def test_an_invisible_time_of_0_unblocks_an_ordered_queue(harness) -> None:
     harness.send(b"0")
     handle = harness.pop(order=True).handles[0]
     heard = waiting(harness, order=True)
@@ -632,7 +632,7 @@ def test_in_order_an_invisible_time_of_0_frees_the_queue(harness) -> None:
     assert [1] == Got(heard()).counts
 
 
-def test_pops_with_and_without_order_of_a_group_do_not_mix(harness) -> None:
+def test_ordered_and_unordered_pops_of_a_group_do_not_mix(harness) -> None:
     harness.send(b"0", b"1", b"2")
     in_none = harness.pop(max_msg_nums=1)
     assert 210 == harness.pop(order=True).code
@@ -646,7 +646,7 @@ def test_pops_with_and_without_order_of_a_group_do_not_mix(harness) -> None:
     assert 210 == harness.pop(order=True).code
 
 
-def test_pops_in_order_are_filtered(harness) -> None:
+def test_ordered_pops_are_filtered(harness) -> None:
     for tag in "abab":
         harness.send(tag.encode(), tag=tag)
     got = harness.pop(order=True, exp="b")
@@ -659,7 +659,7 @@ def test_pops_in_order_are_filtered(harness) -> None:
 # --- operators -----------------------------------------------------------------------------------
 
 
-def test_a_reset_ends_pops_in_flight(harness) -> None:
+def test_a_reset_cancels_pops_in_flight(harness) -> None:
     harness.send(b"0", b"1", b"2")
     handles = harness.pop().handles
     harness.ask(ResetOffsets(group=GROUP, topic="orders", timestamp=0))
@@ -694,7 +694,7 @@ def test_deleting_a_topic_keeps_retries_of_groups_with_a_similar_name(harness) -
 
 
 def test_deleting_a_topic_keeps_retries_of_other_topics(harness) -> None:
-    """%RETRY%shop_old_orders: of topic `orders` for group `shop_old`, or of `old_orders`."""
+    """%RETRY%shop_old_orders can mean topic `orders` of group `shop_old`, or topic `old_orders`."""
     harness.ask(CreateTopic(topic="old_orders", read_queue_nums=1, write_queue_nums=1, perm=6))
     harness.ask(SendMessage(producer_group="p", topic="old_orders", queue_id=0), b"0")
     harness.beat("shop_old", "orders")
@@ -757,12 +757,15 @@ def _change(handle: Handle, ms: int, **how) -> ChangeInvisibleTime:
     return ChangeInvisibleTime(**(given | how))
 
 
-def test_a_renewable_handle_outlasts_changes_of_the_invisible_time(harness) -> None:
+def test_a_renewable_handle_survives_changes_to_the_invisible_time(harness) -> None:
     harness.send(b"0", b"1")
     _other, handle = harness.pop().handles
     renewable = evolve(handle, revive_qid=RENEWABLE)
 
-    codes = [harness.change(each, 5_000).code for each in (handle, handle, renewable, renewable)]
+    codes = [
+        harness.change(candidate, 5_000).code
+        for candidate in (handle, handle, renewable, renewable)
+    ]
     harness.ack(renewable)
 
     assert [0, 208, 0, 0] == codes
@@ -771,7 +774,7 @@ def test_a_renewable_handle_outlasts_changes_of_the_invisible_time(harness) -> N
 
 
 @pytest.mark.parametrize("acknowledges", [True, False])
-def test_a_renewable_handle_outlasts_a_change_that_is_in_flight(harness, acknowledges) -> None:
+def test_a_renewable_handle_survives_a_change_that_is_in_flight(harness, acknowledges) -> None:
     harness.send(b"0")
     (handle,) = harness.pop().handles
     harness.put(ChangeInvisibleTime(**asdict(ack(handle)), invisible_time=INVISIBLE_MS))

@@ -1,4 +1,4 @@
-"""Only a delivery that a consumer attempted counts, and only present consumers get messages."""
+"""Tests that only attempted deliveries are counted, and departed consumers get no messages."""
 
 import pytest
 from structlog.testing import capture_logs
@@ -21,7 +21,7 @@ def harness(tmp_path) -> PopHarness:
 
 
 def attempts(got: Got) -> list[int]:
-    """As a client counts them: a retry has them in its record."""
+    """Return the attempt counts as a client computes them. A retry has the count in its record."""
     return [count + times for count, times in zip(got.counts, got.times, strict=True)]
 
 
@@ -42,7 +42,7 @@ def test_a_suspended_delivery_is_not_an_attempt(harness, order) -> None:
 
 @pytest.mark.parametrize("order", [False, True])
 def test_below_level_3_every_delivery_counts(harness, monkeypatch, order) -> None:
-    monkeypatch.delitem(COMMANDS, 30)  # an earlier release stops at SuspendMessages
+    monkeypatch.delitem(COMMANDS, 30)  # An older release would stop at `SuspendMessages`.
     harness.machine.feature_level.number = 2
     harness.send(b"0", b"1")
     harness.change(harness.pop(order=order).handles[0], 0, suspend=True)
@@ -51,11 +51,11 @@ def test_below_level_3_every_delivery_counts(harness, monkeypatch, order) -> Non
     assert [1, 1] == attempts(harness.pop(order=order))
 
 
-def test_in_order_only_the_message_at_which_the_consumer_stopped_is_charged(harness) -> None:
+def test_an_ordered_pop_counts_an_attempt_only_for_the_message_that_failed(harness) -> None:
     harness.send(b"good", b"bad", b"after", b"last")
     got = harness.pop(order=True)
     harness.ack(got.handles[0])
-    for handle in got.handles[1:]:  # returning a message does not mean that it was attempted
+    for handle in got.handles[1:]:  # Returning a message does not mean that it was attempted.
         harness.change(handle, 0)
     assert [1, 0, 0] == harness.pop(order=True).counts
     harness.passes(INVISIBLE_MS)
@@ -66,7 +66,7 @@ def test_in_order_only_the_message_at_which_the_consumer_stopped_is_charged(harn
     assert [0, 0] == harness.pop(order=True).counts
 
 
-def test_in_order_a_queue_is_delivered_alone_after_a_failure(harness) -> None:
+def test_after_a_failure_an_ordered_pop_returns_one_queue_at_a_time(harness) -> None:
     harness.send(b"a1", b"a2")
     harness.send(b"b1", b"b2", queue_id=1)
     assert 4 == len(harness.pop(order=True).bodies)
@@ -101,7 +101,7 @@ def test_a_group_that_ignores_the_order_of_a_fifo_topic_is_reported_once(harness
 
 @pytest.mark.parametrize("order", [False, True])
 @pytest.mark.parametrize("unsubscribes", [False, True])
-def test_the_waiting_pop_of_a_consumer_that_left_takes_nothing(
+def test_the_waiting_pop_of_a_consumer_that_left_gets_no_messages(
     harness, unsubscribes, order
 ) -> None:
     assert harness.ask(pop(poll_time=15_000, order=order)) is None
@@ -115,7 +115,7 @@ def test_the_waiting_pop_of_a_consumer_that_left_takes_nothing(
     assert [0] == attempts(harness.pop(order=order, by=harness.connect()))
 
 
-def test_leaving_ends_the_notifications_and_pulls_of_that_group_only(harness) -> None:
+def test_unregistering_ends_only_the_notifications_and_pulls_of_that_group(harness) -> None:
     for group in (GROUP, "other"):
         harness.beat(group, "orders")
         place = {"consumer_group": group, "topic": "orders", "queue_id": 0}
@@ -145,7 +145,7 @@ def test_a_pop_that_is_applied_after_its_consumer_left_returns_its_messages(harn
     assert [0, 0] == attempts(harness.pop(order=order, by=harness.connect()))
 
 
-def test_one_bad_message_of_a_fifo_topic_is_the_only_dead_letter_without_order(harness) -> None:
+def test_unordered_pops_of_a_fifo_topic_dead_letter_only_the_bad_message(harness) -> None:
     fifo = CreateTopic(
         topic="orders",
         read_queue_nums=2,
@@ -164,7 +164,7 @@ def test_one_bad_message_of_a_fifo_topic_is_the_only_dead_letter_without_order(h
     assert 1 == harness.machine.queues.next_offset("%DLQ%shop", 0)
 
 
-def test_a_retry_with_full_properties_has_its_handle_for_older_clients(harness) -> None:
+def test_a_retry_with_full_properties_keeps_its_handle_for_older_clients(harness) -> None:
     harness.send(b"full", properties=f"p\x01{'x' * 32_650}\x02")
     harness.pop()
     harness.passes(INVISIBLE_MS)

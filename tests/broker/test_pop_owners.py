@@ -1,4 +1,4 @@
-"""Popped messages are available again when their consumer leaves."""
+"""Tests that popped messages become available again when their consumer leaves."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def goes_by(harness: PopHarness, ms: int) -> None:
     harness.passes(0)
 
 
-def test_messages_of_an_unregistered_consumer_are_available_at_once(harness) -> None:
+def test_messages_of_an_unregistered_consumer_are_available_immediately(harness) -> None:
     harness.send(b"done", b"not done")
     got = harness.pop()
     harness.ack(got.handles[0])
@@ -69,7 +69,7 @@ def test_messages_of_a_lost_connection_return_unless_its_client_reconnects(
 
 
 def test_a_closed_proxy_connection_returns_no_messages(harness) -> None:
-    """It pops for consumers that are still there, and beats for producers only."""
+    """A proxy pops for consumers that still exist, and sends heartbeats only for producers."""
     proxy = harness.connect()
     harness.produce("pg", by=proxy)
     harness.send(b"x")
@@ -80,7 +80,7 @@ def test_a_closed_proxy_connection_returns_no_messages(harness) -> None:
     assert [] == harness.pop().bodies
 
 
-def test_messages_of_an_undelivered_answer_are_available_at_once(harness) -> None:
+def test_messages_in_an_undelivered_response_are_available_immediately(harness) -> None:
     proxy = harness.connect()
     harness.send(b"x")
     harness.put(pop(), by=proxy)
@@ -91,7 +91,7 @@ def test_messages_of_an_undelivered_answer_are_available_at_once(harness) -> Non
     assert [b"x"] == harness.pop().bodies
 
 
-def test_ended_pops_are_forgotten(harness, monkeypatch) -> None:
+def test_completed_pops_are_forgotten(harness, monkeypatch) -> None:
     monkeypatch.setattr(pop_owners, "PRUNED_FROM", 4)
     for number in range(20):
         harness.send(b"%d" % number)

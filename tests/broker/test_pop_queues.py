@@ -1,4 +1,4 @@
-"""The queues that a pop searches."""
+"""Tests of which queues a pop searches."""
 
 import pytest
 
@@ -45,7 +45,7 @@ def test_a_pop_skips_removed_queues(harness) -> None:
     assert [0, 1] == looked_at(harness, pop())
 
 
-def test_a_pop_skips_finished_queues(harness) -> None:
+def test_a_pop_skips_fully_consumed_queues(harness) -> None:
     for queue_id in range(2):
         harness.send(b"x", queue_id=queue_id)
     for handle in harness.pop(max_msg_nums=2).handles:

@@ -1,4 +1,4 @@
-"""Each group gets its own retries, also those stored before an upgrade to feature level 3."""
+"""Tests that each group gets only its own retries, including those from before feature level 3."""
 
 import pytest
 from attrs import evolve
@@ -129,7 +129,9 @@ def test_a_pop_that_waits_during_the_upgrade_gets_the_next_retry(harness) -> Non
         (3, "a+b", False),
     ],
 )
-def test_only_pop_retry_topics_at_level_3_may_have_a_plus(harness, level, name, is_created) -> None:
+def test_only_pop_retry_topics_at_level_3_may_contain_a_plus_sign(
+    harness, level, name, is_created
+) -> None:
     harness.machine.feature_level.number = level
     creation = EnsureTopics(stamped_ms=1, topics=(TopicConfig(name=name),))
     harness.ledger.apply(encode_command(creation))
@@ -148,7 +150,7 @@ def test_a_retry_topic_is_deleted_with_its_own_topic_or_group(harness) -> None:
 
 @pytest.mark.parametrize("changes", [0, 2])
 def test_a_java_client_before_5_2_can_acknowledge_a_retry(harness, changes) -> None:
-    """It names the topic that it popped, and derives the origin of a new handle from that topic."""
+    """The client sends the popped topic's name and derives a new handle's origin from it."""
     harness.send(b"0")
     harness.pop()
     harness.passes(INVISIBLE_MS)

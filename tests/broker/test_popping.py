@@ -1,4 +1,4 @@
-"""Pops: selection, waiting and answers, page 08 §4."""
+"""Tests of message selection, long polling and responses for pop requests."""
 
 from collections.abc import Callable
 from typing import Any
@@ -44,7 +44,7 @@ def progress(harness: PopHarness, topic: str = "orders") -> dict[int, int]:
 # --- getting messages ----------------------------------------------------------------------------
 
 
-def test_a_popped_message_is_given_to_one_consumer(harness) -> None:
+def test_a_popped_message_is_delivered_to_one_consumer(harness) -> None:
     harness.send(b"0", b"1", b"2")
     first, second, third = (harness.pop(max_msg_nums=2) for _ in range(3))
 
@@ -80,7 +80,7 @@ def test_a_pop_may_name_a_queue(harness) -> None:
     assert [b"0"] == harness.pop(queue_id=0).bodies
 
 
-def test_every_answer_has_all_header_fields(harness) -> None:
+def test_every_response_has_all_header_fields(harness) -> None:
     harness.send(b"0")
     found = harness.ask(pop())
     missed = harness.ask(pop())
@@ -90,14 +90,14 @@ def test_every_answer_has_all_header_fields(harness) -> None:
         assert {"popTime", "invisibleTime", "reviveQid", "restNum"} <= answer.fields.keys()
 
 
-def test_groups_do_not_take_from_each_other(harness) -> None:
+def test_consumer_groups_pop_independently(harness) -> None:
     harness.send(b"0")
 
     assert [b"0"] == harness.pop().bodies
     assert [b"0"] == harness.pop(consumer_group="audit").bodies
 
 
-def test_pops_of_one_iteration_share_an_entry_and_get_different_messages(harness) -> None:
+def test_pops_in_one_iteration_share_an_entry_and_get_different_messages(harness) -> None:
     harness.send(*(b"%d" % number for number in range(6)))
     before = harness.ledger.entries
     clients = [harness.connect() for _ in range(4)]
@@ -106,11 +106,11 @@ def test_pops_of_one_iteration_share_an_entry_and_get_different_messages(harness
     harness.end_iteration()
 
     got = [Got(client.answers[0]) for client in clients]
-    assert [[b"0", b"1"], [b"2", b"3"], [b"4", b"5"], []] == [each.bodies for each in got]
+    assert [[b"0", b"1"], [b"2", b"3"], [b"4", b"5"], []] == [response.bodies for response in got]
     assert 1 == harness.ledger.entries - before
 
 
-def test_an_answer_has_no_more_bytes_than_a_pull(harness) -> None:
+def test_a_pop_response_has_the_same_size_limit_as_a_pull(harness) -> None:
     big = bytes(200_000)
     harness.send(big, big, b"small", bytes(300_000))
 
@@ -137,7 +137,7 @@ def test_an_invalid_pop_is_refused(harness, how, code) -> None:
     assert not harness.ledger.proposed
 
 
-def test_pops_need_the_permissions_of_topic_and_group(harness) -> None:
+def test_pops_require_topic_and_group_permissions(harness) -> None:
     harness.ask(CreateTopic(topic="closed", read_queue_nums=1, write_queue_nums=1, perm=2))
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="idle", consume_enable=False)))
 
@@ -145,8 +145,8 @@ def test_pops_need_the_permissions_of_topic_and_group(harness) -> None:
     assert 16 == harness.ask(pop(consumer_group="idle")).code
 
 
-def test_a_pop_without_a_possible_retry_topic_is_refused(harness) -> None:
-    """A message that is not acknowledged goes to a topic with both names in its own."""
+def test_a_pop_is_rejected_if_its_retry_topic_name_would_be_invalid(harness) -> None:
+    """An unacknowledged message goes to a topic whose name contains both names."""
     longest = "%DLQ%" + "x" * (255 - len("%DLQ%%RETRY%_") - len(GROUP))
     codes = []
     for topic in (longest, longest + "x"):
@@ -159,7 +159,7 @@ def test_a_pop_without_a_possible_retry_topic_is_refused(harness) -> None:
     assert [b"0"] == harness.pop(topic=longest).bodies
 
 
-def test_a_pop_of_a_group_that_cannot_be_created_is_refused(harness, monkeypatch) -> None:
+def test_a_pop_for_a_group_that_cannot_be_created_is_rejected(harness, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.broker.state.groups.GROUPS_MAX", 0)
     harness.send(b"0")
 
@@ -175,8 +175,8 @@ def test_a_pop_creates_a_missing_group(harness) -> None:
 
 
 @pytest.mark.parametrize("init_mode, expected", [(0, [b"1", b"2", b"3"]), (1, [b"3"])])
-def test_a_new_group_begins_at_either_end(harness, init_mode, expected) -> None:
-    """At the end: with the last message, as in RocketMQ, so that it knows where it began."""
+def test_a_new_group_starts_at_the_beginning_or_the_end(harness, init_mode, expected) -> None:
+    """As in RocketMQ, starting at the end delivers the last message, which records the start."""
     harness.send(b"0", b"1", b"2", b"3")
     harness.machine.queues.trim([("orders", 0, 1)])
     harness.queues.trim("orders", 0, 1)
@@ -216,7 +216,7 @@ def test_a_group_beyond_the_end_continues_at_the_end(harness) -> None:
 @pytest.mark.parametrize(
     "how", [{"exp": "b || c"}, {"exp": "TAGS IN ('b', 'c')", "exp_type": "SQL92"}]
 )
-def test_a_filtered_pop_takes_matches_and_skips_the_rest(harness, how) -> None:
+def test_a_filtered_pop_returns_matches_and_skips_the_rest(harness, how) -> None:
     for tag in "abacca":
         harness.send(tag.encode(), tag=tag)
     first = harness.pop(max_msg_nums=2, **how)
@@ -267,7 +267,7 @@ def test_records_on_disk_are_read_by_a_thread(harness) -> None:
     harness.ask(pop(exp="a"), by=by_tag)
     harness.cold_reads.run()
     harness.ask(pop(consumer_group="audit", exp="TAGS = 'b'", exp_type="SQL92"), by=by_sql)
-    harness.ledger.cached = True  # that is what the thread is for
+    harness.ledger.cached = True  # The worker thread brings the records into the cache.
     harness.cold_reads.run()
     harness.end_iteration()
 
@@ -291,23 +291,23 @@ def test_one_message_wakes_one_pop(harness) -> None:
     before = harness.ledger.entries
     harness.send(b"0")
 
-    assert 1 == sum(each() is not None for each in heard)
+    assert 1 == sum(response() is not None for response in heard)
     assert 2 == harness.ledger.entries - before
     harness.send(b"1")
-    assert 2 == sum(each() is not None for each in heard)
+    assert 2 == sum(response() is not None for response in heard)
 
 
-def test_messages_of_several_queues_in_one_entry_wake_as_many(harness) -> None:
+def test_an_entry_with_messages_for_several_queues_wakes_one_pop_per_queue(harness) -> None:
     heard = [waiting(harness) for _ in range(3)]
     for queue_id in (0, 1):
         harness.put(
-            # Both stand in one entry, so the queues are indexed one after the other.
+            # Both messages are in one entry, so the queues are indexed one after the other.
             _send(queue_id),
             b"x",
         )
     harness.end_iteration()
 
-    assert 2 == sum(each() is not None for each in heard)
+    assert 2 == sum(response() is not None for response in heard)
 
 
 @pytest.mark.parametrize("skew_ms", [-86_400_000, -20_000, 20_000])
@@ -327,7 +327,7 @@ def test_a_client_with_a_wrong_clock_gets_messages(harness, skew_ms) -> None:
     assert "true" == watcher.answers[0].fields["hasMsg"]
 
 
-def test_a_pop_is_held_for_its_poll_time_whatever_its_born_time_is(harness) -> None:
+def test_a_pop_waits_for_its_poll_time_regardless_of_its_born_time(harness) -> None:
     heard = waiting(harness, born_time=harness.now_ms - 10_000)
     harness.passes(14_999)
     assert heard() is None
@@ -347,7 +347,7 @@ def test_a_closed_connection_drops_its_held_pops(harness) -> None:
     assert [b"0"] == harness.pop().bodies
 
 
-def test_deleting_a_topic_answers_its_held_pops(harness) -> None:
+def test_deleting_a_topic_completes_its_held_pops(harness) -> None:
     heard = waiting(harness)
     harness.ask(DeleteTopic(topic="orders"))
 
@@ -379,14 +379,14 @@ def test_held_pops_are_counted(harness) -> None:
         for g, q in ((GROUP, -1), (GROUP, 1), (GROUP, 0), ("audit", -1))
     ]
 
-    assert [1, 1, 0, 1] == [each.polling_num for each in counts]
+    assert [1, 1, 0, 1] == [count.polling_num for count in counts]
 
 
-# --- when something comes in between -------------------------------------------------------------
+# --- races and failures ---------------------------------------------------------------------------
 
 
 def test_messages_popped_from_another_leader_are_not_popped_again(harness) -> None:
-    """The frontier moved between the choice and its entry."""
+    """The next pop offset advanced between choosing the messages and applying the entry."""
     harness.send(b"0", b"1", b"2")
     client = harness.connect()
     harness.put(pop(max_msg_nums=2), by=client)
@@ -401,7 +401,7 @@ def test_messages_popped_from_another_leader_are_not_popped_again(harness) -> No
     assert [b"1", b"2"] == Got(client.answers[0]).bodies
 
 
-def test_a_pop_that_always_loses_the_race_is_answered_in_the_end(harness, monkeypatch) -> None:
+def test_a_pop_that_always_loses_the_race_eventually_gets_a_response(harness, monkeypatch) -> None:
     monkeypatch.setattr(handler, "LOST_RACES_MAX", 0)
     harness.send(b"0", b"1")
     client = harness.connect()
@@ -444,7 +444,7 @@ def test_a_follower_forwards_pops_with_messages_and_holds_the_others(harness) ->
     harness.leadership.leads = False
     heard = waiting(harness)
     assert not harness.leadership.relayed
-    harness.leadership.leads = True  # the message comes by the log
+    harness.leadership.leads = True  # This stands in for a replicated message.
     harness.batch.propose()
     harness.put(_send(0), b"x")
     harness.batch.propose()
@@ -472,11 +472,11 @@ def test_a_forwarded_pop_is_not_held(harness) -> None:
     assert 210 == answer.code
 
 
-def test_a_stopping_member_answers_all_held_pops(harness) -> None:
+def test_a_stopping_member_responds_to_all_held_pops(harness) -> None:
     heard = waiting(harness), waiting(harness, order=True)
     harness.held_pops.end_all()
 
-    assert [210, 210] == [each().code for each in heard]
+    assert [210, 210] == [response().code for response in heard]
     assert waiting(harness)() is None
 
 
@@ -489,7 +489,7 @@ def test_a_changed_topic_does_not_end_held_pops(harness) -> None:
     assert [b"0"] == Got(heard()).bodies
 
 
-def test_a_change_of_leader_answers_held_pops(harness) -> None:
+def test_a_leader_change_completes_held_pops(harness) -> None:
     heard = waiting(harness)
     harness.leadership.leads = False
     harness.pop_queues.selection.forget()
@@ -498,10 +498,10 @@ def test_a_change_of_leader_answers_held_pops(harness) -> None:
     assert 210 == heard().code
 
 
-# --- asking without taking -----------------------------------------------------------------------
+# --- notifications and peeks ----------------------------------------------------------------------
 
 
-def test_a_notification_comes_with_the_first_message_and_takes_nothing(harness) -> None:
+def test_a_notification_reports_the_first_message_without_consuming_it(harness) -> None:
     def ask(**how):
         given = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "poll_time": 15_000}
         return Notification(**(given | how))
@@ -522,7 +522,7 @@ def test_a_notification_comes_with_the_first_message_and_takes_nothing(harness) 
     assert 17 == harness.ask(ask(topic="nowhere")).code
 
 
-def test_a_notification_in_order_comes_when_a_blocked_queue_is_free(harness) -> None:
+def test_an_ordered_notification_is_sent_when_a_queue_is_unblocked(harness) -> None:
     harness.send(b"0")
     (handle,) = harness.pop(order=True).handles
     client = harness.connect()
@@ -538,7 +538,7 @@ def test_a_notification_in_order_comes_when_a_blocked_queue_is_free(harness) -> 
     assert ["false", "true"] == [answer.fields["hasMsg"] for answer in client.answers]
 
 
-def test_a_peek_shows_the_next_messages_and_takes_none(harness) -> None:
+def test_a_peek_shows_the_next_messages_without_consuming_them(harness) -> None:
     def ask(**how):
         given = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "max_msg_nums": 1}
         return harness.ask(PeekMessage(**(given | how)))
@@ -558,12 +558,12 @@ def _send(queue_id: int) -> SendMessage:
     return SendMessage(producer_group="p", topic="orders", queue_id=queue_id)
 
 
-# --- entries of the log that cannot grow without end -------------------------------------------
+# --- limits on the size of log entries ------------------------------------------------------------
 
 
 @pytest.fixture
 def wide(harness, monkeypatch) -> PopHarness:
-    """Of each of a topic's ten queues the group says that it stands far behind its end."""
+    """Return a harness whose group has an offset far past the end of each of ten queues."""
     monkeypatch.setattr(handler, "CLAIMS_MAX", 4)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=10, write_queue_nums=10, perm=6))
     for queue_id in range(10):
@@ -576,14 +576,14 @@ def wide(harness, monkeypatch) -> PopHarness:
 
 @pytest.fixture
 def counts(monkeypatch) -> list[int]:
-    """How many claims each entry with pops has had."""
+    """Record the number of claims in each proposed pop entry."""
     found: list[int] = []
     propose = FakeLedger.propose
 
     def counted(ledger: FakeLedger, payload: bytes, complete: Callable[[Any], None]) -> None:
         command = decode_command(payload)
         if isinstance(command, PopMessages):
-            found.append(sum(len(each.claims) for each in command.pops))
+            found.append(sum(len(popped.claims) for popped in command.pops))
         propose(ledger, payload, complete)
 
     monkeypatch.setattr(FakeLedger, "propose", counted)
@@ -591,7 +591,7 @@ def counts(monkeypatch) -> list[int]:
 
 
 def test_a_pop_claims_a_bounded_number_of_queues_at_a_time(wide, counts) -> None:
-    """A topic may have 65,536: so many claims fit no entry."""
+    """A topic can have 65,536 queues, and that many claims would not fit in an entry."""
     assert [] == wide.pop().bodies
     wide.send(b"0", queue_id=7)
 
@@ -611,7 +611,7 @@ def test_skipped_queues_are_recorded_in_parts(harness, counts, monkeypatch) -> N
     assert dict.fromkeys(range(10), 1) == progress(harness)
 
 
-def test_an_entry_of_pops_has_a_bounded_number_of_claims(harness, counts, monkeypatch) -> None:
+def test_a_pop_entry_has_a_bounded_number_of_claims(harness, counts, monkeypatch) -> None:
     monkeypatch.setattr(pop_batch, "CLAIMS_MAX", 3)
     harness.send(*(b"%d" % number for number in range(8)))
     for _ in range(8):

@@ -1,4 +1,4 @@
-"""Pops across changes of leader: three real brokers in one process."""
+"""Tests of pops across leader changes in a group of three real brokers."""
 
 from typing import Any
 
@@ -48,11 +48,11 @@ async def redelivered(group: BrokerGroup, leader: Member, count: int) -> None:
     await group.wait_until(lambda: queues.next_offset(RETRIES, 0) == count)
 
 
-async def test_messages_in_flight_survive_a_change_of_leader(tmp_path) -> None:
-    """Acknowledged before, acknowledged after, and not at all."""
+async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
+    """Messages are acknowledged before the change, after it, or not at all."""
     async with brokers(tmp_path, 3) as group:
         await group.start()
-        await group.wait_initialised()  # the name of the retry topic depends on the feature level
+        await group.wait_initialised()  # The retry topic's name depends on the feature level.
         first = await group.wait_leader()
         async with dial(first) as client:
             await furnish(client, 6)
@@ -95,7 +95,7 @@ async def test_a_follower_holds_a_pop_until_a_message_arrives(tmp_path) -> None:
         leader = await group.wait_leader()
         async with dial(leader) as producer:
             await furnish(producer, 0)
-            await popped(producer)  # the group is there, too
+            await popped(producer)  # This also creates the consumer group.
             follower = (await group.wait_followers())[0]
             await group.wait_until(lambda: GROUP in follower.broker.context.state.groups)
             found: list[Got] = []

@@ -1,4 +1,4 @@
-"""When leadership is given to the preferred member, and when it is not."""
+"""Tests of when leadership is transferred to the preferred member."""
 
 from itertools import pairwise
 from types import SimpleNamespace
@@ -33,21 +33,21 @@ NO_LEADER = Observation(leader=None, leads=False, in_step=False)
 
 
 def waits(policy: HandoverPolicy, observation: Observation, from_s: float) -> float:
-    """How long the same has to be seen before leadership is handed over."""
+    """Return how long an observation must stay the same before leadership is transferred."""
     for tenths in range(100_000):
         if policy.look(observation, from_s + tenths / 10):
             return tenths / 10
     raise AssertionError("never")
 
 
-# --- the decision --------------------------------------------------------------------------------
+# --- the handover policy --------------------------------------------------------------------------
 
 
-def test_in_a_group_that_has_just_begun_the_pause_is_short() -> None:
+def test_the_handover_delay_is_short_in_a_new_group() -> None:
     assert BEGINNING_S == waits(HandoverPolicy("n0"), LEADS, 100)
 
 
-def test_after_the_preferred_member_fell_leadership_must_have_completed() -> None:
+def test_the_handover_delay_is_longer_after_the_preferred_member_lost_leadership() -> None:
     policy = HandoverPolicy("n0")
     policy.look(FOLLOWS, 0)
     policy.look(NO_LEADER, 10)
@@ -64,7 +64,7 @@ def test_after_the_preferred_member_fell_leadership_must_have_completed() -> Non
         pytest.param(Observation(leader="n2", leads=False, in_step=False), id="a third one leads"),
     ],
 )
-def test_the_pause_begins_again_when_not_all_is_well(interruption) -> None:
+def test_the_handover_delay_restarts_after_an_interruption(interruption) -> None:
     policy = HandoverPolicy("n0")
     assert not policy.look(LEADS, 0)
     assert not policy.look(interruption, BEGINNING_S - 0.1)
@@ -72,7 +72,7 @@ def test_the_pause_begins_again_when_not_all_is_well(interruption) -> None:
     assert BEGINNING_S == waits(policy, LEADS, BEGINNING_S)
 
 
-def test_each_hand_over_that_fails_makes_the_pause_longer_up_to_a_bound() -> None:
+def test_each_failed_handover_increases_the_delay_up_to_a_limit() -> None:
     policy = HandoverPolicy("n0")
     policy.look(FOLLOWS, 0)
     pauses = []
@@ -86,10 +86,8 @@ def test_each_hand_over_that_fails_makes_the_pause_longer_up_to_a_bound() -> Non
     assert [LOST_PAUSE_S, 20, 80, 320, PAUSE_MAX_S, PAUSE_MAX_S] == pauses
 
 
-def test_a_preferred_member_that_gives_leadership_back_again_and_again_gets_it_less_and_less() -> (
-    None
-):
-    """As one does whose disk is nearly full, and which looks well from elsewhere."""
+def test_the_delay_grows_if_the_preferred_member_keeps_giving_up_leadership() -> None:
+    """This happens when its disk is nearly full, although it looks healthy to the others."""
     policy = HandoverPolicy("n0")
     pauses = []
     now_s = 0.0
@@ -103,7 +101,7 @@ def test_a_preferred_member_that_gives_leadership_back_again_and_again_gets_it_l
     assert [LOST_PAUSE_S, 20, 80, 320, PAUSE_MAX_S] == pauses
 
 
-def test_every_member_counts_how_often_the_preferred_one_fell_not_only_who_took_over() -> None:
+def test_every_member_counts_how_often_the_preferred_member_lost_leadership() -> None:
     policy = HandoverPolicy("n0")
     for start_s in (0, 10):
         policy.look(FOLLOWS, start_s)
@@ -112,7 +110,7 @@ def test_every_member_counts_how_often_the_preferred_one_fell_not_only_who_took_
     assert 20 == waits(policy, LEADS, 30)
 
 
-def test_an_election_that_the_preferred_member_wins_is_no_fall() -> None:
+def test_an_election_won_by_the_preferred_member_is_not_counted_as_a_loss() -> None:
     policy = HandoverPolicy("n0")
     for now_s in range(10):
         policy.look(FOLLOWS, now_s)
@@ -123,14 +121,14 @@ def test_an_election_that_the_preferred_member_wins_is_no_fall() -> None:
 
 
 @pytest.mark.parametrize("led_s, pause_s", [(STEADY_S - 1, 80), (STEADY_S, LOST_PAUSE_S)])
-def test_steady_leading_makes_the_past_forgotten(led_s, pause_s) -> None:
+def test_stable_leadership_resets_the_handover_delay(led_s, pause_s) -> None:
     policy = HandoverPolicy("n0", failures=2)
     policy.look(FOLLOWS, 1000)
 
     assert pause_s == waits(policy, LEADS, 1000 + led_s)
 
 
-# --- what one can see of the preferred member ----------------------------------------------------
+# --- observing the preferred member ---------------------------------------------------------------
 
 
 @define
@@ -156,7 +154,7 @@ class RaftFigures:
 
 @define
 class Figures:
-    """The part of a ledger's statistics that is looked at."""
+    """The parts of a ledger's statistics that the policy reads."""
 
     raft: RaftFigures = field(factory=RaftFigures)
     links: tuple[Link, ...] = (Link(peer="n2", connected=False), Link())
@@ -186,7 +184,7 @@ def figures(*, links: Any = None, **raft: Any) -> LedgerStatistics:
         pytest.param(figures(links=(Link(peer="n2"),)), False, id="only another is connected"),
     ],
 )
-def test_who_could_take_over_at_once(seen, expected) -> None:
+def test_readiness_to_take_over_is_derived_from_ledger_statistics(seen, expected) -> None:
     assert expected == in_step(seen, "n0", silence_ticks_max=25)
 
 
@@ -195,7 +193,7 @@ def test_who_could_take_over_at_once(seen, expected) -> None:
 
 @define(eq=False)
 class Member:
-    """n1 under watch, which leads a group that prefers n0; transfers go as `outcomes` say."""
+    """Member n1, which leads a group that prefers n0. `outcomes` scripts the transfers."""
 
     outcomes: list[Exception | None]
     transfers: list[tuple[str, float]] = field(factory=list)
@@ -237,7 +235,7 @@ class Member:
             await supervisor.serve()
 
 
-async def test_leadership_is_handed_over_once_and_that_is_it(autojump_clock) -> None:
+async def test_leadership_is_handed_over_only_once(autojump_clock) -> None:
     member = Member([None])
     start_s = trio.current_time()
     await member.lives(3600)
@@ -254,7 +252,7 @@ async def test_a_member_with_a_wrong_clock_is_not_given_leadership(autojump_cloc
     assert [] == member.transfers
 
 
-async def test_a_member_that_does_not_take_over_is_asked_less_and_less_often(
+async def test_handovers_to_a_member_that_does_not_take_over_back_off(
     autojump_clock,
 ) -> None:
     member = Member([TransferFailed("n0 did not take over in time")] * 100)
@@ -267,14 +265,14 @@ async def test_a_member_that_does_not_take_over_is_asked_less_and_less_often(
     assert all(wanted <= got <= wanted + 1 for wanted, got in zip(expected, pauses, strict=True))
 
 
-async def test_leadership_that_is_lost_between_two_looks_counts(autojump_clock) -> None:
+async def test_leadership_lost_between_two_checks_is_counted(autojump_clock) -> None:
     member = Member([None, None, None])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(member.lives, 60)
         await trio.sleep(BEGINNING_S + 0.6)
-        member.become("n1")  # n0 had it for a moment
+        member.become("n1")  # n0 was briefly the leader.
         await trio.sleep(LOST_PAUSE_S + 1.1)
-        member.become("n0")  # an operator, say: no look in between
+        member.become("n0")  # An operator, for example, does this between two checks.
         member.become("n1")
 
     first, second, third = (at_s for _, at_s in member.transfers)
@@ -285,7 +283,7 @@ async def test_leadership_that_is_lost_between_two_looks_counts(autojump_clock) 
 # --- a real group --------------------------------------------------------------------------------
 
 
-async def test_a_group_comes_to_be_led_by_the_member_it_prefers(tmp_path) -> None:
+async def test_the_preferred_member_eventually_becomes_the_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3, preferred_leader="n2") as group:
         await group.start()
         await group.wait_until(lambda: group.members["n2"].leads)
@@ -298,7 +296,7 @@ async def test_a_group_comes_to_be_led_by_the_member_it_prefers(tmp_path) -> Non
     assert ["n0", "n1"] == watching
 
 
-async def test_leadership_returns_to_the_preferred_member_after_it_was_away(
+async def test_leadership_returns_to_the_preferred_member_after_an_outage(
     tmp_path, monkeypatch
 ) -> None:
     monkeypatch.setattr("dledger_py.broker.leadership.preferred_leader.LOST_PAUSE_S", 0.5)

@@ -1,4 +1,4 @@
-"""What tools ask about groups, as its handler answers them: pages 02 (f) and 06."""
+"""Tests of the admin requests that report consumer group progress or update in bulk."""
 
 import pytest
 
@@ -36,7 +36,7 @@ START_MS = 1_700_000_000_000
 
 @pytest.fixture
 def harness(tmp_path) -> BrokerHarness:
-    """Three messages in queue 0 of orders, 10 ms apart; shop has consumed two of them."""
+    """Store three messages 10 ms apart in queue 0 of `orders`. Group `shop` has consumed two."""
     harness = BrokerHarness(tmp_path)
     for topic, order in (("orders", False), ("bills", True)):
         harness.ask(
@@ -67,7 +67,7 @@ def key(queue_id: int, topic: str = "orders") -> str:
     return f'{{"brokerName":"broker-a","queueId":{queue_id},"topic":"{topic}"}}'
 
 
-def test_all_offsets_at_once(harness) -> None:
+def test_all_offsets_are_returned_in_one_response(harness) -> None:
     commit(harness, "audit", 1, queue_id=1)
 
     assert {"orders@shop": {"0": 2}, "orders@audit": {"1": 1}} == parse(
@@ -75,7 +75,7 @@ def test_all_offsets_at_once(harness) -> None:
     )["offsetTable"]
 
 
-def test_the_topics_of_a_group(harness) -> None:
+def test_the_topics_of_a_group_are_listed(harness) -> None:
     commit(harness, "shop", 0, topic="bills")
 
     assert ["bills", "orders"] == parse(harness.ask(QueryGroupTopics(group="shop")).body)[
@@ -84,7 +84,7 @@ def test_the_topics_of_a_group(harness) -> None:
     assert [] == parse(harness.ask(QueryGroupTopics(group="none")).body)["topicList"]
 
 
-def test_what_a_group_wants_of_a_topic(harness) -> None:
+def test_the_subscription_of_a_group_to_a_topic_is_returned(harness) -> None:
     harness.beat("shop", "orders", "TagA")
     found = parse(harness.ask(QuerySubscription(group="shop", topic="orders")).body)
 
@@ -99,7 +99,9 @@ def test_what_a_group_wants_of_a_topic(harness) -> None:
     "group, consumed_ms, delay_ms",
     [("shop", START_MS + 10, 80), ("audit", START_MS, 100)],
 )
-async def test_how_old_is_what_was_consumed(harness, group, consumed_ms, delay_ms) -> None:
+async def test_time_spans_report_the_consume_timestamp_and_delay(
+    harness, group, consumed_ms, delay_ms
+) -> None:
     harness.now_ms = START_MS + 100
     answer = await harness.ask_async(QueryTimeSpans(topic="orders", group=group))
     written, empty = parse(answer.body)["consumeTimeSpanSet"]
@@ -116,7 +118,7 @@ async def test_how_old_is_what_was_consumed(harness, group, consumed_ms, delay_m
     ]
 
 
-async def test_a_group_that_has_consumed_all_has_nothing_waiting(harness) -> None:
+async def test_a_group_that_has_consumed_everything_has_no_delay(harness) -> None:
     commit(harness, "shop", 3)
     harness.now_ms += 1000
     answer = await harness.ask_async(QueryTimeSpans(topic="orders", group="shop"))
@@ -125,7 +127,7 @@ async def test_a_group_that_has_consumed_all_has_nothing_waiting(harness) -> Non
 
 
 @pytest.mark.parametrize("topic", ["none"])
-async def test_time_spans_of_an_unknown_topic(harness, topic) -> None:
+async def test_time_spans_of_an_unknown_topic_are_empty(harness, topic) -> None:
     with pytest.raises(Refused, match="not exist") as refused:
         await harness.ask_async(QueryTimeSpans(topic=topic, group="shop"))
 
@@ -144,7 +146,9 @@ async def test_time_spans_of_an_unknown_topic(harness, topic) -> None:
         ({"audit": 1}, "shop", {"0": 1}),
     ],
 )
-def test_the_least_that_any_group_has_consumed(harness, others, filtered, found) -> None:
+def test_correction_offsets_are_the_lowest_offsets_of_any_group(
+    harness, others, filtered, found
+) -> None:
     for group, offset in others.items():
         commit(harness, group, offset)
     request = QueryCorrectionOffsets(compare_group="shop", topic="orders", filter_groups=filtered)
@@ -153,14 +157,16 @@ def test_the_least_that_any_group_has_consumed(harness, others, filtered, found)
 
 
 @pytest.mark.parametrize("is_order, topics", [(False, ["orders", "bills"]), (True, ["bills"])])
-async def test_how_far_all_groups_are(harness, is_order, topics) -> None:
+async def test_progress_is_reported_for_all_groups(harness, is_order, topics) -> None:
     commit(harness, "shop", 0, topic="bills")
     answer = await harness.ask_async(GetAllConsumeStats(is_order=is_order))
     body = parse(answer.body)
-    of_shop = next(each["shop"] for each in body["consumeStatsList"] if "shop" in each)
+    of_shop = next(by_group["shop"] for by_group in body["consumeStatsList"] if "shop" in by_group)
 
     assert "10.0.0.1:10911" == body["brokerAddr"]
-    assert topics == [parse(min(each["offsetTable"]).encode())["topic"] for each in of_shop]
+    assert topics == [
+        parse(min(statistics["offsetTable"]).encode())["topic"] for statistics in of_shop
+    ]
     assert (0 if is_order else 1) == body["totalDiff"]
     if not is_order:
         assert {
@@ -171,14 +177,16 @@ async def test_how_far_all_groups_are(harness, is_order, topics) -> None:
         } == of_shop[0]["offsetTable"][key(0)]
 
 
-async def test_topics_that_no_consumer_subscribes_to_any_more_are_left_out(harness) -> None:
+async def test_topics_without_subscribers_are_omitted(harness) -> None:
     harness.beat("shop", "bills")
     body = parse((await harness.ask_async(GetAllConsumeStats())).body)
 
-    assert [] == next(each["shop"] for each in body["consumeStatsList"] if "shop" in each)
+    assert [] == next(
+        by_group["shop"] for by_group in body["consumeStatsList"] if "shop" in by_group
+    )
 
 
-# --- entries of a queue ---
+# --- consume queue entries ---
 
 
 def entries(harness: BrokerHarness, index: int = 0, count: int = 10, **fields):
@@ -186,7 +194,7 @@ def entries(harness: BrokerHarness, index: int = 0, count: int = 10, **fields):
     return harness.ask(QueryConsumeQueue(index=index, count=count, **given))
 
 
-def test_entries_of_a_queue(harness) -> None:
+def test_consume_queue_entries_are_returned(harness) -> None:
     found = parse(entries(harness, 1, 1).body)
 
     assert (0, 3) == (found["minQueueIndex"], found["maxQueueIndex"])
@@ -197,7 +205,7 @@ def test_entries_of_a_queue(harness) -> None:
     assert 2 == len(parse(entries(harness, 1, 2**31 - 1).body)["queueData"])
 
 
-def test_entries_tell_whether_the_group_is_online(harness) -> None:
+def test_the_entries_response_reports_whether_the_group_is_online(harness) -> None:
     offline = parse(entries(harness, consumer_group="shop").body)
     harness.beat("shop", "orders", "TagA")
     online = parse(entries(harness, consumer_group="shop").body)
@@ -211,11 +219,11 @@ def test_entries_tell_whether_the_group_is_online(harness) -> None:
     "fields, code",
     [({"topic": "none"}, 17), ({"queue_id": 2}, 29), ({"index": 3}, 1), ({"index": -1}, 1)],
 )
-def test_entries_that_are_not_there(harness, fields, code) -> None:
+def test_a_query_for_missing_entries_is_an_error(harness, fields, code) -> None:
     assert code == entries(harness, **fields).code
 
 
-def test_an_answer_holds_so_many_entries_and_no_more(harness, monkeypatch) -> None:
+def test_the_number_of_entries_in_a_response_is_limited(harness, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.broker.admin.queue_statistics.ENTRIES_MAX", 2)
 
     assert 2 == len(parse(entries(harness).body)["queueData"])
@@ -232,7 +240,7 @@ def groups(*configs: GroupConfig) -> bytes:
     return encode_body(GroupConfigs(group_config_list=configs))
 
 
-def test_several_topics_at_once(harness) -> None:
+def test_several_topics_can_be_created_in_one_request(harness) -> None:
     body = topics(
         TopicConfig(topic_name="a", read_queue_nums=3, attributes={"+message.type": "FIFO"}),
         TopicConfig(topic_name="orders", perm=4),
@@ -245,7 +253,7 @@ def test_several_topics_at_once(harness) -> None:
     assert 4 == parse(harness.ask(GetTopic(topic="orders")).body)["perm"]
 
 
-def test_an_attribute_is_taken_away_by_its_name_alone(harness) -> None:
+def test_an_attribute_is_removed_by_name(harness) -> None:
     harness.ask(
         CreateTopics(), topics(TopicConfig(topic_name="a", attributes={"+message.type": "FIFO"}))
     )
@@ -267,11 +275,11 @@ def test_an_attribute_is_taken_away_by_its_name_alone(harness) -> None:
         (b"rubbish", 1),
     ],
 )
-def test_a_list_of_topics_that_cannot_be_is_refused(harness, body, code) -> None:
+def test_an_invalid_topic_list_is_rejected(harness, body, code) -> None:
     assert code == harness.ask(CreateTopics(), body).code
 
 
-def test_several_groups_at_once(harness) -> None:
+def test_several_groups_can_be_created_in_one_request(harness) -> None:
     body = groups(GroupConfig(group_name="a", retry_max_times=3), GroupConfig(group_name="shop"))
     answer = harness.ask(CreateGroups(), body)
 
@@ -287,12 +295,12 @@ def test_several_groups_at_once(harness) -> None:
         (b"[]", 1),
     ],
 )
-def test_a_list_of_groups_that_cannot_be_is_refused(harness, body, code) -> None:
+def test_an_invalid_group_list_is_rejected(harness, body, code) -> None:
     assert code == harness.ask(CreateGroups(), body).code
 
 
 @pytest.mark.parametrize("request_", [CreateTopics(), CreateGroups()])
-def test_followers_hand_lists_on_unread(harness, request_) -> None:
+def test_followers_forward_lists_without_parsing_them(harness, request_) -> None:
     harness.leadership.leads = False
     harness.ask(request_)
 

@@ -1,4 +1,4 @@
-"""Pulls: the answers of page 04 §5, and long polls."""
+"""Tests of pull responses and long polls."""
 
 import pytest
 
@@ -82,7 +82,7 @@ def places(answer) -> tuple[int, int, int]:
         (3, 2**62, 21, 3),
     ],
 )
-def test_every_offset_has_its_code_and_four_header_fields(
+def test_every_pull_response_has_the_right_code_and_four_header_fields(
     harness, messages, offset, code, following
 ) -> None:
     send(harness, *[""] * messages)
@@ -94,13 +94,13 @@ def test_every_offset_has_its_code_and_four_header_fields(
     assert bool(answer.body) == (code == 0)
 
 
-def test_lite_pulls_are_answered_like_pulls(harness) -> None:
+def test_lite_pulls_get_the_same_responses_as_pulls(harness) -> None:
     send(harness, "")
 
     assert 0 == harness.ask(pull(), code=361).code
 
 
-def test_messages_come_whole_with_their_offsets_and_not_too_many(harness) -> None:
+def test_a_pull_returns_a_limited_number_of_complete_messages_with_offsets(harness) -> None:
     send(harness, *["TagA"] * 300)
     answer = harness.ask(pull(3, max_msg_nums=5))
 
@@ -113,9 +113,7 @@ def test_messages_come_whole_with_their_offsets_and_not_too_many(harness) -> Non
     "language, asked, given",
     [("JAVA", 33, 32), ("GO", 2**31 - 1, 32), ("CPP", 31, 31), ("PYTHON", 2**31 - 1, 256)],
 )
-def test_clients_of_other_languages_get_32_messages_at_most(
-    harness, language, asked, given
-) -> None:
+def test_non_java_clients_receive_at_most_32_messages(harness, language, asked, given) -> None:
     send(harness, *["TagA"] * 300)
     lengths = [
         len(decode_records(harness.ask(request, language=language).body))
@@ -125,7 +123,7 @@ def test_clients_of_other_languages_get_32_messages_at_most(
     assert [given, given] == lengths
 
 
-def test_the_index_is_never_read_at_a_length_the_client_chose(harness, monkeypatch) -> None:
+def test_the_client_cannot_control_how_much_of_the_index_is_read(harness, monkeypatch) -> None:
     send(harness, *[""] * 10)
     lengths = []
     read = harness.queues.range
@@ -182,13 +180,13 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_pull_is_refused(harness, case) -> None:
+def test_an_invalid_pull_is_rejected(harness, case) -> None:
     request, code = REFUSED[case]
 
     assert code == harness.ask(request).code
 
 
-def test_pulls_need_the_permissions_of_topic_and_group(harness) -> None:
+def test_pulls_require_topic_and_group_permissions(harness) -> None:
     make_topic(harness, "closed", perm=2)
     make_group(harness, "idle", consume_enable=False)
 
@@ -209,7 +207,7 @@ def test_a_pull_uses_the_filter_of_the_newest_heartbeat(harness) -> None:
 
     assert [1] == [r.queue_offset for r in decode_records(harness.ask(pull(sys_flag=0)).body)]
     newer = decode_records(harness.ask(pull(sys_flag=0, sub_version=6)).body)
-    assert [0, 1] == [r.queue_offset for r in newer]  # an unknown filter: no filter
+    assert [0, 1] == [r.queue_offset for r in newer]  # An unknown filter matches everything.
     make_topic(harness, "unsubscribed")
     assert 24 == harness.ask(pull(sys_flag=0, topic="unsubscribed")).code
 
@@ -221,7 +219,7 @@ def test_broadcasting_can_be_forbidden(harness) -> None:
     assert 16 == harness.ask(pull(sys_flag=0, consumer_group="shouting")).code
 
 
-# --- commits on the way ---
+# --- offset commits in pulls ---
 
 
 @pytest.mark.parametrize(
@@ -270,14 +268,14 @@ def test_only_a_matching_message_ends_a_long_poll(harness) -> None:
     assert 0 == harness.polls.statistics().held
 
 
-def test_a_pull_without_matches_returns_the_next_offset_at_once(harness) -> None:
+def test_a_pull_without_matches_returns_the_next_offset_immediately(harness) -> None:
     send(harness, "TagA")
     answer = harness.ask(waiting(0, "TagB"))
 
     assert (20, 1) == (answer.code, header(PullMessage, answer).next_begin_offset)
 
 
-def test_an_expired_long_poll_returns_the_offset_behind_filtered_messages(harness) -> None:
+def test_an_expired_long_poll_returns_the_offset_after_the_filtered_messages(harness) -> None:
     harness.ask(waiting(0, "TagB"))
     send(harness, "TagA", "TagA")
     harness.ticks_ms += 14_999
@@ -313,7 +311,7 @@ def test_a_closed_connection_drops_its_held_pulls(harness) -> None:
     assert not other.answers
 
 
-def test_deleting_a_topic_answers_only_its_held_pulls(harness) -> None:
+def test_deleting_a_topic_completes_only_its_own_held_pulls(harness) -> None:
     make_topic(harness, "other")
     harness.ask(waiting())
     harness.ask(waiting(topic="other"))
@@ -323,7 +321,7 @@ def test_deleting_a_topic_answers_only_its_held_pulls(harness) -> None:
     assert 1 == harness.polls.statistics().held
 
 
-def test_removing_a_queue_answers_its_held_pulls(harness) -> None:
+def test_removing_a_queue_completes_its_held_pulls(harness) -> None:
     harness.ask(waiting(queue_id=1))
     make_topic(harness, "orders", read=1)
 
@@ -331,7 +329,7 @@ def test_removing_a_queue_answers_its_held_pulls(harness) -> None:
     assert 0 == harness.polls.statistics().held
 
 
-def test_a_change_of_role_answers_all_held_pulls(harness) -> None:
+def test_a_role_change_completes_all_held_pulls(harness) -> None:
     harness.ask(waiting())
     harness.polls.wake_all()
 
@@ -339,7 +337,7 @@ def test_a_change_of_role_answers_all_held_pulls(harness) -> None:
     assert (0, 0, 0) == places(harness.client.answers[-1])
 
 
-def test_ended_long_polls_are_removed_before_their_deadlines(harness) -> None:
+def test_completed_long_polls_are_removed_before_their_deadlines(harness) -> None:
     for _ in range(3_000):
         harness.put(waiting())
         harness.polls.wake("orders", 0, [0])
@@ -351,7 +349,7 @@ def test_ended_long_polls_are_removed_before_their_deadlines(harness) -> None:
 
 
 @pytest.mark.parametrize("offset", [1, 5])
-def test_a_follower_never_answers_that_an_offset_is_beyond_the_end(harness, offset) -> None:
+def test_a_follower_never_reports_that_an_offset_is_past_the_end(harness, offset) -> None:
     harness.leadership.leads = False
     answer = harness.ask(pull(offset))
 
@@ -359,7 +357,7 @@ def test_a_follower_never_answers_that_an_offset_is_beyond_the_end(harness, offs
     assert harness.ask(waiting(offset)) is None
 
 
-def test_only_a_confirmed_leader_answers_that_an_offset_is_beyond_the_end(harness) -> None:
+def test_only_a_confirmed_leader_reports_that_an_offset_is_past_the_end(harness) -> None:
     send(harness, "")
     harness.put(pull(9))
     asked = len(harness.ledger.barriers)
@@ -369,7 +367,7 @@ def test_only_a_confirmed_leader_answers_that_an_offset_is_beyond_the_end(harnes
     assert (1, 19, 9) == (asked, answer.code, header(PullMessage, answer).next_begin_offset)
 
 
-def test_a_pull_beyond_the_end_gets_a_message_that_arrived_meanwhile(harness) -> None:
+def test_a_pull_past_the_end_gets_a_message_that_arrived_in_the_meantime(harness) -> None:
     harness.put(pull(1))
     send(harness, "", "")
     answer = [a for a in harness.client.answers if a.remark == "FOUND"][-1]
@@ -389,7 +387,7 @@ def test_messages_outside_the_page_cache_are_read_by_a_thread(harness) -> None:
     assert (0, (1, 0, 1)) == (harness.client.answers[-1].code, places(harness.client.answers[-1]))
 
 
-def test_the_position_of_a_pull_shows_in_the_groups_progress(harness) -> None:
+def test_the_pull_offset_appears_in_the_progress_of_the_group(harness) -> None:
     send(harness, "", "")
     harness.beat(GROUP, "orders")
     harness.ask(pull())
@@ -397,9 +395,9 @@ def test_the_position_of_a_pull_shows_in_the_groups_progress(harness) -> None:
     assert {("orders", 0): 2} == harness.table.consumer_group(GROUP).pulled
 
 
-def test_a_pull_commits_no_offset_by_itself(harness) -> None:
+def test_a_pull_does_not_commit_an_offset_implicitly(harness) -> None:
     send(harness, "")
     harness.ask(pull())
     request = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
 
-    assert {"offset": "0"} == harness.ask(request).fields  # a young queue
+    assert {"offset": "0"} == harness.ask(request).fields  # This is the default for a new queue.

@@ -1,4 +1,4 @@
-"""Consume queues can be rebuilt from a log whose beginning was deleted."""
+"""Tests of rebuilding consume queues from a trimmed log."""
 
 from pathlib import Path
 
@@ -76,7 +76,7 @@ def perform(queues: ConsumeQueues, effects) -> None:
 
 
 def proposable(machine: ReplicatedState, messages) -> list:
-    """The messages that a leader would propose: those for existing queues."""
+    """Return the messages that a leader would propose, which are those for existing queues."""
     found = []
     for message in messages:
         config = machine.topics.get(message[0])
@@ -90,7 +90,7 @@ def units_of(queues: ConsumeQueues, topic: str, queue_id: int, first: int) -> by
 
 
 def end_of(machine: ReplicatedState, topic: str, queue_id: int) -> EndTransaction | None:
-    """The command that commits the oldest pending half message to this queue."""
+    """Return the command that commits the oldest pending half message to this queue."""
     oldest = machine.transactions.lowest_position()
     if oldest is None:
         return None
@@ -119,7 +119,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
     halves = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
     payloads = [encode_command(halves)]
     machine.apply(log_of(payloads)[0])
-    firsts: dict[tuple[str, int], int] = {}  # of what is kept
+    firsts: dict[tuple[str, int], int] = {}  # The first retained offset of each queue.
     for step in steps:
         if isinstance(step, list):
             payload = encode_put_messages(5, proposable(machine, step))
@@ -163,7 +163,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
     moved=st.lists(st.tuples(st.integers(0, 4), st.integers(1, 2), st.booleans()), max_size=12),
     kept=st.integers(0, 20),
 )
-def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
+def test_a_rebuild_indexes_moved_messages_and_skips_declined_ones(
     tmp_path_factory, moved, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
@@ -172,7 +172,7 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     waiting = [("later", 0, 5, b"waits")] * 6
     payloads = [encode_command(EnsureTopics(stamped_ms=1, topics=topics))]
     payloads.append(encode_put_messages(2, waiting))
-    for first, count, empty in moved:  # most of them come too late or too early
+    for first, count, empty in moved:  # Most of these moves are too late or too early.
         move = Move(
             stamped_ms=3,
             topic="later",
@@ -207,7 +207,7 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     redelivered=st.lists(st.tuples(st.integers(0, 3), st.booleans()), max_size=10),
     kept=st.integers(0, 15),
 )
-def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_not(
+def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
     tmp_path_factory, redelivered, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
@@ -227,7 +227,7 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
         encode_put_messages(2, [("b", 0, 5, b"popped")] * 4),
         encode_command(PopMessages(stamped_ms=3, pops=pops)),
     ]
-    for offset, empty in redelivered:  # the second time, it is in flight no more
+    for offset, empty in redelivered:  # The second time, the message is not in flight.
         redelivery = DueMessages(
             stamped_ms=9, group="g", topic="b", queue_id=0, checkpoints=((offset, 3, 1),)
         )
@@ -252,7 +252,7 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
     again.close()
 
 
-def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
+def test_a_log_with_more_messages_than_the_snapshot_is_rejected(tmp_path) -> None:
     machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     put = encode_put_messages(2, [("a", 0, 0, b"x")])
@@ -264,7 +264,7 @@ def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
         index_again(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
 
 
-def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_path) -> None:
+def test_a_committed_message_is_indexed_once_if_its_half_message_was_trimmed(tmp_path) -> None:
     machine = ReplicatedState()
     topics = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC, TopicConfig(name="a")))
     put = encode_put_messages(2, [("a", 0, 0, b"x")])
@@ -289,7 +289,7 @@ def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_pa
     assert log[4].position + len(log[4].payload) == position + size
 
 
-def test_a_restored_state_is_enough(tmp_path) -> None:
+def test_queues_can_be_rebuilt_with_a_restored_state(tmp_path) -> None:
     machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     log: list[Entry] = log_of(
@@ -305,7 +305,7 @@ def test_a_restored_state_is_enough(tmp_path) -> None:
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
 
 
-def test_queues_that_were_trimmed_begin_where_the_state_says(tmp_path) -> None:
+def test_trimmed_queues_start_at_the_offsets_in_the_state(tmp_path) -> None:
     machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     puts = [encode_put_messages(2, [("a", 3, 0, b"x"), ("a", 4, 0, b"y")]) for _ in range(5)]
@@ -320,8 +320,8 @@ def test_queues_that_were_trimmed_begin_where_the_state_says(tmp_path) -> None:
     assert (5, 5) == (queues.min_offset("a", 4), queues.next_offset("a", 4))
 
 
-async def test_a_member_that_fell_behind_serves_what_the_others_serve(tmp_path) -> None:
-    """It stops, copies log and state from another member, rebuilds its queues, and serves."""
+async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(tmp_path) -> None:
+    """The member stops, copies the log and state from a peer, and rebuilds its queues."""
     ledger = {"election_timeout_ms": 10_000, "heartbeat_ms": 40, "segment_size_bytes": 2000}
     async with brokers(tmp_path, 3) as group:
         group.ledger_settings = ledger
@@ -351,13 +351,13 @@ async def test_a_member_that_fell_behind_serves_what_the_others_serve(tmp_path) 
         for name in (leader, "n2"):
             async with dial(Dialled(nodes.broker(name))) as client:
                 bodies.append((await pull(client, "orders", first)).body)
-        events = [each["event"] for each in logs]
+        events = [record["event"] for record in logs]
 
         assert 0 < first < 30
         assert bodies[0] == bodies[1]
         assert b"message 29!" in bodies[1]
         expected = ["raft.fell_behind", "broker.reopened", "log.installed", "broker.queues_rebuilt"]
-        assert expected == [each for each in events if each in expected]
+        assert expected == [event for event in events if event in expected]
         group.nursery.cancel_scope.cancel()
 
 
@@ -365,6 +365,10 @@ def drop_front(folder: Path, name: str, index: int) -> None:
     identity = Identity(cluster="dledger", group="broker-a", member=name)
     opened = recover(RealFiles(), str(folder), identity, 2000)
     founders = (0, encode(Configuration(voters=("n0", "n1", "n2"))))
-    known = [each for each in (founders, *opened.configurations) if each[0] < index]
+    known = [
+        configuration
+        for configuration in (founders, *opened.configurations)
+        if configuration[0] < index
+    ]
     assert opened.log.trim_before(index, known[-1]) > 1
     opened.close()

@@ -1,4 +1,4 @@
-"""Registering with real name servers: who leads, under which term, and what survives what."""
+"""Tests of broker registration with real name servers, including leader changes and restarts."""
 
 import shutil
 from collections.abc import AsyncIterator
@@ -41,7 +41,7 @@ async def name_server(folder: Path, port: int) -> AsyncIterator[NameServer]:
 
 
 async def route(port: int, topic: str, wanted) -> dict[str, str]:
-    """The brokers of a topic by id, as soon as they are what is wanted."""
+    """Wait until a topic's brokers satisfy `wanted`, and return their addresses by id."""
     with trio.fail_after(PATIENCE_S):
         async with open_connection("127.0.0.1", port) as connection:
             while True:
@@ -54,7 +54,7 @@ async def route(port: int, topic: str, wanted) -> dict[str, str]:
                     return broker["brokerAddrs"]
 
 
-async def test_the_leader_is_id_0_and_followers_have_their_numbers(tmp_path) -> None:
+async def test_the_leader_registers_as_id_0_and_followers_use_their_own_ids(tmp_path) -> None:
     ports = PortReservations()
     port = ports.take_any()
     async with (
@@ -81,11 +81,11 @@ async def test_the_leader_is_id_0_and_followers_have_their_numbers(tmp_path) -> 
     assert term > 1
 
 
-async def test_a_name_server_that_restarts_is_told_everything_again(tmp_path) -> None:
+async def test_a_restarted_name_server_receives_a_full_registration(tmp_path) -> None:
     ports = PortReservations()
     port = ports.take_any()
     async with brokers(tmp_path, 1, namesrv=(f"127.0.0.1:{port}",)) as group:
-        await group.start()  # with no name server there yet
+        await group.start()  # No name server is running yet.
         member = await group.wait_leader()
         async with dial(member) as client:
             await client.call(CreateTopic(topic="t", read_queue_nums=1, write_queue_nums=1, perm=6))
@@ -101,7 +101,7 @@ async def test_a_name_server_that_restarts_is_told_everything_again(tmp_path) ->
 
 
 class HeldNameServer(FakeServer):
-    """Takes registrations; while `holds`, it answers none of them."""
+    """A name server that accepts registrations but withholds responses while `holds` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -116,7 +116,7 @@ class HeldNameServer(FakeServer):
         return encode_response(frame, 0)
 
     async def wait_asked(self, topic: str) -> None:
-        """Until it is told of a topic."""
+        """Wait for a registration that contains `topic`."""
         await self.wait_for(lambda: any(topic.encode() in frame.body for _, frame in self._held))
 
     async def answer(self) -> None:
@@ -141,7 +141,7 @@ CREATING = {
 
 
 @pytest.mark.parametrize("topic", CREATING)
-async def test_a_topic_creation_is_answered_once_the_name_server_knows_it(
+async def test_topic_creation_completes_once_the_name_server_knows_the_topic(
     tmp_path, topic, monkeypatch
 ) -> None:
     monkeypatch.setattr(registrar, "KNOWN_S", PATIENCE_S)
@@ -160,16 +160,15 @@ async def test_a_topic_creation_is_answered_once_the_name_server_knows_it(
             server.holds = True
             nursery.start_soon(ask)
             await server.wait_asked(topic)
-            await client.call(GetMinOffset(topic="TBW102", queue_id=0))  # its answer is no earlier
+            # The other response cannot have been sent before this one.
+            await client.call(GetMinOffset(topic="TBW102", queue_id=0))
             early = list(answered)
             await server.answer()
 
     assert ([], [topic]) == (early, answered)
 
 
-async def test_a_name_server_that_is_silent_holds_up_one_answer_and_no_other(
-    tmp_path, monkeypatch
-) -> None:
+async def test_an_unresponsive_name_server_delays_only_one_response(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(registrar, "KNOWN_S", 0.01)
     server = HeldNameServer()
     async with running(server), brokers(tmp_path, 1, namesrv=(server.address,)) as group:
@@ -198,8 +197,8 @@ async def test_a_follower_never_registers_as_the_leader(tmp_path) -> None:
     assert 9 == table["dataVersion"]["stateVersion"]
 
 
-async def test_another_founding_does_not_get_the_name_of_a_group_that_is_there(tmp_path) -> None:
-    """Both have the same names and are of one member: only the folders differ."""
+async def test_a_separately_founded_group_cannot_take_the_name_of_an_existing_one(tmp_path) -> None:
+    """Both groups have one member and the same names. Only their data directories differ."""
     ports = PortReservations()
     port = ports.take_any()
     for name in ("ours", "stray"):
@@ -229,7 +228,7 @@ async def test_another_founding_does_not_get_the_name_of_a_group_that_is_there(t
     assert {"0": second.broker.context.config.advertised} == free
 
 
-async def test_the_copy_of_a_broker_does_not_get_the_clients_of_the_original(tmp_path) -> None:
+async def test_a_copy_of_a_broker_does_not_take_over_the_clients_of_the_original(tmp_path) -> None:
     ports = PortReservations()
     port = ports.take_any()
     (tmp_path / "ours").mkdir()
@@ -256,15 +255,19 @@ async def test_the_copy_of_a_broker_does_not_get_the_clients_of_the_original(tmp
     assert "one of the two groups is a copy" in reason
 
 
-async def test_the_members_of_a_group_tell_the_same_folders(tmp_path) -> None:
+async def test_all_members_of_a_group_register_the_same_data_directories(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         leader = await group.wait_leader()
-        known = {name: each.broker.context.ledger.members for name, each in group.members.items()}
-        await group.wait_until(lambda: all(len(each.folders()) == 6 for each in known.values()))
-        folders = {each.folders() for each in known.values()}
+        known = {
+            name: member.broker.context.ledger.members for name, member in group.members.items()
+        }
+        await group.wait_until(
+            lambda: all(len(members.folders()) == 6 for members in known.values())
+        )
+        folders = {members.folders() for members in known.values()}
 
-    directory_ids = tuple(sorted(each.own.directory_id for each in known.values()))
+    directory_ids = tuple(sorted(members.own.directory_id for members in known.values()))
     assert {directory_ids} == {told[: len(directory_ids)] for told in folders}
     assert 1 == len(folders)
     assert leader.broker.context.ledger.members.folders() in folders

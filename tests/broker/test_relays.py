@@ -1,4 +1,4 @@
-"""What operators ask of single consumers, as its handler answers them: pages 02 (f) and 06 §9."""
+"""Tests of the admin requests that the broker relays to individual consumers."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -45,7 +45,7 @@ def consumer(harness) -> Connection:
 
 @pytest.fixture
 def stored(harness) -> str:
-    """The id of a message."""
+    """Store a message and return its id."""
     request = SendMessage(producer_group="p", topic="orders", queue_id=0, properties="k\x01v\x02")
     return header(SendMessage, harness.ask(request, b"hello")).msg_id
 
@@ -60,7 +60,7 @@ def directly(msg_id: str, **fields: Any) -> ConsumeDirectly:
 async def asked(
     harness: BrokerHarness, *arguments: Any
 ) -> AsyncIterator[Callable[[], Answer[Any]]]:
-    """The question is with the consumer; what is yielded gives the answer, after the block."""
+    """Relay a request to the consumer, and yield a function that returns the response afterwards."""
     answers: list[Answer[Any]] = []
 
     async def ask() -> None:
@@ -72,7 +72,7 @@ async def asked(
         yield lambda: answers[0]
 
 
-async def test_the_question_and_the_answer_are_handed_on_as_they_are(harness, consumer) -> None:
+async def test_the_request_and_the_response_are_relayed_unchanged(harness, consumer) -> None:
     async with asked(harness, RUNNING) as answer:
         consumer.say(17, b'{"any":1}', "odd", field="value")
 
@@ -85,7 +85,7 @@ async def test_the_question_and_the_answer_are_handed_on_as_they_are(harness, co
     )
 
 
-async def test_a_message_is_sent_along_for_the_consumer_to_consume(
+async def test_consume_directly_sends_the_message_to_the_consumer(
     harness, consumer, stored
 ) -> None:
     request = directly(stored, topic="orders", group_sys_flag=3)
@@ -104,7 +104,7 @@ async def test_a_message_is_sent_along_for_the_consumer_to_consume(
 
 
 @pytest.mark.parametrize("question", ["running", "directly"])
-async def test_a_silent_consumer_is_waited_for_so_long(
+async def test_a_request_to_an_unresponsive_consumer_times_out(
     harness, consumer, stored, question, autojump_clock
 ) -> None:
     began = trio.current_time()
@@ -118,7 +118,7 @@ async def test_a_silent_consumer_is_waited_for_so_long(
 @pytest.mark.parametrize(
     "group, client_id", [("shop", "c2"), ("none", "c1"), ("shop", ""), ("shop", None)]
 )
-async def test_an_unknown_consumer_is_not_online(
+async def test_an_unknown_consumer_is_reported_as_offline(
     harness, consumer, stored, group, client_id
 ) -> None:
     question: Any = directly(stored, consumer_group=group, client_id=client_id)
@@ -136,7 +136,7 @@ async def test_an_unknown_consumer_is_not_online(
 
 async def test_another_member_may_know_the_consumer(harness, stored) -> None:
     harness.leadership.others = {"b": Frame(code=0, flag=1, body=b"from b")}
-    answers = [await harness.ask_async(each) for each in (RUNNING, directly(stored))]
+    answers = [await harness.ask_async(request) for request in (RUNNING, directly(stored))]
 
     assert [b"from b", b"from b"] == [answer.body for answer in answers]
 
@@ -151,7 +151,7 @@ async def test_another_member_may_know_the_consumer(harness, stored) -> None:
         ("FF" * 16, 1, "by the offset"),
     ],
 )
-async def test_a_message_that_is_not_there_is_not_consumed(
+async def test_a_missing_message_cannot_be_consumed_directly(
     harness, consumer, msg_id, code, remark
 ) -> None:
     with pytest.raises(Refused, match=remark) as raised:
@@ -161,11 +161,11 @@ async def test_a_message_that_is_not_there_is_not_consumed(
     assert [] == consumer.told
 
 
-# --- where consumers are ---
+# --- consumer status ---
 
 
 def where(offset: int) -> bytes:
-    """As fastjson writes it."""
+    """Encode an offset table as fastjson does."""
     return (
         b'{"consumerTable":{},"messageQueueTable":'
         b'{{"brokerName":"broker-a","queueId":0,"topic":"orders"}:%d}}' % offset
@@ -176,7 +176,7 @@ STATUS = GetConsumerStatus(topic="orders", group="shop")
 QUEUE = '{"brokerName":"broker-a","queueId":0,"topic":"orders"}'
 
 
-async def test_every_consumer_of_the_group_is_asked_where_it_is(harness, consumer) -> None:
+async def test_every_consumer_in_the_group_is_queried_for_its_offsets(harness, consumer) -> None:
     second, broken, gone = harness.connect(), harness.connect(), harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
     harness.beat("shop", "orders", client_id="c3", by=broken)
@@ -192,7 +192,7 @@ async def test_every_consumer_of_the_group_is_asked_where_it_is(harness, consume
     assert {"c1": {QUEUE: 5}, "c2": {QUEUE: 6}} == table
 
 
-async def test_one_consumer_may_be_asked_alone(harness, consumer) -> None:
+async def test_a_single_consumer_can_be_queried(harness, consumer) -> None:
     second = harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
     second.told.clear()
@@ -206,7 +206,7 @@ async def test_one_consumer_may_be_asked_alone(harness, consumer) -> None:
     assert ["c2"] == list(parse(answer().body)["consumerTable"])
 
 
-async def test_a_consumer_that_refuses_or_says_nothing_is_left_out(
+async def test_a_consumer_that_fails_or_does_not_respond_is_omitted(
     harness, consumer, autojump_clock
 ) -> None:
     second = harness.connect()
@@ -217,7 +217,7 @@ async def test_a_consumer_that_refuses_or_says_nothing_is_left_out(
     assert {} == parse(answer().body)["consumerTable"]
 
 
-async def test_a_table_is_bounded(harness, consumer, monkeypatch) -> None:
+async def test_the_status_table_is_bounded(harness, consumer, monkeypatch) -> None:
     monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(where(5)) - 1)
     async with asked(harness, STATUS) as answer:
         consumer.say(0, where(5))
@@ -228,7 +228,7 @@ async def test_a_table_is_bounded(harness, consumer, monkeypatch) -> None:
     assert ({}, 29) == (parse(answer().body)["consumerTable"], raised.value.code)
 
 
-async def test_a_group_without_consumers_has_no_table(harness) -> None:
+async def test_a_group_without_consumers_has_no_status_table(harness) -> None:
     with pytest.raises(Refused) as raised:
         await harness.ask_async(STATUS)
 

@@ -1,4 +1,4 @@
-"""Three real brokers: a client connected to one of them is reached through each."""
+"""Tests that a client connected to one of three real brokers is reachable through all of them."""
 
 import pytest
 
@@ -51,10 +51,11 @@ async def test_a_reply_reaches_its_requester_through_any_member_under_any_leader
             for member in group.members.values():
                 async with dial(member) as replier:
                     replies.append(await replier.call(REPLY, member.node.encode()))
-            successor = next(each for each in group.members if each != leader.node)
+            successor = next(name for name in group.members if name != leader.node)
             await requester.call(TransferLeadership(transferee_id=successor))
             await group.wait_until(lambda: group.members[successor].leads)
-            async with dial(group.members[successor]) as replier:  # it has had no heartbeat yet
+            # This member has not received a heartbeat yet.
+            async with dial(group.members[successor]) as replier:
                 replies.append(await replier.call(REPLY, b"later"))
         async with dial(leader) as replier:
             with pytest.raises(ResponseError) as not_found:
@@ -66,7 +67,7 @@ async def test_a_reply_reaches_its_requester_through_any_member_under_any_leader
     assert 1 == not_found.value.code
 
 
-async def test_a_consumer_that_one_member_knows_consumes_for_all(tmp_path) -> None:
+async def test_consume_directly_works_through_any_member(tmp_path) -> None:
     consumed: list[Frame] = []
 
     def consume(connection: Connection, frame: Frame) -> None:

@@ -1,4 +1,4 @@
-"""A process continues when a corrupt ledger is opened again for repair."""
+"""Tests that the process keeps running when a corrupt ledger is reopened for repair."""
 
 import pytest
 import trio
@@ -20,12 +20,12 @@ TOPIC = "TopicTest"
 
 @pytest.fixture(autouse=True)
 def short_tails(monkeypatch):
-    """Little is read of a segment that is not the last one."""
+    """Read only a short tail of every segment except the last."""
     monkeypatch.setattr(sparse_index, "INDEX_INTERVAL_BYTES", 500)
 
 
 class Nodes:
-    """The processes of a group: each runs one node after another."""
+    """The processes of a broker group, each of which restarts its node when necessary."""
 
     def __init__(self, group: BrokerGroup) -> None:
         self.group = group
@@ -69,24 +69,26 @@ class Nodes:
 
     async def until(self, condition) -> None:
         while not condition():
-            with trio.move_on_after(LOOK_S):  # no callback reports a loaded deduplication cache
+            # Poll, because no callback reports that the deduplication cache has loaded.
+            with trio.move_on_after(LOOK_S):
                 await self.news.wait()
 
     def _make(self, name: str) -> Node:
         config = self.group.config(name)
-        small = evolve(config.ledger, segment_size_bytes=3000)  # corrupts an older segment
+        # Small segments put the corruption in an older one.
+        small = evolve(config.ledger, segment_size_bytes=3000)
         config = evolve(config, ledger=small)
         config.data_dir.mkdir(exist_ok=True)
         made = Node(config, on_ready=lambda: self._one_ready(name))
-        made.brokers[0].context.ledger.on_role_change(lambda view: self._tell())
+        made.brokers[0].context.ledger.on_role_change(lambda view: self._notify())
         self.made[name].append(made)
         return made
 
     def _one_ready(self, name: str) -> None:
         self.ready.append(name)
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self.news.set()
         self.news = trio.Event()
 
@@ -120,7 +122,7 @@ async def test_a_corrupt_message_is_served_once_it_is_repaired(tmp_path) -> None
 
 
 async def _start_and_store(nodes: Nodes) -> str:
-    """Store twenty messages on all three members. Returns a follower."""
+    """Store twenty messages on all three members and return a follower."""
     names = nodes.group.names
     for name in names:
         nodes.start(name)
@@ -142,7 +144,7 @@ async def _check_repaired(nodes: Nodes, victim: str, logs) -> None:
         reply = await pull(connection, TOPIC)
 
     assert [b"message %d!" % number in reply.body for number in range(20)] == [True] * 20
-    events = [each["event"] for each in logs]
+    events = [record["event"] for record in logs]
     assert events.index("broker.reopened") < events.index("log.repaired")
     assert 2 == len(nodes.made[victim])
     assert [1, 1] == [len(nodes.made[name]) for name in nodes.group.names if name != victim]
@@ -154,14 +156,14 @@ class Dialled:
 
 
 def _corrupt(folder, wanted: bytes) -> None:
-    (path,) = (each for each in folder.glob("*.log") if wanted in each.read_bytes())
+    (path,) = (segment for segment in folder.glob("*.log") if wanted in segment.read_bytes())
     with path.open("r+b") as file:
         file.seek(path.read_bytes().index(wanted))
         file.write(b"M")
 
 
 class Ending:
-    """A node that ends with this error."""
+    """A node that exits with the given error."""
 
     def __init__(self, error: Exception | None) -> None:
         self.error = error
@@ -184,7 +186,7 @@ async def test_a_fatal_error_is_not_retried() -> None:
     assert 1 == len(made)
 
 
-async def test_corruption_that_reopening_does_not_repair_ends_the_process(autojump_clock) -> None:
+async def test_corruption_that_reopening_does_not_repair_stops_the_process(autojump_clock) -> None:
     made = []
 
     def make():
@@ -196,7 +198,7 @@ async def test_corruption_that_reopening_does_not_repair_ends_the_process(autoju
     assert node.REOPENINGS_MAX + 1 == len(made)
 
 
-async def test_rare_repairs_do_not_end_the_process(autojump_clock) -> None:
+async def test_infrequent_repairs_do_not_stop_the_process(autojump_clock) -> None:
     made = []
 
     class Slow(Ending):

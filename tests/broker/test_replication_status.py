@@ -1,4 +1,4 @@
-"""What `haStatus`, `getBrokerEpoch` and the commands that clean up are told."""
+"""Tests of the responses to `haStatus`, `getBrokerEpoch` and the cleanup commands."""
 
 from attrs import evolve
 
@@ -16,7 +16,7 @@ from tests.broker.running_brokers import brokers, dial, send
 from tests.polling import wait_next_poll
 
 
-async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
+async def test_members_report_their_replication_progress_and_term_boundaries(tmp_path):
     async with brokers(tmp_path, 3, retention_hours=0) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -25,11 +25,11 @@ async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
         async with dial(leader) as client:
             await send(client, "orders", b"hello")
             await group.wait_applied_alike()
-            while True:  # the last answers of the followers may be under way
+            while True:  # The followers' last responses may still be in flight.
                 body = (await client.call(GetReplicationStatus())).body
                 told = decode_body(ReplicationStatus, body)
                 if told.in_sync_slave_nums == 2 and not any(
-                    each.diff for each in told.ha_connection_info
+                    follower.diff for follower in told.ha_connection_info
                 ):
                     break
             epochs = decode_body(Epochs, (await client.call(GetEpochs())).body)
@@ -44,8 +44,8 @@ async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
 
     assert told.master
     assert told.master_commit_log_max_offset == end
-    assert {each.addr for each in told.ha_connection_info} == addresses
-    assert {each.slave_ack_offset for each in told.ha_connection_info} == {end}
+    assert {follower.addr for follower in told.ha_connection_info} == addresses
+    assert {follower.slave_ack_offset for follower in told.ha_connection_info} == {end}
     assert not own.master
     assert own.ha_client_runtime_info.master_addr == leader_address
     assert own.ha_client_runtime_info.max_offset == end
@@ -56,7 +56,7 @@ async def test_members_tell_how_far_they_are_and_where_terms_begin(tmp_path):
     assert epochs.epoch_list[-1].end_offset == end
 
 
-async def test_expired_messages_go_as_soon_as_any_member_is_asked(tmp_path, monkeypatch):
+async def test_a_cleanup_request_to_any_member_deletes_expired_messages(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.retention.retention.LOOK_S", 1e9)
     async with brokers(tmp_path, 2, retention_bytes=20_000, retention_hours=0) as group:
         await group.start(ledger=evolve(group.config("n0").ledger, segment_size_bytes=10_000))

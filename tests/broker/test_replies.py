@@ -1,4 +1,4 @@
-"""Request and reply, as its handler answers them: page 08 §7."""
+"""Tests of the handler for request-reply messaging."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -47,7 +47,7 @@ def reply(**fields: Any) -> SendReplyMessage:
 async def asked(
     harness: BrokerHarness, *arguments: Any, **how: Any
 ) -> AsyncIterator[Callable[[], Awaitable[Answer[Any]]]]:
-    """A reply is on its way to the requester; what is yielded waits for what its sender hears."""
+    """Start sending a reply to the requester, and yield a function that awaits the response."""
     send, receive = trio.open_memory_channel[Answer[Any] | Refused](1)
 
     async def ask() -> None:
@@ -95,10 +95,10 @@ async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> N
         answer.header.queue_id,
         answer.header.queue_offset,
     )
-    assert entries == harness.ledger.entries  # nothing is stored
+    assert entries == harness.ledger.entries  # Nothing is stored.
 
 
-async def test_a_reply_left_to_the_broker_names_a_queue_all_the_same(harness, requester) -> None:
+async def test_a_reply_without_a_queue_id_is_assigned_a_queue(harness, requester) -> None:
     async with asked(harness, reply(queue_id=-1)) as heard:
         requester.say()
         answer = await heard()
@@ -106,7 +106,7 @@ async def test_a_reply_left_to_the_broker_names_a_queue_all_the_same(harness, re
     assert (0, 0) == (requester.told[-1].queue_id, answer.header.queue_id)
 
 
-async def test_a_reply_counts_once_the_requester_has_taken_it(harness, requester) -> None:
+async def test_a_reply_succeeds_once_the_requester_has_accepted_it(harness, requester) -> None:
     async with asked(harness, reply()) as heard:
         requester.say(code=1, remark="not mine")
         error = await heard()
@@ -114,7 +114,7 @@ async def test_a_reply_counts_once_the_requester_has_taken_it(harness, requester
     assert (1, True) == (error.code, "not mine" in error.remark)
 
 
-async def test_a_silent_requester_costs_the_replier_ten_seconds(
+async def test_a_reply_to_an_unresponsive_requester_times_out_after_ten_seconds(
     harness, requester, autojump_clock
 ) -> None:
     began = trio.current_time()
@@ -126,7 +126,7 @@ async def test_a_silent_requester_costs_the_replier_ten_seconds(
     assert {} == requester.awaited
 
 
-async def test_a_requester_that_leaves_ends_the_waiting(harness, requester) -> None:
+async def test_a_reply_stops_waiting_when_the_requester_disconnects(harness, requester) -> None:
     async with asked(harness, reply()) as heard:
         requester.close()
         error = await heard()
@@ -145,9 +145,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("request_, code, remark", REFUSED.values(), ids=REFUSED)
-async def test_what_cannot_be_a_reply_is_refused(
-    harness, requester, request_, code, remark
-) -> None:
+async def test_an_invalid_reply_is_rejected(harness, requester, request_, code, remark) -> None:
     harness.ask(CreateTopic(topic="readonly", read_queue_nums=1, write_queue_nums=1, perm=4))
     with pytest.raises(Refused, match=remark.replace("[", r"\[")) as raised:
         await harness.ask_async(request_)
@@ -156,7 +154,7 @@ async def test_what_cannot_be_a_reply_is_refused(
     assert [] == requester.told
 
 
-async def test_a_reply_is_no_larger_than_a_message(tmp_path) -> None:
+async def test_a_reply_has_the_same_size_limit_as_a_message(tmp_path) -> None:
     harness = BrokerHarness(tmp_path, max_message_bytes=10)
     harness.produce("pg")
     with pytest.raises(Refused, match="11 bytes") as raised:
@@ -165,10 +163,10 @@ async def test_a_reply_is_no_larger_than_a_message(tmp_path) -> None:
     assert 13 == raised.value.code
 
 
-# --- whom a member knows ---
+# --- finding the requester ---
 
 
-async def test_a_requester_is_known_by_its_id_in_whatever_group(harness) -> None:
+async def test_a_requester_is_found_by_its_id_in_any_group(harness) -> None:
     old, new = harness.connect(), harness.connect()
     harness.produce("early", by=old)
     harness.ticks_ms += 1
@@ -188,7 +186,7 @@ TAKEN = Frame(code=0, flag=1, fields={"msgId": "0"})
 
 
 @pytest.mark.parametrize("others", [{"b": UNKNOWN, "c": TAKEN}, {"b": TAKEN, "c": None}])
-async def test_a_member_asks_the_others_for_a_requester_it_does_not_know(harness, others) -> None:
+async def test_a_member_queries_its_peers_for_an_unknown_requester(harness, others) -> None:
     harness.leadership.others = others
     answer = await harness.ask_async(reply())
 
@@ -196,7 +194,7 @@ async def test_a_member_asks_the_others_for_a_requester_it_does_not_know(harness
     assert {"b", "c"} == set(harness.leadership.asked)
 
 
-async def test_what_the_member_that_knows_the_requester_says_is_the_answer(harness) -> None:
+async def test_the_response_of_the_member_that_knows_the_requester_is_returned(harness) -> None:
     harness.leadership.others = {"b": UNKNOWN, "c": Frame(code=1, flag=1, remark="it is silent")}
     answer = await harness.ask_async(reply())
 
@@ -211,7 +209,7 @@ async def test_an_unknown_requester_is_not_found(harness) -> None:
     assert 1 == raised.value.code
 
 
-async def test_a_member_that_was_asked_asks_no_peer_and_says_that_it_does_not_know(harness) -> None:
+async def test_a_forwarded_reply_for_an_unknown_requester_is_not_forwarded_again(harness) -> None:
     harness.leadership.others = {"b": TAKEN}
     with pytest.raises(Refused) as raised:
         await harness.ask_async(reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"})
@@ -220,21 +218,21 @@ async def test_a_member_that_was_asked_asks_no_peer_and_says_that_it_does_not_kn
     assert [] == harness.leadership.asked
 
 
-async def test_a_forwarded_reply_comes_from_where_its_sender_is(harness, requester) -> None:
+async def test_a_forwarded_reply_keeps_the_address_of_its_sender(harness, requester) -> None:
     async with asked(harness, reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"}):
         assert "1.2.3.4:5" == requester.told[-1].born_host
 
 
-# --- bounds ---
+# --- limits ---
 
 
 @pytest.mark.parametrize("bound, limit", [("IN_FLIGHT_MAX", 2), ("IN_FLIGHT_BYTES_MAX", 20_000)])
-async def test_what_is_under_way_is_bounded(harness, requester, monkeypatch, bound, limit) -> None:
+async def test_replies_in_flight_are_bounded(harness, requester, monkeypatch, bound, limit) -> None:
     monkeypatch.setattr(client_calls, bound, limit)
     async with asked(harness, reply(), bytes(8_000)), asked(harness, reply(), bytes(8_000)):
         with pytest.raises(Refused, match="too many") as raised:
             await harness.ask_async(reply(), bytes(8_000))
-    async with asked(harness, reply(), bytes(8_000)) as heard:  # there is space again
+    async with asked(harness, reply(), bytes(8_000)) as heard:  # There is capacity again.
         requester.say()
         answer = await heard()
 

@@ -1,4 +1,4 @@
-"""Resets and copies of offsets, as its handler answers them: page 07 §11 and §12."""
+"""Tests of resetting and cloning consumer offsets."""
 
 import pytest
 
@@ -38,7 +38,7 @@ def classic(tmp_path) -> BrokerHarness:
 
 
 def furnished(harness: BrokerHarness) -> BrokerHarness:
-    """Queue 0 with a message every 10 ms, ten in all; queue 1 with one."""
+    """Store ten messages 10 ms apart in queue 0, and one message in queue 1."""
     for topic in ("orders", "bills"):
         harness.ask(CreateTopic(topic=topic, read_queue_nums=2, write_queue_nums=2, perm=6))
     for group in (GROUP, "audit"):
@@ -93,7 +93,7 @@ def moved(harness: BrokerHarness, request: PullMessage, **how) -> tuple[int, int
     return answer.code, header(PullMessage, answer).next_begin_offset
 
 
-# --- what is asked for ---
+# --- reset requests ---
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def moved(harness: BrokerHarness, request: PullMessage, **how) -> tuple[int, int
     ],
     ids=str,
 )
-def test_where_a_reset_goes(harness, request_, found) -> None:
+def test_a_reset_chooses_the_expected_offsets(harness, request_, found) -> None:
     assert found == targets(harness.ask(request_))
     assert found == {q: committed(harness, q) for q in (0, 1) if committed(harness, q) is not None}
 
@@ -131,20 +131,22 @@ def test_where_a_reset_goes(harness, request_, found) -> None:
     ],
     ids=str,
 )
-def test_what_cannot_be_reset_is_refused(harness, request_, code) -> None:
+def test_an_invalid_reset_is_rejected(harness, request_, code) -> None:
     assert code == harness.ask(request_).code
     assert 0 == harness.machine.resets.count
 
 
-def test_a_topic_without_queues_to_read_has_nothing_to_reset(harness) -> None:
+def test_a_topic_without_read_queues_has_nothing_to_reset(harness) -> None:
     harness.ask(CreateTopic(topic="orders", read_queue_nums=0, write_queue_nums=2, perm=6))
 
     assert 1 == harness.ask(reset(-1)).code
 
 
 @pytest.mark.parametrize("gone, code", [("topic", 17), ("group", 26)])
-def test_what_goes_while_the_reset_is_under_way_is_refused(harness, gone, code) -> None:
-    """Proposed in one iteration, so the deletion is applied first."""
+def test_a_reset_is_rejected_if_its_topic_or_group_is_deleted_concurrently(
+    harness, gone, code
+) -> None:
+    """Both are proposed in one iteration, so the deletion is applied first."""
     if gone == "topic":
         harness.put(DeleteTopic(topic="orders"))
     else:
@@ -155,7 +157,7 @@ def test_what_goes_while_the_reset_is_under_way_is_refused(harness, gone, code) 
     assert code == harness.client.answers[-1].code
 
 
-def test_times_on_a_cold_disk_are_read_by_threads(harness) -> None:
+def test_uncached_store_times_are_read_in_threads(harness) -> None:
     harness.ledger.cached = False
     assert harness.ask(reset(45)) is None
     for _ in range(20):
@@ -165,7 +167,7 @@ def test_times_on_a_cold_disk_are_read_by_threads(harness) -> None:
     assert {0: 5, 1: 0} == targets(harness.client.answers[-1])
 
 
-def test_a_topic_of_many_queues_lets_other_requests_run(harness, monkeypatch) -> None:
+def test_resetting_a_topic_with_many_queues_lets_other_requests_run(harness, monkeypatch) -> None:
     monkeypatch.setattr(handler, "QUEUES_PER_SLICE", 1)
     early = harness.ask(reset(-1))
     iterations = 0
@@ -179,7 +181,7 @@ def test_a_topic_of_many_queues_lets_other_requests_run(harness, monkeypatch) ->
     assert {0: 10, 1: 1} == targets(harness.client.answers[-1])
 
 
-def test_a_reset_tells_what_became_of_it(harness) -> None:
+def test_a_reset_reports_its_outcome(harness) -> None:
     harness.put(reset(-1))
     harness.ledger.refuse(NotLeader(None))
 
@@ -187,18 +189,18 @@ def test_a_reset_tells_what_became_of_it(harness) -> None:
 
 
 @pytest.mark.parametrize("request_", [reset(), CloneOffsets(src_group="a", dest_group="b")])
-def test_followers_hand_it_on(harness, request_) -> None:
+def test_followers_forward_resets_and_clones(harness, request_) -> None:
     harness.leadership.leads = False
     harness.ask(request_)
 
     assert [request_.code] == [frame.code for frame in harness.leadership.relayed]
 
 
-# --- how consumers take it up ---
+# --- how consumers adopt a reset ---
 
 
 @pytest.mark.parametrize("at", [8, 3, 10, 99, -1])
-def test_the_next_pull_is_told_wherever_it_is(harness, at) -> None:
+def test_the_next_pull_is_redirected_regardless_of_its_offset(harness, at) -> None:
     harness.ask(commit(8))
     harness.ask(reset(queue_id=0, offset=5))
 
@@ -208,24 +210,25 @@ def test_the_next_pull_is_told_wherever_it_is(harness, at) -> None:
     assert (0, 10) == moved(harness, pull(6))
 
 
-def test_a_consumer_that_goes_on_is_not_told_again_while_the_end_is_under_way(harness) -> None:
+def test_a_consumer_is_not_redirected_again_while_the_reset_is_being_ended(harness) -> None:
     harness.ask(reset(queue_id=0, offset=5))
     harness.put(pull(5, max_msg_nums=1))
-    harness.ledger.barriers.pop()(None)  # it is answered; the end of the reset is not applied yet
+    # The pull completes, but the end of the reset is not applied yet.
+    harness.ledger.barriers.pop()(None)
     harness.put(pull(6))
     harness.ledger.barriers.pop()(None)
 
     assert [0, 0] == [answer.code for answer in harness.client.answers[-2:]]
 
 
-def test_queues_and_groups_that_are_not_concerned_go_on(harness) -> None:
+def test_other_queues_and_groups_are_unaffected(harness) -> None:
     harness.ask(reset(queue_id=0, offset=5))
 
     assert (0, 1) == moved(harness, pull(0, queue_id=1))
     assert (0, 10) == moved(harness, pull(8, consumer_group="audit"))
 
 
-def test_commits_do_not_count_before_the_reset_was_taken_up(harness) -> None:
+def test_commits_are_ignored_until_the_reset_is_adopted(harness) -> None:
     harness.ask(commit(8))
     harness.put(commit(9), one_way=True)
     harness.ask(reset(queue_id=0, offset=5))
@@ -246,8 +249,8 @@ def test_commits_do_not_count_before_the_reset_was_taken_up(harness) -> None:
     assert 6 == committed(harness)
 
 
-def test_a_consumer_that_commits_the_offset_has_taken_it_up(harness) -> None:
-    """As Java's does, before it gives the queue up and starts over."""
+def test_committing_the_reset_offset_adopts_the_reset(harness) -> None:
+    """The Java consumer does this before it drops the queue and starts again."""
     harness.ask(reset(queue_id=0, offset=5))
     harness.ask(pull(8))
     harness.ask(commit(5))
@@ -257,8 +260,8 @@ def test_a_consumer_that_commits_the_offset_has_taken_it_up(harness) -> None:
     assert (0, 10) == moved(harness, pull(8))
 
 
-def test_a_consumer_that_ignores_a_reset_is_told_only_once(harness) -> None:
-    """A pull consumer that keeps its offsets by itself."""
+def test_a_consumer_that_ignores_a_reset_is_redirected_only_once(harness) -> None:
+    """An example is a pull consumer that manages its own offsets."""
     harness.ask(reset(queue_id=0, offset=5))
     other = harness.connect()
 
@@ -269,7 +272,7 @@ def test_a_consumer_that_ignores_a_reset_is_told_only_once(harness) -> None:
     assert 0 == harness.machine.resets.count
 
 
-def test_the_same_offset_again_is_another_reset(harness) -> None:
+def test_resetting_to_the_same_offset_again_is_a_new_reset(harness) -> None:
     harness.ask(reset(queue_id=0, offset=5))
     harness.ask(pull(8))
     harness.ask(commit(5))
@@ -279,7 +282,7 @@ def test_the_same_offset_again_is_another_reset(harness) -> None:
     assert (21, 5) == moved(harness, pull(8))
 
 
-def test_a_held_pull_is_told_at_once(harness) -> None:
+def test_a_held_pull_is_redirected_immediately(harness) -> None:
     assert harness.ask(pull(10, flags=MAY_SUSPEND, suspend_timeout_millis=15_000)) is None
     harness.ask(reset(queue_id=0, offset=5))
     answer = next(a for a in harness.client.answers if a.remark == "OFFSET_RESET")
@@ -287,7 +290,7 @@ def test_a_held_pull_is_told_at_once(harness) -> None:
     assert (21, 5) == (answer.code, header(PullMessage, answer).next_begin_offset)
 
 
-def test_a_pull_from_the_reset_may_be_held(harness) -> None:
+def test_a_pull_from_the_reset_offset_can_be_held(harness) -> None:
     harness.ask(reset(-1))
     early = harness.ask(pull(10, flags=MAY_SUSPEND, suspend_timeout_millis=15_000))
     harness.ask(SendMessage(producer_group="p", topic="orders", queue_id=0), b"x")
@@ -297,7 +300,7 @@ def test_a_pull_from_the_reset_may_be_held(harness) -> None:
     assert {1} == {row[2] for row in harness.machine.resets.state()}
 
 
-def test_a_member_that_is_not_certain_to_lead_tells_no_consumer(harness) -> None:
+def test_an_unconfirmed_leader_does_not_redirect_consumers(harness) -> None:
     harness.ask(reset(queue_id=0, offset=5))
     harness.put(pull(8))
     harness.ledger.refuse(NotLeader(None))
@@ -309,7 +312,7 @@ def test_a_member_that_is_not_certain_to_lead_tells_no_consumer(harness) -> None
     assert 1 == harness.machine.resets.count
 
 
-def test_a_reset_that_was_refused_its_end_ends_with_the_next_pull(harness) -> None:
+def test_a_reset_whose_end_proposal_failed_ends_with_the_next_pull(harness) -> None:
     harness.ask(reset(queue_id=0, offset=5))
     harness.put(pull(5))
     harness.ledger.barriers.pop()(None)
@@ -320,7 +323,7 @@ def test_a_reset_that_was_refused_its_end_ends_with_the_next_pull(harness) -> No
     assert 0 == harness.machine.resets.count
 
 
-# --- the older way ---
+# --- classic (client-side) resets ---
 
 
 def consume(harness: BrokerHarness, *offsets: int, **how) -> None:
@@ -338,7 +341,7 @@ def consume(harness: BrokerHarness, *offsets: int, **how) -> None:
     ],
     ids=str,
 )
-def test_the_older_way_sends_the_offsets_to_the_consumers(classic, request_, found) -> None:
+def test_a_classic_reset_sends_the_offsets_to_the_consumers(classic, request_, found) -> None:
     consume(classic, 8, 0)
     answer = classic.ask(request_)
 
@@ -365,20 +368,22 @@ def test_the_older_way_sends_the_offsets_to_the_consumers(classic, request_, fou
         ),
     ],
 )
-def test_each_client_gets_them_in_its_own_form(classic, language, body) -> None:
+def test_a_classic_reset_uses_the_body_format_of_each_client_language(
+    classic, language, body
+) -> None:
     consume(classic, 8, 1, language=language)
     classic.ask(reset(45))
 
     assert body == classic.client.told_bodies[-1]
 
 
-def test_the_older_way_needs_consumers_that_are_online(classic) -> None:
+def test_a_classic_reset_requires_online_consumers(classic) -> None:
     classic.ask(commit(8))
 
     assert 206 == classic.ask(reset(45)).code
 
 
-def test_the_older_way_needs_consumers_that_know_of_it(classic) -> None:
+def test_a_classic_reset_requires_consumers_that_support_it(classic) -> None:
     consume(classic, 8, 1)
     classic.table.consumer_group(GROUP).clients["c1"].version = 27
     answer = classic.ask(reset(45))
@@ -387,7 +392,7 @@ def test_the_older_way_needs_consumers_that_know_of_it(classic) -> None:
     assert not [told for told in classic.client.told if isinstance(told, ResetClientOffsets)]
 
 
-def test_the_older_way_needs_offsets(classic) -> None:
+def test_a_classic_reset_requires_existing_offsets(classic) -> None:
     consume(classic, 8)
 
     assert 1 == classic.ask(reset(45)).code
@@ -407,10 +412,10 @@ def test_consumers_may_leave_while_the_offsets_are_looked_up(classic) -> None:
     assert not other.told
 
 
-# --- copies ---
+# --- cloning offsets ---
 
 
-def test_a_copy_takes_the_place_of_what_was_there(harness) -> None:
+def test_a_clone_replaces_existing_offsets(harness) -> None:
     harness.ask(commit(3))
     harness.ask(commit(9, queue_id=1, group="audit"))
     harness.put(commit(4), one_way=True)
@@ -421,7 +426,7 @@ def test_a_copy_takes_the_place_of_what_was_there(harness) -> None:
     assert 4 == committed(harness)
 
 
-def test_a_copy_of_many_offsets_is_of_entries_that_the_log_takes(harness, monkeypatch) -> None:
+def test_cloning_many_offsets_is_split_into_entries_that_fit_the_log(harness, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.broker.admin.resets.COPIED_MAX", 1)
     for queue_id in (0, 1):
         harness.ask(commit(queue_id + 5, queue_id=queue_id))
@@ -431,7 +436,7 @@ def test_a_copy_of_many_offsets_is_of_entries_that_the_log_takes(harness, monkey
 
     assert 0 == answer.code
     assert [5, 6] == [committed(harness, queue_id, "audit") for queue_id in (0, 1)]
-    assert 3 == entries  # what was under way, and two of copies
+    assert 3 == entries  # One entry has the pending commits, and two have the cloned offsets.
 
 
 @pytest.mark.parametrize(
@@ -440,11 +445,11 @@ def test_a_copy_of_many_offsets_is_of_entries_that_the_log_takes(harness, monkey
         ({"topic": "orders"}, 3),
         ({"topic": "bills"}, None),
         ({"topic": "none"}, None),
-        ({}, None),  # the connected consumers subscribe to another topic
+        ({}, None),  # The connected consumers subscribe to another topic.
         ({"offline": True}, 3),
     ],
 )
-def test_what_is_copied(harness, fields, copied) -> None:
+def test_a_clone_copies_the_selected_offsets(harness, fields, copied) -> None:
     harness.ask(commit(3))
     harness.beat(GROUP, "orders" if fields.get("topic") == "orders" else "bills")
     answer = harness.ask(CloneOffsets(src_group=GROUP, dest_group="audit", **fields))
@@ -453,14 +458,14 @@ def test_what_is_copied(harness, fields, copied) -> None:
     assert copied == committed(harness, 0, "audit")
 
 
-def test_a_group_that_does_not_exist_gets_no_copy(harness) -> None:
+def test_offsets_are_not_cloned_to_a_missing_group(harness) -> None:
     harness.ask(commit(3))
 
     assert 26 == harness.ask(CloneOffsets(src_group=GROUP, dest_group="none")).code
     assert () == harness.machine.offsets.topics_of("none")
 
 
-def test_a_copy_whose_beginning_was_refused_can_be_asked_for_again(harness) -> None:
+def test_a_clone_whose_first_proposal_failed_can_be_retried(harness) -> None:
     harness.put(CloneOffsets(src_group=GROUP, dest_group="audit"))
     harness.ledger.refuse(NotLeader(None))
 

@@ -1,4 +1,4 @@
-"""A reset in three real brokers: neither lost nor repeated when the leader dies."""
+"""Tests that a reset is neither lost nor repeated when the leader of three real brokers fails."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def question() -> QueryConsumerOffset:
 
 
 @pytest.mark.parametrize("taken_up", [False, True])
-async def test_the_next_leader_knows_who_still_has_to_be_told(tmp_path, taken_up) -> None:
+async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, taken_up) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         first = await group.wait_leader()
@@ -56,7 +56,7 @@ async def test_the_next_leader_knows_who_still_has_to_be_told(tmp_path, taken_up
     assert [queues - 1] * 3 == pending
 
 
-async def test_a_restart_of_all_keeps_it(tmp_path) -> None:
+async def test_a_pending_reset_survives_a_restart_of_all_members(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:

@@ -1,4 +1,4 @@
-"""Expired half messages that an operator resumes."""
+"""Tests of resuming expired half messages at an operator's request."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def asking(tmp_path) -> Asking:
 
 
 async def expired(asking: Asking) -> Record:
-    """The copy of an expired half message."""
+    """Let a half message expire, and return the copy that is kept for operators."""
     prepared(asking.harness)
     for _ in range(3):
         await asking.after(73 * 3600)
@@ -67,7 +67,7 @@ async def test_only_expired_half_messages_can_be_resumed(asking) -> None:
     }
     pending = len(harness.machine.transactions)
 
-    assert list(ids.values()) == [resume(asking, each).code for each in ids]
+    assert list(ids.values()) == [resume(asking, message_id).code for message_id in ids]
     assert pending == len(harness.machine.transactions)
 
 

@@ -1,4 +1,4 @@
-"""The oldest messages go, on all members alike, and everything else goes on."""
+"""Tests that all members delete the same oldest messages and continue to serve the rest."""
 
 from types import SimpleNamespace
 
@@ -46,13 +46,13 @@ STAMPS = {10: 1 * HOUR_MS, 20: 2 * HOUR_MS, 30: 3 * HOUR_MS}
         (RetentionLimits(age_ms=3 * HOUR_MS, bytes=1000), 20),
     ],
 )
-def test_what_may_go_is_what_is_too_old_or_too_much(limits, index):
+def test_retention_selects_segments_over_the_age_or_size_limit(limits, index):
     chosen = choose(BOUNDARIES, 3500, STAMPS, limits, 4 * HOUR_MS)
 
     assert index == (chosen and chosen.index)
 
 
-def test_what_was_not_looked_up_is_not_too_old():
+def test_a_segment_without_a_known_timestamp_does_not_expire():
     chosen = choose(BOUNDARIES, 3500, {10: 0}, RetentionLimits(age_ms=1, bytes=0), 4 * HOUR_MS)
 
     assert chosen == BOUNDARIES[0]
@@ -66,7 +66,7 @@ def test_what_was_not_looked_up_is_not_too_old():
         pytest.param((100, 100, 1), 30, id="stamps from the future before an old file"),
     ],
 )
-def test_wrong_stamps_neither_expire_young_files_nor_keep_old_ones(stamps_h, index):
+def test_wrong_timestamps_neither_expire_new_files_nor_keep_old_ones(stamps_h, index):
     stamps = {10 * number: hours * HOUR_MS for number, hours in enumerate(stamps_h, 1)}
     limits = RetentionLimits(age_ms=2 * HOUR_MS, bytes=0)
 
@@ -76,7 +76,7 @@ def test_wrong_stamps_neither_expire_young_files_nor_keep_old_ones(stamps_h, ind
 
 
 @pytest.mark.parametrize("needed,index", [(35, 20), (20, 20), (19, 10), (9, None)])
-def test_a_member_that_is_behind_holds_the_log_back(needed, index):
+def test_a_lagging_member_delays_trimming(needed, index):
     kept = held_back(BOUNDARIES, BOUNDARIES[1], needed)
 
     assert index == (kept and kept.index)
@@ -94,7 +94,7 @@ class FakeLog:
 
 @define(eq=False)
 class Around:
-    """What a `Retention` asks of the others."""
+    """Fakes for the dependencies of `Retention`."""
 
     proposed: list[TrimLog] = field(factory=list)
     behind: tuple[str, int] = ("n1", 99)
@@ -137,7 +137,7 @@ class Around:
         self.proposed.append(command)
 
 
-async def test_the_command_names_the_queues_that_begin_later():
+async def test_the_trim_command_lists_the_queues_whose_first_offset_changes():
     around = Around(log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000))
     await around.make(RetentionLimits(age_ms=0, bytes=1000)).look()
 
@@ -146,7 +146,7 @@ async def test_the_command_names_the_queues_that_begin_later():
     ]
 
 
-async def test_many_queues_take_several_commands_and_the_entries_go_with_the_last(monkeypatch):
+async def test_many_queues_need_several_commands_and_only_the_last_trims_entries(monkeypatch):
     monkeypatch.setattr(retention, "QUEUES_MAX", 2)
     around = Around(
         log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000),
@@ -154,31 +154,33 @@ async def test_many_queues_take_several_commands_and_the_entries_go_with_the_las
     )
     await around.make(RetentionLimits(age_ms=0, bytes=1000)).look()
 
-    assert [(0, 2), (0, 2), (10, 1)] == [(each.index, len(each.queues)) for each in around.proposed]
+    assert [(0, 2), (0, 2), (10, 1)] == [
+        (command.index, len(command.queues)) for command in around.proposed
+    ]
 
 
-async def test_a_member_behind_is_waited_for_and_then_passed_over(monkeypatch, capsys):
+async def test_a_lagging_member_is_waited_for_and_eventually_ignored(monkeypatch, capsys):
     around = Around(behind=("n2", 12))
     await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
-    assert [10] == [each.index for each in around.proposed]
+    assert [10] == [command.index for command in around.proposed]
     assert "retention.waits_for_a_member" in capsys.readouterr().out
 
     monkeypatch.setattr(retention, "HELD_BYTES_MAX", 2999)
     await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
-    assert [10, 30] == [each.index for each in around.proposed]
+    assert [10, 30] == [command.index for command in around.proposed]
     assert "retention.passed_a_member" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("held, trimmed", [(999, []), (1000, [10]), (2500, [20]), (3500, [30])])
-async def test_what_waits_for_its_time_is_kept(held, trimmed, capsys):
+async def test_messages_that_are_not_yet_due_are_retained(held, trimmed, capsys):
     around = Around(held=held)
     await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
 
-    assert trimmed == [each.index for each in around.proposed]
+    assert trimmed == [command.index for command in around.proposed]
     assert (trimmed != [30]) == ("retention.waits_for_messages" in capsys.readouterr().out)
 
 
-async def test_a_leader_that_is_none_any_more_lets_it_be(capsys):
+async def test_a_deposed_leader_postpones_trimming(capsys):
     await Around(refuse=True).make(RetentionLimits(age_ms=0, bytes=100)).look()
 
     assert "retention.put_off" in capsys.readouterr().out
@@ -188,7 +190,7 @@ async def test_a_leader_that_is_none_any_more_lets_it_be(capsys):
     "error,kind",
     [(Corrupt("a file", 5, "bad checksum"), Reopen), (OSError(5, "the disk is gone"), FailStop)],
 )
-async def test_a_log_that_cannot_be_read_stops_the_member_as_for_any_reader(error, kind):
+async def test_an_unreadable_log_stops_the_member(error, kind):
     class Broken(FakeLog):
         def read(self, first_index, max_bytes):
             raise error
@@ -219,11 +221,11 @@ def first_position(folder):
 
 
 def short_enough(log, wanted_bytes):
-    """Whether retention has come to rest: nothing that is left is too much."""
+    """Check whether retention has finished, so that the log is within its size limit."""
     return log.end_position - log.boundaries[0].position < wanted_bytes
 
 
-async def test_a_group_lets_the_oldest_messages_go_and_serves_the_rest(tmp_path, often):
+async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path, often):
     async with brokers(tmp_path, 3, retention_bytes=40_000, retention_hours=0) as group:
         small = evolve(group.config("n0").ledger, segment_size_bytes=10_000)
         assert isinstance(small, LedgerSettings)

@@ -1,4 +1,4 @@
-"""Which codes are answered, which are refused by name, and that the manual says the same."""
+"""Tests of which request codes are supported or explicitly rejected, and that the manual agrees."""
 
 import re
 from pathlib import Path
@@ -20,7 +20,7 @@ ROCKETMQ_CODES = {
     *(351, 352, 353, 354, 355, 361, 370, 400, 401, 402, 513, 905, 906, 907, 908, 1007, 1008),
     *(2001, 2002, 2003, 2004, *range(3001, 3011), *range(200050, 200057), 200151),
 }
-"""What the brokers of RocketMQ 5 serve (`BrokerController`, `AdminBrokerProcessor`)."""
+"""The codes that RocketMQ 5 brokers serve (`BrokerController`, `AdminBrokerProcessor`)."""
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def broker(tmp_path) -> Broker:
 
 
 def listed(title: str) -> set[int]:
-    """The codes in the table under a heading of the manual."""
+    """Return the codes in the table under a heading of the manual."""
     section = PAGE.read_text().split(f"## {title}\n")[1].split("\n## ")[0]
     codes: set[int] = set()
     for first, last in re.findall(r"^\| (\d+)(?:-(\d+))? \|", section, re.MULTILINE):
@@ -37,17 +37,17 @@ def listed(title: str) -> set[int]:
     return codes
 
 
-def test_the_manual_lists_what_is_served(broker) -> None:
+def test_the_manual_lists_the_supported_requests(broker) -> None:
     assert sorted(broker.context.routes.by_code.keys() - UNSUPPORTED.keys()) == sorted(
         listed("Served")
     )
 
 
-def test_the_manual_lists_what_is_refused() -> None:
+def test_the_manual_lists_the_unsupported_requests() -> None:
     assert sorted(UNSUPPORTED) == sorted(listed("Refused by name"))
 
 
-def test_known_codes_are_refused_by_name(tmp_path) -> None:
+def test_known_unsupported_codes_are_rejected_by_name(tmp_path) -> None:
     harness, client = BrokerHarness(tmp_path), Connection(1)
     for code in UNSUPPORTED:
         (frame,) = Framer().feed(encode_request(code, code, {"any": "thing"}, b"body"))
@@ -60,10 +60,10 @@ def test_known_codes_are_refused_by_name(tmp_path) -> None:
     } == {answer.opaque: answer.remark for answer in client.answers}
 
 
-def test_every_request_that_rocketmqs_brokers_know_is_served_or_refused_by_name(broker) -> None:
+def test_every_rocketmq_broker_request_is_supported_or_rejected_by_name(broker) -> None:
     assert sorted(ROCKETMQ_CODES - broker.context.routes.by_code.keys()) == []
 
 
-def test_a_code_that_is_served_cannot_be_listed_as_refused(broker) -> None:
+def test_a_supported_code_cannot_be_listed_as_unsupported(broker) -> None:
     with pytest.raises(TypeError, match="513"):
         with_refusals(broker.context.routes)

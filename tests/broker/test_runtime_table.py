@@ -1,7 +1,7 @@
-"""The table of a broker's running state has every key of RocketMQ's, in a form its exporter reads.
+"""Tests that the runtime info table has all of RocketMQ's keys, in formats its exporter can parse.
 
-Source: AdminBrokerProcessor.java (prepareRuntimeInfo), StoreStatsService.java,
-DefaultMessageStore.java; rocketmq-exporter's BrokerRuntimeStats.java.
+The sources are AdminBrokerProcessor.java (prepareRuntimeInfo), StoreStatsService.java,
+DefaultMessageStore.java, and rocketmq-exporter's BrokerRuntimeStats.java.
 """
 
 import shutil
@@ -39,7 +39,7 @@ def size(number: str, unit: str) -> float:
     return float(number) * 1024 ** " KMGTPE".index(unit[0]) if unit != "B" else float(number)
 
 
-async def test_every_key_is_there_and_readable(tmp_path) -> None:
+async def test_every_key_is_present_and_parsable(tmp_path) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -53,7 +53,9 @@ async def test_every_key_is_there_and_readable(tmp_path) -> None:
     assert all(float(table[key]) >= 0 for key in DECIMAL.split())
     assert all(3 == len([*map(float, table[key].split(" "))]) for key in RATES.split())
     assert all(table[key] for key in TEXT.split())
-    spans = dict(each.strip("[").split("]:") for each in table["putMessageDistributeTime"].split())
+    spans = dict(
+        bucket.strip("[").split("]:") for bucket in table["putMessageDistributeTime"].split()
+    )
     assert (13, 2) == (len(spans), sum(map(int, spans.values())))
     assert [0, 1] == [int(word) for word in table["scheduleMessageOffset_1"].split(",")]
     assert "0 B" == table["remainHowManyDataToFlush"]
@@ -63,14 +65,14 @@ async def test_every_key_is_there_and_readable(tmp_path) -> None:
     assert 0 < size(words[6], words[7]) < disk.total
 
 
-def test_what_only_root_may_write_counts_as_used(monkeypatch) -> None:
-    """A disk of 100 with 60 in use, of which brokers may write 20 more."""
+def test_disk_space_reserved_for_root_counts_as_used(monkeypatch) -> None:
+    """The disk has a size of 100, with 60 used and 20 more available to the broker."""
     usage = shutil._ntuple_diskusage(total=100, used=60, free=20)
 
     assert "0.7500" == runtime_table.used_text(usage)
 
 
-def test_times_are_counted_for_a_minute_and_told_for_the_next() -> None:
+def test_durations_are_collected_for_one_minute_and_reported_during_the_next() -> None:
     now_ms = 0
     durations = Durations(lambda: now_ms)
     for took_ms, count in ((0, 97), (9, 1), (10, 1), (12_000, 1)):
@@ -85,10 +87,10 @@ def test_times_are_counted_for_a_minute_and_told_for_the_next() -> None:
     assert running.endswith("[10s~]:1")
     assert running == before
     assert (12_000, 0) == (durations.longest_ms, durations.percentile(0.99))
-    assert not any(int(each.split(":")[1]) for each in durations.text().split())
+    assert not any(int(bucket.split(":")[1]) for bucket in durations.text().split())
 
 
-def test_the_share_that_was_stored_within_a_time() -> None:
+def test_store_duration_percentiles_are_computed() -> None:
     durations = Durations(lambda: 100)
     durations.add(100, 98)
     durations.add(95)

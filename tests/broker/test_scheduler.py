@@ -1,4 +1,4 @@
-"""The due list. `test_delays` and the tests of pop cover the scheduler around it."""
+"""Tests of `DueList`. The delay and pop tests cover the scheduler that uses it."""
 
 from dledger_py.broker.leadership.scheduler import DueList
 
@@ -7,7 +7,7 @@ def drained(due: DueList, now_ms: int) -> list:
     return list(iter(lambda: due.pop_due(now_ms), None))
 
 
-def test_keys_come_in_the_order_of_their_times_and_not_before() -> None:
+def test_keys_are_returned_in_time_order_and_never_early() -> None:
     due = DueList()
     for key, due_ms in {"c": 30, "a": 10, "b": 20}.items():
         due.add(key, due_ms)
@@ -15,7 +15,7 @@ def test_keys_come_in_the_order_of_their_times_and_not_before() -> None:
     assert (["a", "b"], (30, "c")) == (drained(due, 20), due.first())
 
 
-def test_a_key_with_several_times_is_due_once_at_the_soonest() -> None:
+def test_a_key_with_several_times_is_due_once_at_the_earliest() -> None:
     due = DueList()
     for due_ms in (20, 10, 30):
         due.add("a", due_ms)
@@ -23,7 +23,7 @@ def test_a_key_with_several_times_is_due_once_at_the_soonest() -> None:
     assert (["a"], [], 0) == (drained(due, 10), drained(due, 99), len(due))
 
 
-def test_a_replaced_time_does_not_bring_a_key_forward_that_was_listed_again() -> None:
+def test_a_replaced_time_does_not_make_a_readded_key_due_early() -> None:
     due = DueList()
     due.add("a", 20)
     due.add("a", 10)

@@ -1,4 +1,4 @@
-"""Sends: what is stored, answered and refused."""
+"""Tests of what a send stores, what it returns and when it is rejected."""
 
 import pytest
 
@@ -58,7 +58,7 @@ def stored(harness: BrokerHarness, name: str = "orders", queue_id: int = 0) -> l
 
 
 @pytest.mark.parametrize("code", [10, V2])
-def test_a_send_is_answered_with_offset_and_message_id(harness, code) -> None:
+def test_a_send_returns_the_offset_and_message_id(harness, code) -> None:
     text = properties_text({"UNIQ_KEY": "U1", "TAGS": "TagA"})
     request = send(queue_id=2, properties=text, flag=9, born_timestamp=1_600_000_000_000)
     reply = header(SendMessage, harness.ask(request, b"hello", code=code))
@@ -195,7 +195,7 @@ def test_properties_without_a_delay_or_transaction_store_a_plain_message(
     assert 0 == harness.ask(send(properties=properties_text(properties)), b"x").code
 
 
-def test_a_batch_becomes_records_with_consecutive_offsets_and_their_own_properties(harness) -> None:
+def test_a_batch_is_stored_with_consecutive_offsets_and_per_message_properties(harness) -> None:
     items = [
         BatchItem(number, b"m%d" % number, b"KEYS\x01k%d\x02TAGS\x01T\x02" % number)
         for number in range(3)
@@ -217,7 +217,7 @@ def test_a_batch_becomes_records_with_consecutive_offsets_and_their_own_properti
     ]
 
 
-def test_a_batch_of_too_many_tiny_messages_is_refused_before_it_stalls_the_event_loop(
+def test_a_batch_of_too_many_messages_is_rejected_before_it_stalls_the_event_loop(
     harness,
 ) -> None:
     item = BatchItem(0, b"", b"")
@@ -241,7 +241,8 @@ def test_the_broker_chooses_a_writable_queue_for_a_negative_queue_id(harness) ->
     chosen = {header(SendMessage, harness.ask(send("wide", -1), b"x")).queue_id for _ in range(64)}
 
     assert {0, 1} == chosen
-    assert 0 == harness.ask(send("wide", 7), b"x").code  # being drained: still there
+    # A queue that is being drained still exists.
+    assert 0 == harness.ask(send("wide", 7), b"x").code
     assert 29 == harness.ask(send("wide", 8), b"x").code
 
 
@@ -301,7 +302,7 @@ def test_multi_tag_topics_mark_their_records_and_clients_cannot(harness) -> None
     assert [0] == [record.sys_flag for record in stored(harness)]
 
 
-# --- consumers that send back by themselves ---
+# --- retries that consumers send as ordinary messages ---
 
 
 @pytest.mark.parametrize(
@@ -312,7 +313,7 @@ def test_multi_tag_topics_mark_their_records_and_clients_cannot(harness) -> None
         (17, None, 479, "%DLQ%shop"),
         (3, 2, 479, "%DLQ%shop"),
         (17, 20, 479, "%RETRY%shop"),
-        (3, 2, 120, "%RETRY%shop"),  # so old a client does not mean it
+        (3, 2, 120, "%RETRY%shop"),  # The value from such an old client is ignored.
     ],
 )
 def test_a_message_sent_back_too_often_is_a_dead_letter(
@@ -345,7 +346,7 @@ def test_a_message_sent_back_by_an_ordered_group_is_a_dead_letter(harness) -> No
     [(NotLeader(None), 14), (Busy("full"), 14), (Indefinite("lost"), 1)],
     ids=["refused", "busy", "indefinite"],
 )
-def test_the_outcome_of_the_entry_is_the_outcome_of_every_send_in_it(harness, error, code) -> None:
+def test_every_send_in_an_entry_shares_the_outcome_of_that_entry(harness, error, code) -> None:
     for _ in range(3):
         harness.put(send(), b"x")
     harness.batch.propose()
@@ -355,7 +356,7 @@ def test_the_outcome_of_the_entry_is_the_outcome_of_every_send_in_it(harness, er
     assert ("may have" in harness.client.answers[-1].remark) == (code == 1)
 
 
-def test_while_enough_entries_are_in_flight_sends_gather_into_the_next(harness) -> None:
+def test_sends_are_batched_into_the_next_entry_while_the_pipeline_is_full(harness) -> None:
     for _ in range(ENTRIES_IN_FLIGHT_MAX + 3):
         harness.put(send(), b"x")
         harness.batch.propose_if_due()
@@ -372,17 +373,17 @@ def test_while_enough_entries_are_in_flight_sends_gather_into_the_next(harness) 
     assert ENTRIES_IN_FLIGHT_MAX + 3 == harness.machine.queues.next_offset("orders", 0)
 
 
-def test_one_way_sends_are_stored_and_never_answered(harness) -> None:
+def test_one_way_sends_are_stored_without_a_response(harness) -> None:
     answered, completed = len(harness.client.answers), harness.client.completed
     harness.ask(send(), b"x", one_way=True)
     harness.ask(send("a.b"), b"x", one_way=True)
 
     assert [b"x"] == [record.body for record in stored(harness)]
-    assert answered == len(harness.client.answers) - 1  # the pull's
+    assert answered == len(harness.client.answers) - 1  # The only new response is for the pull.
     assert completed + 3 == harness.client.completed
 
 
-def test_a_follower_forwards_sends_unread(harness) -> None:
+def test_a_follower_forwards_sends_without_parsing_them(harness) -> None:
     harness.leadership.leads = False
     harness.ask(send("a.b"), b"x")
 
@@ -404,12 +405,12 @@ def test_a_malformed_born_host_is_refused(harness, host) -> None:
     assert 29 == harness.ask(send(), b"x", fields={"__bornHost": host}).code
 
 
-def test_the_tag_is_indexed_by_javas_hash(harness) -> None:
+def test_the_tag_is_indexed_by_its_java_hash_code(harness) -> None:
     harness.ask(send(properties=properties_text({"TAGS": "TagA"})), b"x")
     unit = harness.queues.range("orders", 0, 0, 1)
 
     assert tags_code("TagA") == int.from_bytes(unit[12:], "big", signed=True)
 
 
-def test_without_a_leader_the_code_makes_every_client_retry() -> None:
+def test_the_no_leader_code_makes_every_client_retry() -> None:
     assert 14 == NoLeader().code

@@ -1,4 +1,4 @@
-"""Messages that consumers send back: retries and dead letters."""
+"""Tests of send-backs, which turn messages into retries and dead letters."""
 
 import pytest
 
@@ -42,7 +42,7 @@ def group(harness: BrokerHarness, **settings) -> None:
 
 
 def consumed(harness: BrokerHarness, *, times: int = 0, **properties: str) -> Record:
-    """A message as a consumer has it."""
+    """Store a message and return it as a consumer would receive it."""
     text = properties_text({"UNIQ_KEY": "U1", "TAGS": "TagA", "KEYS": "k"} | properties)
     request = SendMessage(
         topic="orders",
@@ -65,7 +65,7 @@ def send_back(
 
 
 def waits_ms(harness: BrokerHarness) -> int:
-    """How long until the message is there again."""
+    """Return the time until the message is redelivered."""
     began = harness.now_ms
     before = harness.machine.queues.next_offset(RETRY, 0)
     while harness.machine.queues.next_offset(RETRY, 0) == before:
@@ -134,7 +134,8 @@ def test_each_retry_waits_longer_until_the_message_is_a_dead_letter(harness) -> 
         (-1, {}, 479, DEAD),
         (0, {"max_reconsume_times": 0}, 479, DEAD),
         (0, {"max_reconsume_times": 0}, 121, DEAD),
-        (0, {"max_reconsume_times": 0}, 120, 10_000),  # so old a client does not mean it
+        # The value from such an old client is ignored.
+        (0, {"max_reconsume_times": 0}, 120, 10_000),
         (0, {"max_reconsume_times": 1}, 479, 10_000),
     ],
 )
@@ -164,7 +165,7 @@ def test_a_negative_retry_count_waits_like_the_first_retry(harness, times) -> No
     assert (0, 10_000) == (answer.code, waits_ms(harness))
 
 
-def test_a_group_that_retries_less_has_dead_letters_sooner(harness) -> None:
+def test_a_lower_retry_limit_produces_dead_letters_sooner(harness) -> None:
     group(harness, retryMaxTimes=0)
     send_back(harness, consumed(harness))
 
@@ -179,7 +180,7 @@ def test_a_group_without_retry_queues_gets_no_retries(harness) -> None:
     assert (0, messages + 1) == (answer.code, harness.machine.queues.totals().messages)
 
 
-def test_the_queues_of_the_retry_topic_are_all_used(harness) -> None:
+def test_all_queues_of_the_retry_topic_are_used(harness) -> None:
     group(harness, retryQueueNums=4)
     record = consumed(harness)
     for _ in range(64):
@@ -189,7 +190,7 @@ def test_the_queues_of_the_retry_topic_are_all_used(harness) -> None:
     assert (0, 1, 2, 3) == harness.machine.queues.written(RETRY)
 
 
-def test_a_retry_topic_has_fewer_queues_than_the_group_wants_now(harness) -> None:
+def test_a_retry_topic_may_have_fewer_queues_than_the_group_setting(harness) -> None:
     record = consumed(harness)
     group(harness, retryQueueNums=8)
     harness.ask(CreateTopic(topic=RETRY, read_queue_nums=1, write_queue_nums=1, perm=6))
@@ -207,10 +208,10 @@ def test_a_retry_names_its_delay_level(harness) -> None:
     waits_ms(harness)
     again, dead = stored(harness, RETRY, 0)[0], stored(harness, DEAD, 0)[0]
 
-    assert ["18", "0"] == [properties_of(each.properties)["DELAY"] for each in (again, dead)]
+    assert ["18", "0"] == [properties_of(message.properties)["DELAY"] for message in (again, dead)]
 
 
-def test_the_retry_of_a_committed_message_is_no_half_message(harness) -> None:
+def test_the_retry_of_a_committed_message_is_not_a_half_message(harness) -> None:
     harness.ask(verdict(prepared(harness)))
     (committed,) = stored(harness)
     send_back(harness, committed)
@@ -220,7 +221,7 @@ def test_the_retry_of_a_committed_message_is_no_half_message(harness) -> None:
     assert 0 == stored(harness, RETRY, 0)[0].sys_flag
 
 
-def test_a_dead_letter_is_found_by_its_tag_and_by_when_it_was_given_up(harness) -> None:
+def test_a_dead_letter_is_found_by_its_tag_and_its_dead_letter_time(harness) -> None:
     record = consumed(harness)
     harness.now_ms += 5
     send_back(harness, record, -1)
@@ -244,7 +245,7 @@ def test_a_dead_letter_names_its_retry_topic(harness, retries, topic) -> None:
     assert (topic, "0", "orders") == (found["REAL_TOPIC"], found["REAL_QID"], found["RETRY_TOPIC"])
 
 
-def test_a_dead_letter_whose_topic_goes_meanwhile_is_not_acknowledged(harness) -> None:
+def test_a_send_back_fails_if_the_dead_letter_topic_is_deleted_concurrently(harness) -> None:
     record = consumed(harness)
     send_back(harness, record, -1)
     harness.put(SendBack(offset=record.physical_offset, delay_level=-1, group="shop"))
@@ -306,7 +307,7 @@ def test_a_read_only_retry_topic_refuses_retries(harness, queues, perm) -> None:
     assert 16 == send_back(harness, record).code
 
 
-def test_a_retry_is_answered_once_it_is_committed(harness) -> None:
+def test_a_send_back_succeeds_once_the_retry_is_committed(harness) -> None:
     record = consumed(harness)
     harness.put(SendBack(offset=record.physical_offset, delay_level=0, group="shop"))
     harness.batch.propose()
@@ -339,8 +340,8 @@ POLICIES = {
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_the_retry_policy_of_a_group_decides_the_delay(harness, policy: str) -> None:
-    """As with RocketMQ's policies, the third pause of a list is the first that is taken."""
+def test_the_retry_policy_of_a_group_determines_the_delay(harness, policy: str) -> None:
+    """As in RocketMQ, the first retry uses the third delay in the list."""
     group(harness, groupRetryPolicy=policy)
     record, waited = consumed(harness), []
     for _ in POLICIES[policy]:
@@ -364,14 +365,14 @@ def test_changed_delay_levels_apply_to_retries(harness) -> None:
     assert [15_000, 240_000, 240_000, 5_000, 1_000] == waited
 
 
-def test_a_retry_policy_without_pause_retries_at_once(harness) -> None:
+def test_a_retry_policy_without_a_delay_retries_immediately(harness) -> None:
     group(harness, groupRetryPolicy='{"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[0]}}')
     send_back(harness, consumed(harness))
 
     assert 1 == len(stored(harness, RETRY, 0))
 
 
-def test_a_consumer_that_asks_for_a_level_gets_it(harness) -> None:
+def test_a_consumer_can_request_a_specific_delay_level(harness) -> None:
     group(harness, groupRetryPolicy='{"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[42]}}')
     send_back(harness, consumed(harness), level=1)
 
@@ -417,7 +418,7 @@ def test_an_invalid_retry_policy_is_refused(harness, policy: str, remark: str) -
     answer = harness.ask(CreateGroup(), body.encode())
     several = harness.ask(CreateGroups(), f'{{"groupConfigList":[{body}]}}'.encode())
 
-    assert answer.code == several.code in (1, 29)  # 1: of the body as such
+    assert answer.code == several.code in (1, 29)  # Code 1 means that the body itself is malformed.
     assert remark in answer.remark
     assert remark in several.remark
 
@@ -429,7 +430,7 @@ def test_groups_have_no_attributes(harness) -> None:
 
 
 def test_a_delayed_retry_cannot_be_recalled(harness) -> None:
-    """A forged handle must not take a retry from its group."""
+    """A forged handle must not be able to cancel a group's retry."""
     group(harness, groupRetryPolicy='{"type":"CUSTOMIZED","customizedRetryPolicy":{"next":[42]}}')
     send_back(harness, consumed(harness))
     handle = RecallHandle(

@@ -1,4 +1,4 @@
-"""Which report about a client counts when members share their clients."""
+"""Tests of which report about a client takes precedence when members share their client lists."""
 
 import pytest
 from attrs import evolve
@@ -38,7 +38,7 @@ def report(presence: Presence, connection: str = "old", *, age_ms: int = 0) -> S
         (CONNECTED, report(DISCONNECTED, "earlier", age_ms=9000), False),
     ],
 )
-def test_a_report_counts_unless_the_table_knows_better(known, new, counts) -> None:
+def test_a_report_applies_unless_the_table_has_better_information(known, new, counts) -> None:
     table = SharedTable()
     table.merge(report(known, age_ms=5000), "n1", NOW_MS)
 
@@ -46,7 +46,7 @@ def test_a_report_counts_unless_the_table_knows_better(known, new, counts) -> No
     assert (new.presence if counts else known) == table.get(IDENTITY).client.presence
 
 
-def test_the_clients_of_another_member_are_passed_on_only_once_it_is_lost() -> None:
+def test_clients_of_another_member_are_shared_only_after_it_is_lost() -> None:
     table = SharedTable()
     table.merge(report(CONNECTED), "n1", NOW_MS)
     before = table.changes(0, NOW_MS)
@@ -69,7 +69,7 @@ def test_an_uncertain_client_expires_if_it_does_not_return() -> None:
     assert table.get(IDENTITY) is None
 
 
-def test_the_end_of_an_abandoned_connection_does_not_remove_its_client() -> None:
+def test_closing_an_abandoned_connection_does_not_remove_its_client() -> None:
     table = SharedTable()
     table.heard(report(CONNECTED), NOW_MS)
     table.heard(report(CONNECTED, "new"), NOW_MS + 1)
@@ -79,7 +79,7 @@ def test_the_end_of_an_abandoned_connection_does_not_remove_its_client() -> None
     assert table.get(IDENTITY).is_present
 
 
-def test_many_clients_are_passed_on_in_pages_each_exactly_once() -> None:
+def test_many_clients_are_shared_in_pages_exactly_once_each() -> None:
     table, ids = SharedTable(), [f"c{number}" for number in range(1500)]
     for client_id in ids:
         table.heard(evolve(report(CONNECTED), client_id=client_id), NOW_MS)
@@ -94,7 +94,7 @@ def test_many_clients_are_passed_on_in_pages_each_exactly_once() -> None:
     assert ids == [client_id for page in pages for client_id in page]
 
 
-def test_a_full_table_accepts_no_new_client_but_updates_the_known_ones(monkeypatch) -> None:
+def test_a_full_table_rejects_new_clients_but_updates_known_ones(monkeypatch) -> None:
     monkeypatch.setattr(shared_table, "TABLE_BYTES_MAX", 1500)
     table = SharedTable()
     table.merge(report(CONNECTED), "n1", NOW_MS)

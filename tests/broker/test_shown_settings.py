@@ -1,4 +1,4 @@
-"""The settings that `getBrokerConfig` and `exportConfigs` show."""
+"""Tests of the settings that `getBrokerConfig` and `exportConfigs` show."""
 
 from pathlib import Path
 
@@ -13,12 +13,12 @@ EXPORTED = {
     *("msgTraceTopicName", "slaveReadEnable", "traceOn", "traceTopicEnable", "useTLS"),
     *("autoCreateTopicEnable", "autoCreateSubscriptionGroup"),
 }
-"""What `mqadmin exportConfigs` looks for."""
+"""The keys that `mqadmin exportConfigs` reads."""
 
 BEFORE_4_8 = {"mapedFileSizeCommitLog"}
 
 
-def test_every_setting_that_tools_look_for_is_shown() -> None:
+def test_every_setting_that_tools_read_is_shown() -> None:
     shown = shown_settings(BrokerConfig(), leads=True)
 
     assert set() == EXPORTED - shown.keys()
@@ -26,7 +26,7 @@ def test_every_setting_that_tools_look_for_is_shown() -> None:
     assert set() == MEANINGS.keys() - BEFORE_4_8 - shown.keys()
 
 
-def test_what_is_shown_reads_back_as_the_same_setting(tmp_path: Path) -> None:
+def test_shown_settings_load_back_with_the_same_values(tmp_path: Path) -> None:
     config = BrokerConfig(data_dir=tmp_path, flush="async", trace_topic=True, register_period_s=20)
     shown = shown_settings(config, leads=False)
 

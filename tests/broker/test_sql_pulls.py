@@ -1,4 +1,4 @@
-"""Pulls with SQL92 expressions, and long polls with them, sent to the handler."""
+"""Handler tests of pulls and long polls with SQL92 filters."""
 
 import pytest
 
@@ -75,11 +75,11 @@ def offsets(answer) -> list[int]:
         ("region IS NULL", [0, 1]),
         ("TAGS = 'TagB'", [3]),
         ("KEYS CONTAINS 'k'", [0]),
-        ("UNIQ_KEY IS NOT NULL", [0, 1, 2, 3]),  # the broker gave them one
+        ("UNIQ_KEY IS NOT NULL", [0, 1, 2, 3]),  # The broker added the key.
         ("missing = 'x'", []),
     ],
 )
-def test_an_expression_chooses_messages_by_their_properties(harness, expression, found) -> None:
+def test_an_expression_selects_messages_by_their_properties(harness, expression, found) -> None:
     send_with(harness, "n=1,KEYS=k1", "n=2", "n=3,region=eu", "n=x,region=us,TAGS=TagB")
     answer = harness.ask(sql(expression))
 
@@ -88,7 +88,7 @@ def test_an_expression_chooses_messages_by_their_properties(harness, expression,
     assert (4, 0, 4) == places(answer)
 
 
-def test_messages_chosen_by_an_expression_are_whole(harness) -> None:
+def test_messages_selected_by_an_expression_are_complete(harness) -> None:
     send_with(harness, "n=1", "n=2", "n=3")
     plain = decode_records(harness.ask(pull()).body)
     chosen = decode_records(harness.ask(sql("n <> 2")).body)
@@ -96,7 +96,7 @@ def test_messages_chosen_by_an_expression_are_whole(harness) -> None:
     assert [plain[0], plain[2]] == chosen
 
 
-def test_a_filtered_pull_continues_behind_the_last_match(harness) -> None:
+def test_a_filtered_pull_continues_after_the_last_match(harness) -> None:
     send_with(harness, *["n=1", "n=2"] * 10)
     answer = harness.ask(sql("n = 2", max_msg_nums=3))
 
@@ -120,17 +120,17 @@ def test_the_bytes_read_for_a_filtered_pull_are_bounded(harness) -> None:
     assert (20, 3) == (answer.code, header(PullMessage, answer).next_begin_offset)
 
 
-def test_filtered_messages_keep_within_the_size_of_an_answer(harness) -> None:
+def test_filtered_messages_stay_within_the_response_size_limit(harness) -> None:
     send_with(harness, *["n=2"] * 6, body=bytes(100_000))
     answer = harness.ask(sql("n = 2"))
 
     assert [0, 1] == offsets(answer)
     assert 2 == header(PullMessage, answer).next_begin_offset
     send_with(harness, "n=3", body=bytes(300_000))
-    assert [6] == offsets(harness.ask(sql("n = 3")))  # a larger one goes alone
+    assert [6] == offsets(harness.ask(sql("n = 3")))  # A larger message is returned alone.
 
 
-def test_filtering_stops_after_its_share_of_the_event_loop(harness, monkeypatch) -> None:
+def test_filtering_stops_when_its_event_loop_time_budget_is_used_up(harness, monkeypatch) -> None:
     send_with(harness, *["n=1"] * 100)
     matches = SqlFilter.matches
 
@@ -175,16 +175,17 @@ def test_heartbeats_register_expressions(harness) -> None:
     send_with(harness, "n=1", "n=2")
     harness.beat(GROUP, "orders", "n = 2", expression_type="SQL92", version=5)
 
-    # Go's clients say TAG and nothing else in the pulls of such a subscription.
+    # Go clients always send the type TAG when they pull with such a subscription.
     assert [1] == offsets(
         harness.ask(pull(0, "", sys_flag=0, expression_type="TAG", sub_version=0))
     )
-    assert 25 == harness.ask(pull(sys_flag=0, sub_version=6)).code  # newer than the heartbeat
+    # This version is newer than the heartbeat's.
+    assert 25 == harness.ask(pull(sys_flag=0, sub_version=6)).code
     harness.beat(GROUP, "orders", "n = 1", expression_type="SQL92", version=6)
     assert [0] == offsets(harness.ask(pull(sys_flag=0, sub_version=6)))
 
 
-def test_a_malformed_expression_of_a_heartbeat_is_reported_to_pulls(harness) -> None:
+def test_a_malformed_expression_in_a_heartbeat_is_reported_to_pulls(harness) -> None:
     assert 0 == harness.beat(GROUP, "orders", "n = ", expression_type="SQL92").code
     answer = harness.ask(pull(sys_flag=0))
 
@@ -242,7 +243,7 @@ def test_a_held_pull_that_times_out_returns_the_offset_it_has_reached(harness) -
     assert (19, (0, 0, 0)) == (idle.answers[-1].code, places(idle.answers[-1]))
 
 
-def test_a_held_pull_ends_when_more_arrives_than_it_may_filter_at_once(harness) -> None:
+def test_a_held_pull_returns_when_more_arrives_than_it_can_filter_in_one_step(harness) -> None:
     consumer = harness.connect()
     harness.ask(waiting_sql("n = 2"), by=consumer)
     items = [BatchItem(0, b"x", encode({"n": n}).encode()) for n in "1" * 800 + "2"]
@@ -275,7 +276,7 @@ def test_a_changed_expression_filters_all_messages_again(harness) -> None:
     assert [0] == offsets(consumer.answers[-1])
 
 
-def test_a_change_of_role_answers_held_filtered_pulls(harness) -> None:
+def test_a_role_change_completes_held_filtered_pulls(harness) -> None:
     consumer = harness.connect()
     harness.ask(waiting_sql("n = 2"), by=consumer)
     send_with(harness, "n=1")

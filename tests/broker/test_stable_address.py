@@ -1,4 +1,4 @@
-"""Real brokers with a stable address. The tests play a load balancer that picks any member."""
+"""Tests of real brokers with a stable address. Each test acts as the load balancer."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -43,7 +43,7 @@ from dledger_py.remoting.wire.schema import Request, encode
 from tests.broker.running_brokers import PATIENCE_S, BrokerGroup, Member, brokers, dial, send
 from tests.client.fake_servers import FakeServer, running
 
-STABLE = "192.0.2.1:10901"  # no test connects to it
+STABLE = "192.0.2.1:10901"  # No test connects to this address.
 MEMBERS = {"n0": "10.0.0.1:10911", "n1": "10.0.0.2:10911", "n2": "10.0.0.3:10911"}
 CONSUMER_IDS = GetConsumerIds(consumer_group="shop")
 QUEUE = {"consumer_group": "shop", "topic": "orders", "queue_id": 0}
@@ -60,7 +60,7 @@ def short_steps(monkeypatch) -> None:
 
 @asynccontextmanager
 async def stable_group(folder: Path, size: int = 3, **settings) -> AsyncIterator[BrokerGroup]:
-    """It has one message in queue 0 of the topic orders."""
+    """Yield a broker group that has one message in queue 0 of the topic `orders`."""
     async with brokers(
         folder, size, **{"stable_address": STABLE, "drain_ms": 0} | settings
     ) as group:
@@ -89,7 +89,7 @@ def listed(member: Member) -> list[str]:
 
 
 class RawClient:
-    """Sends frames in another client's language, and sees everything that the broker sends."""
+    """A client that can claim any client language and sees every frame the broker sends."""
 
     def __init__(self, stream: trio.SocketStream, language: str, version: int = 317) -> None:
         self.stream, self.language, self.version = stream, language, version
@@ -172,7 +172,7 @@ def test_each_of_several_groups_needs_its_own_stable_address() -> None:
         ("/leader/broker-c", 404),
     ],
 )
-async def test_the_leader_probe_names_one_group_or_means_all(path, status) -> None:
+async def test_the_leader_probe_checks_one_named_group_or_all_groups(path, status) -> None:
     endpoint = Endpoint(groups={"broker-a": lambda: True, "二": lambda: False})
 
     assert status == (await endpoint.answer(path))[0]
@@ -211,7 +211,7 @@ async def test_a_member_stays_ready_while_all_name_servers_are_down(tmp_path) ->
 # --- shared clients ------------------------------------------------------------------------------
 
 
-async def test_consumers_at_different_members_see_each_other_come_and_go(tmp_path) -> None:
+async def test_consumers_on_different_members_see_each_other_join_and_leave(tmp_path) -> None:
     notified = trio.Event()
 
     def on_request(connection: Connection, frame: Frame) -> None:
@@ -225,7 +225,7 @@ async def test_consumers_at_different_members_see_each_other_come_and_go(tmp_pat
             async with dial(second) as leaves:
                 await leaves.call(Heartbeat(), heartbeat_of("c2"))
                 await group.wait_until(lambda: all(listed(m) == ["c1", "c2"] for m in members))
-                await stays.call(CONSUMER_IDS)  # all earlier notifications have arrived after this
+                await stays.call(CONSUMER_IDS)  # This waits for all earlier notifications.
                 notified = trio.Event()
             await notified.wait()
             ids = decode_body(ConsumerIds, (await stays.call(CONSUMER_IDS)).body)
@@ -235,7 +235,7 @@ async def test_consumers_at_different_members_see_each_other_come_and_go(tmp_pat
     assert pulled.body
 
 
-async def test_consumers_outlast_their_member_until_they_unregister_elsewhere(tmp_path) -> None:
+async def test_consumers_outlive_their_member_until_they_unregister_elsewhere(tmp_path) -> None:
     async with stable_group(tmp_path) as group:
         leader = await group.wait_leader()
         gone, restarted = await group.wait_followers()
@@ -310,7 +310,7 @@ async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
             await client.call(UpdateConsumerOffset(**QUEUE, commit_offset=1))
             lists = [decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body)]
             while restarts and lists[-1].consumer_id_list != (OTHER_CONSUMER,):
-                await client.receive()  # a slow machine needs a later attempt
+                await client.receive()  # On a slow machine, a later attempt is needed.
                 lists.append(decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body))
             of_other = decode_body(ConsumerIds, (await other.call(CONSUMER_IDS)).body)
             await client.call(QueryConsumerOffset(**QUEUE))
@@ -321,7 +321,7 @@ async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
     assert ("c1",) == of_other.consumer_id_list
 
 
-async def test_a_go_consumer_is_left_alone_after_a_planned_stop(tmp_path) -> None:
+async def test_a_go_consumer_is_not_notified_after_a_planned_shutdown(tmp_path) -> None:
     async with stable_group(tmp_path) as group:
         leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
         table = leader.broker.context.client_table
@@ -334,10 +334,10 @@ async def test_a_go_consumer_is_left_alone_after_a_planned_stop(tmp_path) -> Non
             await client.send(UpdateConsumerOffset(**QUEUE, commit_offset=1))
             first = await client.receive()
 
-    assert first.is_response  # a notification would have come before the commit was durable
+    assert first.is_response  # A notification would have arrived before the commit was durable.
 
 
-# --- planned stops -------------------------------------------------------------------------------
+# --- planned shutdowns ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -348,7 +348,7 @@ async def test_a_go_consumer_is_left_alone_after_a_planned_stop(tmp_path) -> Non
         ("GO", 479, ResponseCode.SERVICE_NOT_AVAILABLE),
     ],
 )
-async def test_a_stopping_member_refuses_the_next_pull_and_then_resets_the_connection(
+async def test_a_stopping_member_rejects_the_next_pull_and_resets_the_connection(
     tmp_path, monkeypatch, language, version, code
 ) -> None:
     monkeypatch.setattr(client_listener, "STEP_S", PATIENCE_S)
@@ -357,7 +357,7 @@ async def test_a_stopping_member_refuses_the_next_pull_and_then_resets_the_conne
         async with raw_client(member, language, version) as client:
             await client.call(Heartbeat(), heartbeat_of("c1"))
             await client.send(HELD_PULL)
-            await client.call(CONSUMER_IDS)  # so the pull is held
+            await client.call(CONSUMER_IDS)  # This ensures that the pull is being held.
             member.scope.cancel()
             ended = await client.receive()
             refused = await client.call(HELD_PULL)
@@ -370,7 +370,7 @@ async def test_a_stopping_member_refuses_the_next_pull_and_then_resets_the_conne
     assert (ResponseCode.PULL_NOT_FOUND, code, code) == (ended.code, refused.code, last.code)
 
 
-async def test_a_member_without_contact_to_its_group_sends_its_clients_away(
+async def test_a_member_isolated_from_its_group_disconnects_its_clients(
     tmp_path, monkeypatch
 ) -> None:
     monkeypatch.setattr(client_listener, "ISOLATED_S", (1,))

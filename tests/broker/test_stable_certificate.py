@@ -1,4 +1,4 @@
-"""A broker warns at its start if its certificate does not cover the stable address."""
+"""Tests the startup warning for a certificate that does not cover the stable address."""
 
 import pytest
 import trustme
@@ -52,7 +52,7 @@ def test_a_certificate_without_names_gets_the_warning(tmp_path):
     assert advice_at_start(tmp_path, "mq.example:10901")
 
 
-def test_an_unusable_file_is_left_to_the_error_of_loading_it(tmp_path):
+def test_an_unusable_certificate_file_is_left_for_the_loader_to_report(tmp_path):
     assert not advice_at_start(tmp_path, "mq.example:10901")
     (tmp_path / "server.pem").write_text("not a certificate")
     assert not advice_at_start(tmp_path, "mq.example:10901")

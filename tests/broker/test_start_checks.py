@@ -1,4 +1,4 @@
-"""A broker checks ports, addresses and folders before it writes anything."""
+"""Tests that a broker checks ports, addresses and directories before it writes anything."""
 
 import os
 import re
@@ -17,12 +17,12 @@ from dledger_py.broker.settings.start_checks import check_start
 from dledger_py.cluster.ports import VIP_BELOW, PortReservations
 from dledger_py.storage import RealFiles
 
-NOT_HERE = "198.51.100.1"  # for documentation: no machine has it
+NOT_HERE = "198.51.100.1"  # This address is reserved for documentation.
 
 
 @pytest.fixture
 def taken() -> Iterator[int]:
-    """A port on which this process already listens. The port two above it stays free."""
+    """Yield a port that this process listens on. That port plus two remains free."""
     with closing(PortReservations()) as ports:
         port = ports.take_any_with_vip() - VIP_BELOW
         with socket.create_server(("127.0.0.1", port)):
@@ -52,7 +52,7 @@ def free(reserved_port: int) -> int:
         ),
     ],
 )
-async def test_a_taken_port_ends_the_start_before_a_group_is_founded(
+async def test_a_port_in_use_aborts_startup_before_a_group_is_founded(
     tmp_path: Path, taken: int, free: int, settings, complaint
 ) -> None:
     numbers = {"taken": taken, "free": free, "above": taken + 2}
@@ -62,7 +62,7 @@ async def test_a_taken_port_ends_the_start_before_a_group_is_founded(
             case str():
                 return value.format(**numbers)
             case dict():
-                return {name: filled(each) for name, each in value.items()}
+                return {name: filled(item) for name, item in value.items()}
             case LedgerSettings():
                 return LedgerSettings(peers=filled(value.peers))
         return value
@@ -76,7 +76,7 @@ async def test_a_taken_port_ends_the_start_before_a_group_is_founded(
     assert [] == os.listdir(tmp_path)
 
 
-def test_an_address_of_another_machine_ends_the_start(tmp_path: Path) -> None:
+def test_an_address_of_another_machine_aborts_startup(tmp_path: Path) -> None:
     members = {"n0": f"{NOT_HERE}:10911", "n1": "198.51.100.2:10911"}
 
     with pytest.raises(
@@ -85,14 +85,16 @@ def test_an_address_of_another_machine_ends_the_start(tmp_path: Path) -> None:
         check_start(BrokerConfig(members=members, data_dir=tmp_path))
 
 
-def test_a_file_copied_from_another_member_without_its_node_is_noticed(tmp_path: Path) -> None:
+def test_a_config_copied_from_another_member_with_the_wrong_node_is_detected(
+    tmp_path: Path,
+) -> None:
     members = {"n0": f"{NOT_HERE}:10911", "n1": "127.0.0.1:10911"}
 
     with pytest.raises(FailStop, match=r'has the address of n1, .*; set node = "n1" here'):
         check_start(BrokerConfig(members=members, listen="0.0.0.0:10911", data_dir=tmp_path))
 
 
-def test_a_data_folder_in_use_is_refused_with_the_process_that_uses_it(
+def test_a_data_directory_in_use_is_rejected_with_the_process_that_uses_it(
     tmp_path: Path, free: int
 ) -> None:
     config = BrokerConfig(listen=f"127.0.0.1:{free}", vip=False, data_dir=tmp_path)
@@ -108,7 +110,7 @@ def test_a_data_folder_in_use_is_refused_with_the_process_that_uses_it(
     assert ["LOCK"] == os.listdir(tmp_path)
 
 
-def test_a_data_folder_that_is_a_file_is_refused(tmp_path: Path, free: int) -> None:
+def test_a_data_directory_that_is_a_file_is_rejected(tmp_path: Path, free: int) -> None:
     (tmp_path / "file").touch()
 
     for folder, complaint in (
@@ -133,7 +135,7 @@ def test_a_group_of_two_logs_a_warning(tmp_path: Path, free: int) -> None:
     ]
 
 
-def test_registering_a_loopback_address_at_another_machine_logs_a_warning(
+def test_registering_a_loopback_address_with_a_remote_name_server_logs_a_warning(
     tmp_path: Path, free: int
 ) -> None:
     told = (f"{NOT_HERE}:9876",)

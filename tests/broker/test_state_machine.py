@@ -1,4 +1,4 @@
-"""After a start from a snapshot, clients find the same as after applying the whole log."""
+"""Tests that starting from a snapshot gives clients the same data as replaying the whole log."""
 
 import shutil
 
@@ -41,7 +41,7 @@ async def commit_offset(client, offset):
 
 
 async def what_clients_see(client, begin=0):
-    """The messages of both queues, the group's offset, the oldest message's time, the topic."""
+    """Return both queues' messages, the group's offset, the oldest store time and the topic."""
     pulled = [bodies(await pull(client, "orders", begin, queue_id=queue_id)) for queue_id in (0, 1)]
     question = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
     offset = await client.call(question)
@@ -51,19 +51,19 @@ async def what_clients_see(client, begin=0):
 
 
 def started_from(logs):
-    """The indexes of the snapshots from which starts continued."""
+    """Return the indexes of the snapshots that were loaded at startup."""
     return [entry["index"] for entry in logs if entry["event"] == "snapshot.restored"]
 
 
 async def restarted_after_a_kill(group, tmp_path):
-    """A broker started on a copy of the folder, as after a kill at this moment."""
+    """Start a broker on a copy of the data directory, as if it had been killed at this moment."""
     shutil.copytree(tmp_path / "n0", tmp_path / "killed")
     await group.stop("n0")
     await group.start("n0", data_dir=tmp_path / "killed")
     return await group.wait_leader()
 
 
-async def test_a_snapshot_and_later_entries_give_the_whole_state(tmp_path) -> None:
+async def test_a_snapshot_and_later_entries_restore_the_complete_state(tmp_path) -> None:
     async with brokers(tmp_path, 1, flush="sync") as group:
         await group.start()
         member = await group.wait_leader()
@@ -89,7 +89,7 @@ async def test_a_snapshot_and_later_entries_give_the_whole_state(tmp_path) -> No
     assert (7, 15) == (after[1], last.header.queue_offset)
 
 
-async def test_a_topic_deleted_and_created_again_after_the_snapshot(tmp_path) -> None:
+async def test_a_topic_recreated_after_the_snapshot_is_restored(tmp_path) -> None:
     async with brokers(tmp_path, 1, flush="sync") as group:
         await group.start()
         member = await group.wait_leader()
@@ -120,10 +120,10 @@ async def test_a_topic_deleted_and_created_again_after_the_snapshot(tmp_path) ->
     assert before == after
     assert others is None
     assert [b"40", b"42"] == after[0][0]
-    assert 12 == end.header.offset  # it goes on where the deleted one ended
+    assert 12 == end.header.offset  # The offsets continue from the end of the deleted topic.
 
 
-async def test_without_the_index_files_the_whole_log_is_applied_again(tmp_path) -> None:
+async def test_the_whole_log_is_replayed_if_the_index_files_are_missing(tmp_path) -> None:
     async with brokers(tmp_path, 1, flush="sync") as group:
         await group.start()
         member = await group.wait_leader()
@@ -139,7 +139,7 @@ async def test_without_the_index_files_the_whole_log_is_applied_again(tmp_path) 
         async with dial(member) as client:
             after = await what_clients_see(client)
         await group.stop("n0")
-        with capture_logs() as later_logs:  # the next stop has written it down again
+        with capture_logs() as later_logs:  # The next shutdown saved the index again.
             await group.start()
             member = await group.wait_leader()
         async with dial(member) as client:
@@ -153,13 +153,15 @@ async def test_without_the_index_files_the_whole_log_is_applied_again(tmp_path) 
 
 
 def test_an_empty_state_can_be_saved_while_the_first_command_arrives(tmp_path) -> None:
-    """A member that is stopped as soon as it has started."""
+    """This happens when a member is stopped immediately after it starts."""
     folder = tmp_path / "consumequeue"
-    of = BrokerStateMachine(ReplicatedState(), ConsumeQueues(QueueFiles(folder)))
-    written = of.capture(StatePlace(index=1, term=1, position=40))
+    state_machine = BrokerStateMachine(ReplicatedState(), ConsumeQueues(QueueFiles(folder)))
+    written = state_machine.capture(StatePlace(index=1, term=1, position=40))
     more = written.prepare()
     command = encode_command(commands.DeleteTopic(stamped_ms=1, name="none"))
-    applied = of.apply(Committed(index=2, term=1, position=80, payload=memoryview(command)))
+    applied = state_machine.apply(
+        Committed(index=2, term=1, position=80, payload=memoryview(command))
+    )
     written.sync()
     written.release()
     written.end()

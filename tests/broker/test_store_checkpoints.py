@@ -1,6 +1,8 @@
-"""After any crash, the consume queues resume from the last checkpoint, or report that they cannot.
-`Disk` simulates a power failure: it keeps only what was synced. If only the process dies,
-everything that was written stays.
+"""Tests that consume queues resume from the last checkpoint after a crash, or report that they
+cannot.
+
+`Disk` simulates a power failure by keeping only synced data. If only the process dies, all written
+data survives.
 """
 
 import errno
@@ -28,15 +30,16 @@ Key = tuple[str, int]
 
 @define(repr=False)
 class Disk:
-    """Simulates a power failure: it keeps contents and names as last synced. It identifies files by
-    inode number; call `forget` before the system reuses these.
+    """Simulates a power failure by keeping file contents and names as they were last synced.
+
+    Files are identified by inode number, so call `forget` before the system reuses the numbers.
     """
 
     contents: dict[int, bytes] = field(factory=dict)
     names: dict[int, dict[str, int]] = field(factory=dict)
     folders: set[int] = field(factory=set)
     held: list[int] = field(factory=list)
-    """Descriptors that keep the file system from using an inode number again."""
+    """Open descriptors that prevent the file system from reusing inode numbers."""
     syncs: int = 0
 
     def fdatasync(self, descriptor: int) -> None:
@@ -57,7 +60,7 @@ class Disk:
                 self.folders.add(status.st_ino)
 
     def power_cut(self, folder: Path, to: Path) -> None:
-        """Restore the synced part of a folder as another folder."""
+        """Copy the synced contents of a directory to another directory."""
         inode = folder.stat().st_ino
         self.folders.add(inode)
         self.restored(inode, to)
@@ -111,7 +114,7 @@ class Saved:
 
 @define
 class Life:
-    """Consume queues, the lists that they should equal, and the log of their changes."""
+    """Consume queues, the lists that they should equal, and a log of their changes."""
 
     queues: ConsumeQueues
     model: dict[Key, list[int]] = field(factory=dict)
@@ -140,7 +143,7 @@ class Life:
         )
 
     def reborn(self, queues: ConsumeQueues, saved: Saved) -> "Life":
-        """Queues resumed from the saved data, before the rest of the log is applied."""
+        """Return queues resumed from the saved data, before the rest of the log is applied."""
         model = {key: list(positions) for key, positions in saved.model.items()}
         return Life(queues, model, self.position, self.log[:])
 
@@ -195,7 +198,7 @@ def after_a_power_cut(tmp_path: Path, disk: Disk) -> Path:
     return tmp_path / "again" / "q"
 
 
-def test_a_start_continues_from_a_checkpoint(tmp_path: Path, disk: Disk, life: Life) -> None:
+def test_startup_resumes_from_a_checkpoint(tmp_path: Path, disk: Disk, life: Life) -> None:
     for queue_id in range(3):
         life.index("orders", queue_id, 9)
     life.index("bills", 0, 1)
@@ -237,7 +240,7 @@ def test_tails_are_written_in_slices(life: Life) -> None:
     assert 0 == life.queues.statistics().tail_bytes
 
 
-def test_a_tail_written_before_its_turn_is_synced_too(
+def test_a_tail_that_was_written_early_is_also_synced(
     tmp_path: Path, disk: Disk, life: Life
 ) -> None:
     life.index("orders", 0, 3)
@@ -251,7 +254,7 @@ def test_a_tail_written_before_its_turn_is_synced_too(
     life.reborn(again, saved).check()
 
 
-def test_only_what_changed_is_synced_again(disk: Disk, life: Life) -> None:
+def test_only_changed_files_are_synced_again(disk: Disk, life: Life) -> None:
     for queue_id in range(5):
         life.index("orders", queue_id, 1)
     finish(life.queues, life.queues.checkpoint())
@@ -281,7 +284,7 @@ def test_the_next_checkpoint_syncs_the_files_of_an_aborted_one(
     life.reborn(again, saved).check()
 
 
-def test_there_is_one_checkpoint_at_a_time(life: Life) -> None:
+def test_only_one_checkpoint_runs_at_a_time(life: Life) -> None:
     work = life.queues.checkpoint()
 
     with pytest.raises(AssertionError, match="in progress"):
@@ -292,8 +295,8 @@ def test_there_is_one_checkpoint_at_a_time(life: Life) -> None:
     life.queues.checkpoint()
 
 
-def test_units_behind_the_checkpoint_are_overwritten_in_place(tmp_path: Path, life: Life) -> None:
-    """A crash may leave any bytes there; entries that are applied again overwrite them."""
+def test_units_after_the_checkpoint_are_overwritten_in_place(tmp_path: Path, life: Life) -> None:
+    """A crash can leave arbitrary bytes there, which the replayed entries overwrite."""
     life.index("orders", 0, 6)
     saved = life.save()
     finish(life.queues, life.queues.checkpoint())
@@ -311,10 +314,10 @@ def test_units_behind_the_checkpoint_are_overwritten_in_place(tmp_path: Path, li
     assert units(list(range(0, 140, 10))) == again.range("orders", 0, 0, 99)
 
 
-def test_files_begun_behind_the_checkpoint_are_removed(
+def test_files_created_after_the_checkpoint_are_removed(
     tmp_path: Path, life: Life, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Then every existing file has a durable name, and others count as new."""
+    """As a result, every existing file has a durable name, and any other file is new."""
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
     monkeypatch.setattr(formats, "FILE_BYTES", 60)
     monkeypatch.setattr("dledger_py.broker.store.queue_files.UNITS_PER_FILE", 3)
@@ -336,7 +339,7 @@ def test_files_begun_behind_the_checkpoint_are_removed(
     after.check()
 
 
-def test_a_queue_may_begin_anywhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
     monkeypatch.setattr("dledger_py.broker.store.queue_files.UNITS_PER_FILE", 3)
     queues = small(tmp_path / "q")
@@ -420,7 +423,7 @@ def test_an_earlier_file_that_is_too_short_is_refused(
 
 
 def test_a_topic_deleted_after_the_checkpoint_is_restored(tmp_path: Path, life: Life) -> None:
-    """Also if topics of the same name were created and deleted after it."""
+    """This holds even if topics with the same name were created and deleted afterwards."""
     life.index("orders", 0, 6)
     life.index("bills", 0, 6)
     saved = life.save()
@@ -441,7 +444,7 @@ def test_a_topic_deleted_after_the_checkpoint_is_restored(tmp_path: Path, life: 
     assert life.model == after.model
 
 
-def test_the_snapshot_has_the_youngest_topic_of_a_name_before_it(
+def test_a_snapshot_restores_the_latest_earlier_incarnation_of_a_topic(
     tmp_path: Path, life: Life
 ) -> None:
     finish(life.queues, life.queues.checkpoint())
@@ -482,7 +485,9 @@ def test_without_checkpoints_deleted_topics_are_not_set_aside(tmp_path: Path, li
     assert 0 == life.queues.statistics().unsynced_files
 
 
-MOMENTS = 26  # 4 files, 4 folders of queues, 2 of topics and 3 above are opened and synced
+# A checkpoint opens and syncs 4 files, 4 queue directories, 2 topic directories and 3 parent
+# directories.
+MOMENTS = 26
 
 
 @pytest.mark.parametrize("when", ["before writing", "while writing", *range(MOMENTS)])
@@ -563,8 +568,8 @@ def test_a_failed_sync_stops_the_process(life: Life, monkeypatch: pytest.MonkeyP
         work.sync()
 
 
-def test_files_created_ahead_get_durable_names(tmp_path, disk, life) -> None:
-    """Also beside those of a topic that is deleted before the thread runs."""
+def test_preallocated_files_get_durable_names(tmp_path, disk, life) -> None:
+    """This holds even if another topic is deleted before the thread runs."""
     life.index("orders", 0, 2)
     life.index("bills", 0, 2)
     saved, work = life.save(), life.queues.checkpoint()
@@ -579,7 +584,7 @@ def test_files_created_ahead_get_durable_names(tmp_path, disk, life) -> None:
     life.reborn(again, saved).check()
 
 
-def test_a_file_that_is_gone_stops_the_process(tmp_path: Path, life: Life) -> None:
+def test_a_missing_file_stops_the_process(tmp_path: Path, life: Life) -> None:
     life.index("orders", 0, 1)
     work = life.queues.checkpoint()
     work.write_some()
@@ -590,7 +595,7 @@ def test_a_file_that_is_gone_stops_the_process(tmp_path: Path, life: Life) -> No
 
 
 def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Life) -> None:
-    """The same object, since handlers hold it by then."""
+    """The same object is rebuilt, because handlers already refer to it."""
     life.index("orders", 0, 5)
     life.index("bills", 0, 1)
     saved = life.save()
@@ -614,7 +619,7 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Life) ->
     assert not (directory / ASIDE).exists()
 
 
-def test_few_files_are_open_after_a_start_too(tmp_path: Path, life: Life) -> None:
+def test_the_open_file_limit_also_applies_after_a_restart(tmp_path: Path, life: Life) -> None:
     for queue_id in range(20):
         life.index("orders", queue_id, 5)
     saved = life.save()
@@ -655,7 +660,7 @@ _steps = st.lists(
 def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
     tmp_path_factory: pytest.TempPathFactory, disk: Disk, steps: list[tuple[Any, ...]]
 ) -> None:
-    """With random changes, and a crash at a random step of a checkpoint."""
+    """The test makes random changes and crashes at a random step of a checkpoint."""
     disk.forget()
     root = tmp_path_factory.mktemp("lives")
     lives = 0

@@ -1,4 +1,4 @@
-"""Consume queues find every indexed unit, in memory or in files, within their limits."""
+"""Tests that consume queues find every unit, in memory or on disk, and stay within their limits."""
 
 import errno
 import os
@@ -25,7 +25,7 @@ def units(*positions: int) -> bytes:
 
 
 def dense(first: int, count: int) -> bytes:
-    """Units whose position is ten times their offset."""
+    """Return units whose position is ten times their offset."""
     return units(*(10 * offset for offset in range(first, first + count)))
 
 
@@ -39,7 +39,7 @@ def small(
     )
 
 
-def test_units_are_readable_at_once(tmp_path: Path) -> None:
+def test_units_are_readable_immediately(tmp_path: Path) -> None:
     queues = small(tmp_path)
     queues.index("orders", 2, 0, units(0, 10))
 
@@ -54,15 +54,15 @@ def test_a_range_may_begin_in_the_file_and_end_in_the_tail(
     tmp_path: Path, offset: int, limit: int
 ) -> None:
     queues = small(tmp_path, tail_units=4)
-    queues.index("orders", 0, 0, dense(0, 5))  # these five go to the file
-    queues.index("orders", 0, 5, dense(5, 3))  # these three stay
+    queues.index("orders", 0, 0, dense(0, 5))  # These five are written to the file.
+    queues.index("orders", 0, 5, dense(5, 3))  # These three stay in memory.
 
     count = max(0, min(limit, 8 - offset))
     assert dense(offset, count) == queues.range("orders", 0, offset, limit)
     assert 60 == queues.statistics().tail_bytes
 
 
-def test_nothing_lies_outside_of_a_queue(tmp_path: Path) -> None:
+def test_reads_outside_a_queue_return_nothing(tmp_path: Path) -> None:
     queues = small(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
 
@@ -91,8 +91,8 @@ def test_a_gap_between_units_is_an_assertion_error(tmp_path: Path) -> None:
         queues.index("orders", 0, 4, dense(4, 1))
 
 
-def test_a_queue_may_begin_anywhere(tmp_path: Path) -> None:
-    """After retention the log's first unit of a queue is not its offset 0."""
+def test_a_queue_may_start_at_any_offset(tmp_path: Path) -> None:
+    """After retention, the first unit of a queue that is in the log is not at offset 0."""
     queues = small(tmp_path)
     queues.index("orders", 0, 1000, dense(1000, 6))
 
@@ -110,7 +110,7 @@ def test_files_are_where_rocketmqs_tools_expect_them(tmp_path: Path) -> None:
     assert ("00000000000000000000", 5_999_980) == (queue_file_name(299_999), place_in_file(299_999))
 
 
-def test_units_across_a_file_boundary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_units_can_span_a_file_boundary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
     monkeypatch.setattr(formats, "FILE_BYTES", 60)
     monkeypatch.setattr("dledger_py.broker.store.queue_files.UNITS_PER_FILE", 3)
@@ -124,7 +124,7 @@ def test_units_across_a_file_boundary(tmp_path: Path, monkeypatch: pytest.Monkey
     assert [f"{byte:020d}" for byte in (0, 60, 120, 180)] == names
 
 
-def test_few_files_are_open_however_many_queues_there_are(tmp_path: Path) -> None:
+def test_open_files_are_limited_regardless_of_the_number_of_queues(tmp_path: Path) -> None:
     queues = small(tmp_path, tail_units=1, open_files=3)
     for offset in range(2):
         for queue_id in range(10):
@@ -139,7 +139,9 @@ def test_few_files_are_open_however_many_queues_there_are(tmp_path: Path) -> Non
     assert before - 3 == len(os.listdir("/proc/self/fd"))
 
 
-def test_the_files_used_last_stay_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_most_recently_used_files_stay_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     files = QueueFiles(tmp_path, open_files_max=2)
     for queue_id in (0, 1, 0, 2):
         files.write("orders", queue_id, 0, dense(0, 1))
@@ -154,7 +156,7 @@ def test_the_files_used_last_stay_open(tmp_path: Path, monkeypatch: pytest.Monke
     files.close()
 
 
-def test_tails_of_many_quiet_queues_are_bounded(tmp_path: Path) -> None:
+def test_tails_of_many_idle_queues_use_bounded_memory(tmp_path: Path) -> None:
     """The oldest tails are written first."""
     queues = small(tmp_path, tail_units=100, tails_bytes=100)
     for queue_id in range(8):
@@ -166,7 +168,7 @@ def test_tails_of_many_quiet_queues_are_bounded(tmp_path: Path) -> None:
     assert all(dense(0, 1) == queues.range("orders", n, 0, 1) for n in range(8))
 
 
-def test_a_deleted_topic_can_begin_again(tmp_path: Path) -> None:
+def test_a_deleted_topic_can_be_recreated(tmp_path: Path) -> None:
     queues = small(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
     queues.index("orders", 1, 0, dense(0, 2))
@@ -197,7 +199,7 @@ def test_creating_queues_removes_old_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("topic", ["%RETRY%g", "a|b", "%RETRY%" + "x" * 248, "-"])
-def test_every_legal_topic_has_a_folder(tmp_path: Path, topic: str) -> None:
+def test_every_legal_topic_name_maps_to_a_directory(tmp_path: Path, topic: str) -> None:
     queues = small(tmp_path, tail_units=1)
     queues.index(topic, 0, 0, dense(0, 1))
 
@@ -207,7 +209,7 @@ def test_every_legal_topic_has_a_folder(tmp_path: Path, topic: str) -> None:
 
 
 @pytest.mark.parametrize("topic", ["..", "a/b", "", "a\0"])
-def test_no_topic_leaves_the_directory(tmp_path: Path, topic: str) -> None:
+def test_a_topic_name_cannot_escape_the_directory(tmp_path: Path, topic: str) -> None:
     queues = small(tmp_path, tail_units=1)
 
     with pytest.raises(AssertionError, match="cannot be used as a file name"):
@@ -243,7 +245,7 @@ def test_a_truncated_file_stops_the_process(tmp_path: Path) -> None:
         queues.range("orders", 0, 2, 3)
 
 
-def test_a_position_names_its_message(tmp_path: Path) -> None:
+def test_a_position_maps_to_the_offset_of_its_message(tmp_path: Path) -> None:
     queues = small(tmp_path)
     queues.index("orders", 0, 0, dense(0, 7))
 
@@ -252,7 +254,7 @@ def test_a_position_names_its_message(tmp_path: Path) -> None:
     assert queues.offset_of("bills", 0, 0) is None
 
 
-# Store times of offsets 0 to 5; two messages may share a millisecond.
+# These are the store times of offsets 0 to 5. Two messages may share a millisecond.
 TIMES = [100, 200, 200, 200, 300, 400]
 
 
@@ -268,7 +270,9 @@ TIMES = [100, 200, 200, 200, 300, 400]
         (401, 6, 5),
     ],
 )
-def test_a_time_names_an_offset(tmp_path: Path, time_ms: int, lower: int, upper: int) -> None:
+def test_a_timestamp_maps_to_an_offset(
+    tmp_path: Path, time_ms: int, lower: int, upper: int
+) -> None:
     queues = small(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
 
@@ -279,7 +283,9 @@ def test_a_time_names_an_offset(tmp_path: Path, time_ms: int, lower: int, upper:
 
 
 @pytest.mark.parametrize("boundary", Boundary)
-def test_a_time_in_an_empty_queue_is_its_beginning(tmp_path: Path, boundary: Boundary) -> None:
+def test_a_time_search_in_an_empty_queue_returns_its_first_offset(
+    tmp_path: Path, boundary: Boundary
+) -> None:
     queues = small(tmp_path)
 
     assert 0 == queues.offset_by_time(lambda _: 0, "orders", 0, 5, boundary)
@@ -292,7 +298,7 @@ steps = st.lists(
 
 @given(steps=steps)
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=50)
-def test_queues_are_lists(tmp_path: Path, steps: list[tuple[str, int, int]]) -> None:
+def test_queues_behave_like_lists(tmp_path: Path, steps: list[tuple[str, int, int]]) -> None:
     """After random changes, each queue equals a list."""
     queues = ConsumeQueues.create(tmp_path / "q")
     queues.tail_units_max, queues.tails_bytes_max = 5, 150
@@ -308,12 +314,12 @@ def test_queues_are_lists(tmp_path: Path, steps: list[tuple[str, int, int]]) -> 
     queues.close()
 
 
-def test_one_entry_writes_few_tails_and_the_next_the_others(tmp_path: Path) -> None:
+def test_one_entry_flushes_only_a_few_tails_and_the_next_flushes_the_rest(tmp_path: Path) -> None:
     queues = small(tmp_path, tail_units=4)
     ids = range(FULL_TAILS_PER_ENTRY + 3)
-    queues.index_all([IndexMessages("orders", each, 0, dense(0, 4)) for each in ids])
+    queues.index_all([IndexMessages("orders", queue_id, 0, dense(0, 4)) for queue_id in ids])
     assert FULL_TAILS_PER_ENTRY == queues.statistics().flushes
-    queues.index_all([IndexMessages("orders", each, 4, dense(4, 1)) for each in ids])
+    queues.index_all([IndexMessages("orders", queue_id, 4, dense(4, 1)) for queue_id in ids])
 
     assert len(ids) == queues.statistics().flushes
-    assert {dense(0, 5)} == {queues.range("orders", each, 0, 9) for each in ids}
+    assert {dense(0, 5)} == {queues.range("orders", queue_id, 0, 9) for queue_id in ids}

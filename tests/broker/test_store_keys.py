@@ -1,4 +1,4 @@
-"""The keys of a range of the log, key files, and searching entries."""
+"""Tests of key extraction from log ranges, key files, and searches within entries."""
 
 import pytest
 from hypothesis import given
@@ -44,9 +44,9 @@ PIECES = st.sampled_from([b"KEYS\x01", b"UNIQ_KEY\x01", b"\x02", b"\0", b"a", b"
     bodies=st.lists(PIECES, max_size=6).map(b"".join),
     ended=st.booleans(),
 )
-def test_no_key_of_a_record_is_missed_whatever_its_body_is(pairs, bodies, ended) -> None:
+def test_every_key_of_a_record_is_found_regardless_of_its_body(pairs, bodies, ended) -> None:
     text = "\x02".join(f"{name}\x01{value}" for name, value in pairs) + "\x02" * ended
-    one = encode_record(
+    encoded = encode_record(
         queue_id=0,
         flag=0,
         sys_flag=0,
@@ -61,12 +61,12 @@ def test_no_key_of_a_record_is_missed_whatever_its_body_is(pairs, bodies, ended)
     known = properties.decode(text)
     keys = {*known.get("KEYS", "").split(" "), known.get("UNIQ_KEY", "")} - {""}
 
-    hashes = hashes_in(put(one, record("other", topic="t"), topic="t"))
+    hashes = hashes_in(put(encoded, record("other", topic="t"), topic="t"))
 
     assert [key for key in keys if not places(hashes, hash_of(key))] == []
 
 
-def test_a_hash_is_found_where_it_is_and_not_across_two() -> None:
+def test_a_hash_matches_only_at_aligned_positions() -> None:
     hashes = bytes.fromhex("000000010000010000000001")
 
     assert [0, 2] == places(hashes, bytes.fromhex("00000001"))
@@ -74,7 +74,7 @@ def test_a_hash_is_found_where_it_is_and_not_across_two() -> None:
     assert [] == places(hashes, bytes.fromhex("00000000"))
 
 
-def test_a_range_ends_at_the_given_entry_and_has_its_times() -> None:
+def test_a_range_ends_at_the_given_entry_and_records_its_timestamps() -> None:
     other = encode_command(DeleteTopic(stamped_ms=1, name="t"))
     log = ListLog([put(record("a"), stamped_ms=7), other, put(record("b"), stamped_ms=5)])
 
@@ -93,7 +93,7 @@ def test_a_range_ends_at_the_given_entry_and_has_its_times() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a\0", "a\x01b", "\x02"])
-def test_text_with_a_separator_is_no_key(text) -> None:
+def test_text_with_a_separator_is_not_a_key(text) -> None:
     assert not is_key(text)
     assert is_key("a b")
 
@@ -137,7 +137,7 @@ def key_range(first: int, last: int, *keys: str, ms: int = NOW_MS) -> KeyRange:
     )
 
 
-def test_a_file_names_the_likely_ranges_newest_first(tmp_path) -> None:
+def test_a_key_file_lists_candidate_ranges_newest_first(tmp_path) -> None:
     late_ms = NOW_MS + 3 * STAMP_SLACK_MS
     file = write_key_file(
         tmp_path,
@@ -162,8 +162,8 @@ def test_a_file_names_the_likely_ranges_newest_first(tmp_path) -> None:
     assert [file] == key_files.key_files(tmp_path)
 
 
-def test_the_bytes_of_a_file(tmp_path) -> None:
-    """The layout of version 1 does not change."""
+def test_the_key_file_format_is_stable(tmp_path) -> None:
+    """The layout of version 1 must not change."""
     file = write_key_file(tmp_path, [key_range(5, 6, "a", ms=1), key_range(7, 7, "b", ms=2)])
 
     assert "00000000000000000005" == file.path.name
@@ -194,7 +194,7 @@ def test_the_bytes_of_a_file(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 9, 20, 56, 60, 64, -1])
-def test_a_changed_byte_is_noticed(tmp_path, at) -> None:
+def test_a_changed_byte_is_detected(tmp_path, at) -> None:
     file = write_key_file(tmp_path, [key_range(5, 6, "a")])
     raw = bytearray(file.path.read_bytes())
     raw[at] ^= 1
@@ -205,7 +205,7 @@ def test_a_changed_byte_is_noticed(tmp_path, at) -> None:
 
 
 def headed(folder, file: KeyFile) -> KeyFile:
-    """The file as a start finds it. Raises DamagedFile if the start would remove it."""
+    """Open the file as startup does. Raise `DamagedFile` if startup would remove it."""
     found = key_files.key_files(folder)
     if not found:
         assert not file.path.exists()
@@ -223,7 +223,7 @@ def test_a_truncated_file_is_removed(tmp_path, lost_bytes) -> None:
     assert [first.path] == list(tmp_path.iterdir())
 
 
-def test_key_files_behind_a_gap_are_removed(tmp_path) -> None:
+def test_key_files_after_a_gap_are_removed(tmp_path) -> None:
     first, *_ = [write_key_file(tmp_path, [key_range(n, n + 1, "a")]) for n in (1, 3, 5)]
     (tmp_path / f"{3:020d}").unlink()
 
@@ -243,7 +243,7 @@ def test_a_moved_message_is_found_where_it_was_stored() -> None:
         recalls_seen=0,
     )
     records = [record("a"), record("b")]
-    log = ListLog([encode_move(move, [("orders", 0, 0, each) for each in records])])
+    log = ListLog([encode_move(move, [("orders", 0, 0, stored) for stored in records])])
     key_range = read_range(log, 1, 1)
 
     assert key_range is not None
@@ -256,7 +256,7 @@ def test_a_redelivered_message_is_found_where_it_was_stored() -> None:
         stamped_ms=NOW_MS, group="g", topic="orders", queue_id=0, checkpoints=((0, 1, 1),)
     )
     records = [record("a"), record("b")]
-    log = ListLog([encode_redelivery(redelivery, [("orders", 0, 0, each) for each in records])])
+    log = ListLog([encode_redelivery(redelivery, [("orders", 0, 0, stored) for stored in records])])
     key_range = read_range(log, 1, 1)
 
     assert key_range is not None
@@ -270,7 +270,7 @@ def test_a_committed_message_is_found_where_its_transaction_ended() -> None:
         stamped_ms=NOW_MS, half_position=7, verdict=Verdict.COMMITTED, put=put(first)
     )
     withdrawn = EndTransaction(stamped_ms=NOW_MS, half_position=8, verdict=Verdict.ROLLED_BACK)
-    log = ListLog([encode_end_transaction(each) for each in (withdrawn, committed)])
+    log = ListLog([encode_end_transaction(command) for command in (withdrawn, committed)])
     key_range = read_range(log, 1, 2)
 
     assert key_range is not None
@@ -278,7 +278,7 @@ def test_a_committed_message_is_found_where_its_transaction_ended() -> None:
     assert [log.end.position - len(first)] == matches(log.entries, wanted("a"))
 
 
-def test_no_operation_is_no_command() -> None:
+def test_a_noop_entry_is_not_searched_as_a_command() -> None:
     encoded = encode(EMPTY, [Plain(1, put(record("a")), KIND_NOOP)])
     entries = stored_entries(memoryview(encoded.data), walk(encoded.data, EMPTY).entries, 0)
 

@@ -1,4 +1,4 @@
-"""The message reader returns whole records with their offsets, within limits, by few reads."""
+"""Tests that the message reader returns complete records with few reads and within its limits."""
 
 from pathlib import Path
 
@@ -74,11 +74,11 @@ class FakeLog:
 
 
 def stored(log: FakeLog, *records: bytes, gap: int = 0) -> bytes:
-    """Append records, `gap` bytes between them, and return their units."""
+    """Append records with `gap` bytes between them, and return their units."""
     found = []
-    for one in records:
+    for encoded in records:
         log.append(bytes(gap))
-        found.append(UNIT.pack(log.append(one), len(one), 0))
+        found.append(UNIT.pack(log.append(encoded), len(encoded), 0))
     return b"".join(found)
 
 
@@ -90,19 +90,19 @@ def test_records_are_returned_with_their_offsets() -> None:
 
     fetched = MessageReader(log).read(units, 42, [0, 1])
 
-    one, two = decode_records(fetched.body)
-    assert (42, 12, b"first") == (one.queue_offset, one.physical_offset, one.body)
+    first, second = decode_records(fetched.body)
+    assert (42, 12, b"first") == (first.queue_offset, first.physical_offset, first.body)
     assert (43, 12 + len(records[0]), b"second") == (
-        two.queue_offset,
-        two.physical_offset,
-        two.body,
+        second.queue_offset,
+        second.physical_offset,
+        second.body,
     )
     assert (2, 44) == (fetched.messages, fetched.next_offset)
     assert [(12, len(records[0]) + len(records[1]))] == log.reads
     assert records[0] in bytes(log.stored), "the log keeps its bytes"
 
 
-def test_bytes_between_records_are_left_out() -> None:
+def test_bytes_between_records_are_omitted() -> None:
     log = FakeLog()
     records = [record(bytes([n])) for n in range(5)]
     units = stored(log, *records, gap=100)
@@ -114,7 +114,7 @@ def test_bytes_between_records_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("gap, reads", [(GAP_BYTES_MAX, 1), (GAP_BYTES_MAX + 1, 2)])
-def test_distant_records_are_read_apart(gap: int, reads: int) -> None:
+def test_distant_records_are_read_separately(gap: int, reads: int) -> None:
     log = FakeLog()
     units = stored(log, record(b"a"), record(b"b"), gap=gap)
 
@@ -124,7 +124,7 @@ def test_distant_records_are_read_apart(gap: int, reads: int) -> None:
     assert reads == len(log.reads)
 
 
-def test_no_read_is_huge() -> None:
+def test_the_size_of_each_read_is_bounded() -> None:
     log = FakeLog()
     units = stored(log, *(record(bytes(7000)) for _ in range(100)), gap=GAP_BYTES_MAX)
 
@@ -134,8 +134,8 @@ def test_no_read_is_huge() -> None:
     assert max(length for _, length in log.reads) <= READ_BYTES_MAX
 
 
-def test_chosen_units_only() -> None:
-    """The next offset lies behind all units that were considered."""
+def test_only_selected_units_are_returned() -> None:
+    """The next offset is after all the units that were considered."""
     log = FakeLog()
     units = stored(log, *(record(bytes([n])) for n in range(6)))
 
@@ -145,7 +145,7 @@ def test_chosen_units_only() -> None:
     assert 16 == fetched.next_offset
 
 
-def test_nothing_chosen() -> None:
+def test_an_empty_selection_returns_no_records() -> None:
     log = FakeLog()
     units = stored(log, record(), record())
 
@@ -155,7 +155,7 @@ def test_nothing_chosen() -> None:
     assert [] == log.reads
 
 
-def test_the_message_limit_stops_before_the_next_chosen_one() -> None:
+def test_the_message_limit_stops_before_the_next_selected_unit() -> None:
     log = FakeLog()
     units = stored(log, *(record() for _ in range(8)))
 
@@ -200,7 +200,8 @@ def test_an_index_that_does_not_match_the_log_is_rebuilt() -> None:
 def test_a_corrupt_body_reopens_the_log(stored_body: bytes) -> None:
     log = FakeLog()
     units = stored(log, record(b"sound"), record(stored_body))
-    log.stored[log.stored.rindex(b"\x06orders") - 1] ^= 1  # the body's last byte, or its length
+    # Corrupt the body's last byte or its length.
+    log.stored[log.stored.rindex(b"\x06orders") - 1] ^= 1
 
     with pytest.raises(Reopen, match=f"body .* position {len(record(b'sound'))} is corrupt"):
         MessageReader(log).read(units, 0, [0, 1])
@@ -208,7 +209,7 @@ def test_a_corrupt_body_reopens_the_log(stored_body: bytes) -> None:
 
 @pytest.mark.parametrize("born_host", ["10.0.0.9", "2001:db8::9"])
 @pytest.mark.parametrize("store_host", ["10.0.0.1", "2001:db8::1"])
-def test_store_times_of_all_kinds_of_hosts(born_host: str, store_host: str) -> None:
+def test_store_times_are_read_for_ipv4_and_ipv6_hosts(born_host: str, store_host: str) -> None:
     log = FakeLog()
     log.append(b"x" * 33)
     at = log.append(record(b"", born_host=born_host, store_host=store_host, stored_ms=77))
@@ -216,7 +217,7 @@ def test_store_times_of_all_kinds_of_hosts(born_host: str, store_host: str) -> N
     assert 77 == MessageReader(log).stored_ms(at)
 
 
-def test_offsets_of_ipv6_records_lie_at_the_same_place() -> None:
+def test_ipv6_records_have_their_offsets_at_the_same_position() -> None:
     log = FakeLog()
     units = stored(log, record(born_host="2001:db8::9", store_host="2001:db8::1"), gap=9)
 
@@ -226,7 +227,7 @@ def test_offsets_of_ipv6_records_lie_at_the_same_place() -> None:
 
 
 def test_tags_are_matched_by_hash_alone() -> None:
-    """`Aa` and `BB` have the same hash: both match, and the consumer compares the tag itself."""
+    """`Aa` and `BB` have the same hash, so both match. The consumer compares the actual tag."""
     assert tags_code("Aa") == tags_code("BB")
     tags = ["Aa", "BB", "Cc", "", "a-very-long-tag-name-to-go-negative"]
     units = b"".join(UNIT.pack(0, 100, tags_code(tag)) for tag in tags)
@@ -239,7 +240,7 @@ def test_tags_are_matched_by_hash_alone() -> None:
     assert [] == list(matching(b"", None))
 
 
-def test_a_position_that_a_client_names_is_checked_with_the_index(tmp_path: Path) -> None:
+def test_a_position_from_a_client_is_validated_against_the_index(tmp_path: Path) -> None:
     log = FakeLog()
     forged = record(b"I was never sent")
     units = stored(log, record(b"first"), record(b"evil " + forged, queue_id=0))
@@ -266,7 +267,7 @@ def test_a_position_that_a_client_names_is_checked_with_the_index(tmp_path: Path
         find(0)
 
 
-def test_a_named_position_reads_no_more_than_a_frame() -> None:
+def test_a_lookup_by_position_reads_at_most_one_frame() -> None:
     log = FakeLog()
     log.append((RECORD_BYTES_MAX + 1).to_bytes(4, "big") + bytes(RECORD_BYTES_MAX + 100))
 
@@ -274,7 +275,7 @@ def test_a_named_position_reads_no_more_than_a_frame() -> None:
     assert [(0, 91)] == log.reads
 
 
-# --- choosing by properties ---
+# --- selecting by properties ---
 
 
 def numbered(log: FakeLog, count: int, gap: int = 0) -> bytes:

@@ -1,4 +1,4 @@
-"""Half messages, commits and rollbacks: page 08 §1."""
+"""Tests of half messages, commits and rollbacks."""
 
 import pytest
 
@@ -45,11 +45,11 @@ def stored_properties(harness: BrokerHarness, request: SendMessage) -> bytes:
     return stored(harness, HALF_TOPIC, 0)[-1].properties.encode()
 
 
-# --- halves --------------------------------------------------------------------------------------
+# --- half messages --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("code", [10, 310])
-def test_a_half_message_is_stored_where_no_consumer_sees_it(harness, code) -> None:
+def test_a_half_message_is_invisible_to_consumers(harness, code) -> None:
     harness.ask(half_send(), b"first", code=code)
     reply = header(SendMessage, harness.ask(half_send(), b"pay", code=code))
     _first, half = stored(harness, HALF_TOPIC, 0)
@@ -94,7 +94,7 @@ def test_the_broker_sets_the_destination_of_a_half_message(harness) -> None:
     assert ["orders"] == [record.topic for record in stored(harness)]
 
 
-def test_too_many_pending_half_messages_refuse_further_ones(harness) -> None:
+def test_half_messages_are_rejected_when_too_many_are_pending(harness) -> None:
     harness.halves.halves_max = 2
     first = prepared(harness)
     harness.put(half_send(), b"in flight")
@@ -130,7 +130,7 @@ def test_failed_half_messages_do_not_count_as_pending(harness) -> None:
         ({}, False, False),
     ],
 )
-def test_what_is_a_half_message(properties, is_retry, expected) -> None:
+def test_half_messages_are_recognised_by_their_properties(properties, is_retry, expected) -> None:
     assert expected == is_half({"PGROUP": "pg"} | properties, is_retry=is_retry)
 
 
@@ -143,8 +143,8 @@ def test_what_is_a_half_message(properties, is_retry, expected) -> None:
         ("orders", 1, {"DELAY": "1"}, "SCHEDULE_TOPIC_XXXX"),
     ],
 )
-def test_a_retry_is_no_half_message(harness, to, times, asked, where) -> None:
-    """It still claims to be one, though it was committed long ago."""
+def test_a_retry_is_not_a_half_message(harness, to, times, asked, where) -> None:
+    """The retry still has the transaction property, although it was committed earlier."""
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="shop")))
     request = half_send(to, 0, **asked)
     request.reconsume_times = times
@@ -191,7 +191,7 @@ def test_a_committed_message_can_be_read_at_its_log_position(harness) -> None:
     assert (b"pay", "orders") == (decode_record(raw).body, decode_record(raw).topic)
 
 
-def test_a_compressed_body_and_a_topic_of_several_tags_keep_their_bits(harness) -> None:
+def test_a_commit_preserves_the_compression_and_multi_tag_flags(harness) -> None:
     harness.ask(topic("tagged", topic_filter_type="MULTI_TAG"))
     request = half_send("tagged")
     request.sys_flag |= COMPRESSED
@@ -211,7 +211,9 @@ def test_a_compressed_body_and_a_topic_of_several_tags_keep_their_bits(harness) 
         ({"TIMER_DELAY_SEC": "4"}, "rmq_sys_wheel_timer", None, 4_000),
     ],
 )
-def test_a_delay_counts_from_the_commit(harness, asked, topic_name, queue_id, after_ms) -> None:
+def test_a_delay_is_measured_from_the_commit(
+    harness, asked, topic_name, queue_id, after_ms
+) -> None:
     reply = prepared(harness, **asked)
     harness.now_ms += 60_000
     harness.ask(verdict(reply))
@@ -236,7 +238,7 @@ def test_a_delay_counts_from_the_commit(harness, asked, topic_name, queue_id, af
     assert (TRANSACTION_COMMIT, position_of(reply)) == (final.sys_flag, final.prepared_offset)
 
 
-def test_a_delivery_time_passed_by_the_commit_delivers_at_once(harness) -> None:
+def test_a_delivery_time_before_the_commit_delivers_immediately(harness) -> None:
     reply = prepared(harness, TIMER_DELIVER_MS=str(harness.now_ms + 10))
     harness.now_ms += 10
     harness.ask(verdict(reply))
@@ -265,7 +267,7 @@ def test_after_a_rollback_there_is_no_message(harness) -> None:
     assert 1 == harness.rates.transactions_rolled_back.total
 
 
-def test_a_verdict_is_answered_once_it_is_applied(harness) -> None:
+def test_a_verdict_succeeds_once_it_is_applied(harness) -> None:
     reply = prepared(harness)
     answered = len(harness.client.answers)
     harness.put(verdict(reply))
@@ -275,14 +277,14 @@ def test_a_verdict_is_answered_once_it_is_applied(harness) -> None:
     assert answered + 1 == len(harness.client.answers)
 
 
-def test_a_one_way_verdict_counts_and_is_not_answered(harness) -> None:
+def test_a_one_way_verdict_takes_effect_without_a_response(harness) -> None:
     reply = prepared(harness)
 
     assert None is harness.ask(verdict(reply), one_way=True)
     assert 1 == len(stored(harness))
 
 
-def test_a_repeated_verdict_counts_once(harness) -> None:
+def test_a_repeated_verdict_takes_effect_once(harness) -> None:
     reply = prepared(harness)
     codes = [harness.ask(verdict(reply)).code for _ in range(3)]
     other = harness.ask(verdict(reply, ROLLBACK))
@@ -292,7 +294,7 @@ def test_a_repeated_verdict_counts_once(harness) -> None:
     assert 1 == len(stored(harness))
 
 
-def test_a_verdict_repeated_in_one_iteration_counts_once(harness) -> None:
+def test_a_verdict_repeated_in_one_iteration_takes_effect_once(harness) -> None:
     reply = prepared(harness)
     before = len(harness.client.answers)
     for what in (COMMIT, COMMIT, ROLLBACK):
@@ -405,7 +407,7 @@ def test_a_half_message_that_ended_during_its_read_is_not_ended_again(harness) -
     assert [b"pay"] == [record.body for record in stored(harness)]
 
 
-def test_only_the_last_ends_are_remembered(harness, monkeypatch) -> None:
+def test_only_the_most_recent_verdicts_are_remembered(harness, monkeypatch) -> None:
     monkeypatch.setattr(half_messages, "ENDED_MAX", 2)
     replies = [prepared(harness) for _ in range(3)]
     for reply in replies:
@@ -420,7 +422,7 @@ def test_only_the_last_ends_are_remembered(harness, monkeypatch) -> None:
         ("10", 10_000, False, 0),
         ("10", 10_001, False, 604),
         ("10", 10_001, True, 0),
-        ("1", 6_000, False, 0),  # never less than the time-out
+        ("1", 6_000, False, 0),  # The immunity time is never less than the timeout.
         ("1", 6_001, False, 604),
         ("soon", 6_001, False, 604),
     ],
@@ -440,13 +442,13 @@ def test_a_verdict_after_the_immunity_time_has_to_wait_for_the_check(
     "text, expected",
     [(None, 6_000), ("60", 60_000), ("2", 6_000), ("-1", 6_000), ("x", 6_000), ("9" * 10, 6_000)],
 )
-def test_the_immunity_time_of_a_half_message(text, expected) -> None:
+def test_the_immunity_time_of_a_half_message_is_parsed(text, expected) -> None:
     properties = {} if text is None else {"CHECK_IMMUNITY_TIME_IN_SECONDS": text}
 
     assert expected == immunity_ms(properties, 6_000)
 
 
-def test_a_half_message_of_a_deleted_topic_is_not_committed_to_a_recreated_one(harness) -> None:
+def test_a_half_message_for_a_deleted_topic_is_not_committed_to_a_recreated_one(harness) -> None:
     reply = prepared(harness)
     harness.ask(DeleteTopic(topic="orders"))
     gone = harness.ask(verdict(reply))
@@ -471,7 +473,7 @@ def test_deleting_a_topic_does_not_end_half_messages_in_flight(harness) -> None:
     assert 1 == len(harness.machine.transactions)
 
 
-def test_a_half_message_of_a_removed_queue_is_committed_to_another(harness) -> None:
+def test_a_half_message_for_a_removed_queue_is_committed_to_another_queue(harness) -> None:
     reply = header(SendMessage, harness.ask(half_send(queue_id=3), b"pay"))
     harness.ask(topic("orders", queues=2))
     harness.ask(verdict(reply))
@@ -484,7 +486,7 @@ def test_a_half_message_of_a_removed_queue_is_committed_to_another(harness) -> N
     assert [1] == [record.queue_id for record in stored(harness, queue_id=1)]
 
 
-def test_while_the_disk_is_nearly_full_nothing_is_committed(harness) -> None:
+def test_commits_are_rejected_while_the_disk_is_nearly_full(harness) -> None:
     reply, other = prepared(harness), prepared(harness)
     harness.free_bytes = 50
     harness.disk.look()

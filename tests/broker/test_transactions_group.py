@@ -1,4 +1,4 @@
-"""Transactions across changes of leader: three real brokers in one process."""
+"""Tests of transactions across leader changes in a group of three real brokers."""
 
 from typing import Any
 
@@ -29,7 +29,7 @@ async def prepare(client: Connection, body: bytes = b"pay") -> Any:
 
 
 async def bodies_everywhere(group: BrokerGroup) -> list[list[bytes]]:
-    """What each running member gives a consumer."""
+    """Return the message bodies that a consumer receives from each running member."""
     await group.wait_applied_alike()
     found = []
     for member in group.members.values():
@@ -48,7 +48,7 @@ def digests(group: BrokerGroup) -> set[bytes]:
     }
 
 
-async def test_a_half_message_survives_a_change_of_leader(tmp_path) -> None:
+async def test_a_half_message_survives_a_leader_change(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
         first = await group.wait_leader()
@@ -76,7 +76,7 @@ async def test_a_half_message_survives_a_change_of_leader(tmp_path) -> None:
 
 
 async def asked(member: Member) -> tuple[CheckTransactionState, Frame]:
-    """What a producer of the group is asked that beats this member."""
+    """Register a producer with this member and return the check that it receives."""
     heard, found = trio.Event(), []
 
     def hear(_connection: Connection, frame: Frame) -> None:
@@ -91,7 +91,7 @@ async def asked(member: Member) -> tuple[CheckTransactionState, Frame]:
 
 
 def answer_to(check: CheckTransactionState) -> EndTransaction:
-    """As clients make it of the check's header."""
+    """Build the response from the check's header, as clients do."""
     return EndTransaction(
         producer_group=GROUP,
         tran_state_table_offset=check.tran_state_table_offset,
@@ -103,7 +103,9 @@ def answer_to(check: CheckTransactionState) -> EndTransaction:
     )
 
 
-async def test_the_answer_to_a_check_counts_with_the_next_leader(tmp_path, monkeypatch) -> None:
+async def test_the_response_to_a_check_takes_effect_on_the_next_leader(
+    tmp_path, monkeypatch
+) -> None:
     monkeypatch.setattr(check_back, "LOOK_S", 0.02)
     times = {"transaction_timeout_ms": 1, "transaction_check_interval_ms": 50}
     async with brokers(tmp_path, 3, **times) as group:
@@ -116,7 +118,7 @@ async def test_the_answer_to_a_check_counts_with_the_next_leader(tmp_path, monke
         counted = first.broker.context.state.transactions.state()[0][4]
         await group.stop(first.node)
         second = await group.wait_leader()
-        # The next leader goes on counting, and asks clients that send it heartbeats.
+        # The next leader continues the count and checks with the clients that send it heartbeats.
         again, _frame = await asked(second)
         recounted = second.broker.context.state.transactions.state()[0][4]
         others = [m for m in group.members.values() if m not in (first, second)]

@@ -1,4 +1,4 @@
-"""The leader reports the messages that retention deletes before a group has consumed them."""
+"""Tests that the leader reports messages that retention deletes before they are consumed."""
 
 from dledger_py.admin import Admin
 from dledger_py.client import connect
@@ -12,7 +12,7 @@ async def test_each_group_that_loses_messages_is_reported_with_topic_and_count()
             await mq.send("Orders", b"x", queue=0)
         for group, offset in (("behind", 3), ("finished", 10)):
             await mq.pull("Orders", 0, 0, group=group)
-            await cluster.clock.wait_arrived()  # the pull creates the group
+            await cluster.clock.wait_arrived()  # The pull creates the consumer group.
             await mq.commit_offset(group, "Orders", 0, offset)
 
         async with (

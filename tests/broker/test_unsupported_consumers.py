@@ -1,4 +1,4 @@
-"""Heartbeats of consumers that need a feature which the broker does not have."""
+"""Tests of heartbeats from consumers that need a feature the broker does not support."""
 
 import pytest
 
@@ -18,7 +18,7 @@ HEARTBEAT = (
     ("model", "class_filter", "named"),
     [(b"LITE_SELECTIVE", b"false", "lite topics"), (b"CLUSTERING", b"true", "filter classes")],
 )
-def test_an_unsupported_consumer_is_refused_and_its_clients_other_groups_are_not(
+def test_an_unsupported_consumer_is_rejected_without_affecting_other_groups(
     tmp_path, model, class_filter, named
 ) -> None:
     harness = BrokerHarness(tmp_path)

@@ -1,4 +1,4 @@
-"""A property that asks for a missing feature is refused on every send path."""
+"""Tests that every send path rejects properties that request an unsupported feature."""
 
 import pytest
 
@@ -38,7 +38,7 @@ def send(harness, properties, *, in_batch=False, topic="orders"):
 
 @pytest.mark.parametrize("in_batch", [False, True])
 @pytest.mark.parametrize("key", UNSUPPORTED)
-def test_a_property_of_a_missing_feature_is_refused(harness, key, in_batch) -> None:
+def test_a_property_for_an_unsupported_feature_is_rejected(harness, key, in_batch) -> None:
     answer = send(harness, {key: "7"}, in_batch=in_batch)
 
     assert 13 == answer.code

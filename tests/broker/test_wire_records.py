@@ -1,4 +1,4 @@
-"""The replicated tables as clients and tools read them."""
+"""Tests of the wire format in which clients and tools read the replicated tables."""
 
 import json
 from typing import Any
@@ -14,8 +14,8 @@ def table(topics: Topics) -> Any:
     return json.loads(encode_body(topic_table_on_wire(topics, term=7)))["topicConfigTable"]
 
 
-def test_the_table_has_each_topic_as_it_stands() -> None:
-    """The text of a topic is kept, but not beyond a change."""
+def test_the_table_has_the_current_settings_of_each_topic() -> None:
+    """A topic's encoded text is cached until the topic changes."""
     topics = Topics()
     orders = TopicConfig(name="orders", attributes=(("message.type", "FIFO"),))
     bills = TopicConfig(name='"bills"\\')

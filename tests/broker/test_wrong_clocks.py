@@ -1,4 +1,4 @@
-"""Running members whose wall clocks are wrong keep their messages, and report the fault."""
+"""Tests that members with wrong wall clocks keep their messages and report the fault."""
 
 import time
 
@@ -33,7 +33,7 @@ def quick_rounds(monkeypatch):
 
 
 def give_hosts(group):
-    """Give each member a clock of its own, and small log files."""
+    """Give each member its own clock and small log files."""
     hosts = {name: SkewedHost() for name in group.names}
     group.environments = {name: Environment(host=host) for name, host in hosts.items()}
     group.settings["ledger"] = evolve(group.config("n0").ledger, segment_size_bytes=10_000)
@@ -75,7 +75,7 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await group.wait_until(lambda: events_of(leader, "clock.recovered"))
 
 
-async def test_messages_expire_when_the_clocks_of_a_majority_say_so(tmp_path):
+async def test_messages_expire_according_to_a_majority_of_the_clocks(tmp_path):
     async with brokers(tmp_path, 3) as group:
         hosts = give_hosts(group)
         await group.start()
@@ -91,7 +91,7 @@ async def test_messages_expire_when_the_clocks_of_a_majority_say_so(tmp_path):
         assert await leader.broker.retention.look() is not None
 
 
-async def test_a_single_node_deletes_nothing_after_a_jump_or_a_start_with_a_wrong_clock(tmp_path):
+async def test_a_single_node_deletes_nothing_after_a_clock_jump_or_a_wrong_start_time(tmp_path):
     async with brokers(tmp_path, 1) as group:
         hosts = give_hosts(group)
         await group.start()
@@ -107,7 +107,7 @@ async def test_a_single_node_deletes_nothing_after_a_jump_or_a_start_with_a_wron
         assert await (await group.wait_leader()).broker.retention.look() is None
 
 
-async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_log(
+async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_entry(
     tmp_path, monkeypatch
 ):
     async with brokers(tmp_path, 3) as group:
@@ -119,7 +119,8 @@ async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_l
             await group.stop(name)
             (tmp_path / name / FILE_NAME).unlink(missing_ok=True)
 
-        monkeypatch.setattr(Ledger, "serve_channel", lambda *arguments: None)  # as in release 0.2
+        # Behave like release 0.2.
+        monkeypatch.setattr(Ledger, "serve_channel", lambda *arguments: None)
         for host in hosts.values():
             host.error_ms = -FOUR_DAYS_MS
         await group.start()

@@ -1,4 +1,4 @@
-"""Half messages and verdicts, as requests to the handlers of a `BrokerHarness`."""
+"""Builders for the half message and verdict requests that tests send to a `BrokerHarness`."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ GROUP = "payers"
 
 
 def half_send(name: str = "orders", queue_id: int = 1, **properties: str) -> SendMessage:
-    """As Java's TransactionMQProducer sends it."""
+    """Build a half message as Java's `TransactionMQProducer` sends it."""
     given = {"TRAN_MSG": "true", "PGROUP": GROUP, "UNIQ_KEY": "U1", "TAGS": "TagA"}
     return SendMessage(
         producer_group=GROUP,
@@ -30,7 +30,7 @@ def half_send(name: str = "orders", queue_id: int = 1, **properties: str) -> Sen
 def prepared(
     harness: BrokerHarness, body: bytes = b"pay", name: str = "orders", **properties: str
 ) -> Any:
-    """The answer to a half message that was stored: clients make the verdict of it."""
+    """Store a half message and return the response, from which clients build the verdict."""
     return header(SendMessage, harness.ask(half_send(name, **properties), body, code=310))
 
 
@@ -39,7 +39,7 @@ def position_of(reply: Any) -> int:
 
 
 def verdict(reply: Any, what: int = COMMIT, **fields: Any) -> EndTransaction:
-    """What a producer says of its half message."""
+    """Build the request with which a producer commits or rolls back its half message."""
     given = {
         "producer_group": GROUP,
         "tran_state_table_offset": reply.queue_offset,

@@ -1,4 +1,4 @@
-"""A name server answers malformed requests with an error, and keeps running."""
+"""Tests that a name server responds to malformed requests with an error and keeps running."""
 
 import random
 from pathlib import Path
@@ -20,7 +20,7 @@ CODES = (
 ROUNDS = 40
 
 
-async def test_random_fields_of_the_right_names_are_answered(tmp_path: Path) -> None:
+async def test_requests_with_random_field_values_get_a_response(tmp_path: Path) -> None:
     rng = random.Random(5)
     problems: list[Any] = []
     server = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=tmp_path))
@@ -36,6 +36,6 @@ async def test_random_fields_of_the_right_names_are_answered(tmp_path: Path) -> 
                             problems.append((code, frame.remark, wire, body[:80]))
                 await client.call(GetClusterInfo())
         nursery.cancel_scope.cancel()
-    problems += [each for each in logged if each["log_level"] in ("error", "critical")]
+    problems += [event for event in logged if event["log_level"] in ("error", "critical")]
 
     assert [] == problems

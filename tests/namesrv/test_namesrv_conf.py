@@ -1,4 +1,4 @@
-"""The configuration file of a RocketMQ name server."""
+"""Tests of loading a RocketMQ name server configuration file."""
 
 from pathlib import Path
 
@@ -35,6 +35,6 @@ def test_keys_of_namesrv_conf_take_effect_or_are_reported(tmp_path: Path) -> Non
     }
 
 
-def test_another_name_for_the_file_of_entries_is_refused(tmp_path: Path) -> None:
+def test_a_different_name_for_the_kv_config_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"the file must be named kvConfig\.json"):
         load(tmp_path / "namesrv.conf", "kvConfigPath=/data/ns/entries.json")

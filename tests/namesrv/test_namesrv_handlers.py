@@ -1,4 +1,4 @@
-"""Every request of a name server, as encoded requests and responses, with a test clock."""
+"""Tests of every name server request, using encoded frames and a test clock."""
 
 import zlib
 from collections.abc import Callable
@@ -25,7 +25,7 @@ from dledger_py.remoting.router import routes
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
 
-# Written by Java's classes; the checksum of the plain one is RocketMQ's own.
+# RocketMQ's Java classes wrote these bodies and computed the checksum of the uncompressed one.
 PLAIN = (
     b'{"filterServerList":[],"topicConfigSerializeWrapper":{"dataVersion":{"counter":3,'
     b'"stateVersion":0,"timestamp":1700000000000},"mappingDataVersion":{"counter":0,'
@@ -82,7 +82,7 @@ class FakePort:
 
 
 class NameServer:
-    """All handlers, with one connection unless a test opens others."""
+    """All name server handlers, with one connection unless a test opens more."""
 
     def __init__(self) -> None:
         self.now_ms = 1000
@@ -110,7 +110,7 @@ class NameServer:
         fields = schema.encode(request) | loose
         (frame,) = Framer().feed(encode_request(request.code, 7, fields, body))
         port = port or self.port
-        assert self.routes.answer(port, frame) is None  # no handler here waits
+        assert self.routes.answer(port, frame) is None  # None of these handlers is async.
         answer = port.sent.pop()
         assert answer.opaque == 7
         return answer
@@ -156,7 +156,7 @@ def server() -> NameServer:
     [PLAIN, zlib.compress(INFLATED), zlib.compress(INFLATED[:-4]), OLD],
     ids=["plain", "compressed", "compressed, before 5.0", "before 3.0.11"],
 )
-def test_a_registration_is_understood_in_every_form(server: NameServer, body: bytes) -> None:
+def test_a_registration_is_accepted_in_every_encoding(server: NameServer, body: bytes) -> None:
     answer = server.register_master(body)
 
     assert answer.code == 0
@@ -166,7 +166,7 @@ def test_a_registration_is_understood_in_every_form(server: NameServer, body: by
     assert (known.counter, known.timestamp) == (3, 1_700_000_000_000)
 
 
-def test_the_body_decides_whether_it_is_compressed(server: NameServer) -> None:
+def test_compression_is_detected_from_the_body(server: NameServer) -> None:
     server.register(body=b"")
 
     answer = server.register(body=zlib.compress(INFLATED), compressed=False)
@@ -178,7 +178,7 @@ def test_the_body_decides_whether_it_is_compressed(server: NameServer) -> None:
     "crc32, code, remark",
     [(PLAIN_CRC32, 0, None), (0, 0, None), (1, 1, "crc32 not match")],
 )
-def test_the_checksum_counts_unless_it_is_zero(
+def test_the_checksum_is_verified_unless_it_is_zero(
     server: NameServer, crc32: int, code: int, remark: str | None
 ) -> None:
     server.register(body=b"")
@@ -222,7 +222,7 @@ def test_one_topic_from_an_unknown_broker_is_refused(server: NameServer) -> None
     assert (answer.code, answer.remark) == (1, "register broker failed")
 
 
-def test_a_broker_of_another_group_is_refused_with_one_line_in_the_log(
+def test_a_broker_from_another_group_is_rejected_with_one_log_line(
     server: NameServer,
 ) -> None:
     server.register(ledger_cluster="c", ledger_folders="a0,a1")
@@ -236,7 +236,7 @@ def test_a_broker_of_another_group_is_refused_with_one_line_in_the_log(
     assert ["broker.refused"] == [line["event"] for line in lines]
 
 
-def test_a_slave_is_told_its_master(server: NameServer) -> None:
+def test_a_slave_receives_the_address_of_its_master(server: NameServer) -> None:
     server.register()
 
     answer = server.register("10.0.0.2:10911", 1)
@@ -245,7 +245,7 @@ def test_a_slave_is_told_its_master(server: NameServer) -> None:
     assert answer.body == b""
 
 
-def test_a_fenced_registration_is_answered_without_fields(server: NameServer) -> None:
+def test_a_fenced_registration_gets_a_response_without_fields(server: NameServer) -> None:
     newer = PLAIN.replace(b'"stateVersion":0', b'"stateVersion":9')
     server.register(body=b"")
     server.register(body=newer)
@@ -256,7 +256,7 @@ def test_a_fenced_registration_is_answered_without_fields(server: NameServer) ->
     assert b"10.0.0.2" not in server.ask(routing.GetClusterInfo()).body
 
 
-def test_a_registration_is_answered_with_the_order_of_topics(server: NameServer) -> None:
+def test_a_registration_response_includes_the_order_topic_config(server: NameServer) -> None:
     server.ask(routing.PutSetting(namespace="ORDER_TOPIC_CONFIG", key="T", value="broker-a:4"))
 
     assert server.register().body == b'{"table":{"T":"broker-a:4"}}'
@@ -273,7 +273,7 @@ def test_a_closed_connection_removes_its_broker(server: NameServer) -> None:
     assert server.table == RouteTable()
 
 
-def test_unregistering(server: NameServer) -> None:
+def test_unregistering_removes_the_broker(server: NameServer) -> None:
     server.register()
     request = routing.UnregisterBroker(
         broker_name="broker-a",
@@ -295,7 +295,7 @@ def test_unregistering(server: NameServer) -> None:
         (b"{}", "true"),
     ],
 )
-def test_a_broker_asks_whether_its_table_is_known(
+def test_a_broker_can_query_whether_its_data_version_is_known(
     server: NameServer, asked: bytes, changed: str
 ) -> None:
     server.register()
@@ -312,7 +312,7 @@ def test_a_broker_asks_whether_its_table_is_known(
     assert answer.body == b'{"counter":3,"stateVersion":0,"timestamp":1700000000000}'
 
 
-def test_an_unknown_broker_has_changed(server: NameServer) -> None:
+def test_the_data_version_of_an_unknown_broker_is_reported_as_changed(server: NameServer) -> None:
     request = routing.QueryDataVersion(
         broker_name="b", broker_addr="10.0.0.1:1", cluster_name="c", broker_id=0
     )
@@ -373,7 +373,7 @@ def test_an_unknown_topic_is_refused_with_its_name(server: NameServer) -> None:
     assert answer.body == b""
 
 
-def test_routes_wait_for_brokers_where_the_policy_says_so(server: NameServer) -> None:
+def test_routes_wait_for_brokers_if_the_policy_is_enabled(server: NameServer) -> None:
     server.register()
     server.ask(routing.UpdateNamesrvConfig(), b"needWaitForService=true\n")
 
@@ -384,7 +384,7 @@ def test_routes_wait_for_brokers_where_the_policy_says_so(server: NameServer) ->
     assert server.ask(routing.GetRoute(topic="TopicTest")).code == 0
 
 
-def test_the_order_of_a_topic_is_in_its_route_where_the_policy_says_so(server: NameServer) -> None:
+def test_a_route_includes_the_order_config_if_the_policy_is_enabled(server: NameServer) -> None:
     server.register()
     server.ask(
         routing.PutSetting(namespace="ORDER_TOPIC_CONFIG", key="TopicTest", value="broker-a:4")
@@ -399,7 +399,7 @@ def test_the_order_of_a_topic_is_in_its_route_where_the_policy_says_so(server: N
     assert b"orderTopicConf" not in server.ask(routing.GetRoute(topic="TBW102")).body
 
 
-def test_a_client_of_another_zone_sees_no_far_broker(server: NameServer) -> None:
+def test_a_client_does_not_see_brokers_in_another_zone(server: NameServer) -> None:
     server.register(zone_name="z1")
 
     near = server.ask(routing.GetRoute(topic="TopicTest"), __ZONE_MODE="true", __ZONE_NAME="Z1")
@@ -409,7 +409,7 @@ def test_a_client_of_another_zone_sees_no_far_broker(server: NameServer) -> None
     assert far.body == b'{"brokerDatas":[],"filterServerTable":{},"queueDatas":[]}'
 
 
-def test_cluster_info(server: NameServer) -> None:
+def test_cluster_info_lists_the_registered_brokers(server: NameServer) -> None:
     server.register()
 
     assert server.ask(routing.GetClusterInfo()).body == (
@@ -419,7 +419,7 @@ def test_cluster_info(server: NameServer) -> None:
     )
 
 
-def test_members_of_a_group(server: NameServer) -> None:
+def test_the_members_of_a_broker_group_are_listed(server: NameServer) -> None:
     server.register()
 
     def members(name: str) -> bytes:
@@ -433,7 +433,7 @@ def test_members_of_a_group(server: NameServer) -> None:
     assert b'"brokerAddrs":{}' in members("unknown")
 
 
-def test_lists_of_topics(server: NameServer) -> None:
+def test_topic_lists_are_returned(server: NameServer) -> None:
     server.register()
 
     lists = [
@@ -454,7 +454,7 @@ def test_lists_of_topics(server: NameServer) -> None:
     ]
 
 
-def test_topics_of_units_are_listed_by_their_flags(server: NameServer) -> None:
+def test_unit_topics_are_listed_by_their_flags(server: NameServer) -> None:
     flagged = b",".join(
         b'"%s":{"topicName":"%s","topicSysFlag":%d}' % (name, name, flags)
         for name, flags in ((b"plain", 0), (b"unit", 1), (b"read", 2), (b"both", 3))
@@ -477,7 +477,7 @@ def test_topics_of_units_are_listed_by_their_flags(server: NameServer) -> None:
     ]
 
 
-def test_lists_of_topics_are_refused_where_the_policy_says_so(server: NameServer) -> None:
+def test_topic_lists_are_rejected_if_the_policy_disables_them(server: NameServer) -> None:
     server.ask(routing.UpdateNamesrvConfig(), b"enableTopicList=false\nenableAllTopicList=false")
 
     for request in (
@@ -490,10 +490,10 @@ def test_lists_of_topics_are_refused_where_the_policy_says_so(server: NameServer
         assert (answer.code, answer.remark) == (1, "disable")
 
 
-# -- operating -----------------------------------------------------------------------------------
+# --- admin requests -------------------------------------------------------------------------------
 
 
-def test_write_permission_is_taken_and_given_back(server: NameServer) -> None:
+def test_write_permission_can_be_wiped_and_restored(server: NameServer) -> None:
     server.register()
 
     wiped = server.ask(routing.WipeWritePerm(broker_name="broker-a"))
@@ -528,7 +528,7 @@ def test_the_policy_is_shown_and_changed_as_properties(server: NameServer) -> No
     assert f"dledgerVersion={__version__}" in shown
 
 
-def test_a_setting_that_is_neither_true_nor_false_changes_nothing(server: NameServer) -> None:
+def test_an_invalid_boolean_setting_changes_nothing(server: NameServer) -> None:
     answer = server.ask(
         routing.UpdateNamesrvConfig(), b"orderMessageEnable=true\nenableTopicList=no"
     )
@@ -547,10 +547,10 @@ def test_other_settings_cannot_be_changed_while_running(server: NameServer) -> N
     assert not server.table.policy.support_acting_master
 
 
-# -- entries -------------------------------------------------------------------------------------
+# --- key-value entries ----------------------------------------------------------------------------
 
 
-def test_entries_are_kept_read_and_deleted(server: NameServer) -> None:
+def test_kv_entries_are_stored_read_and_deleted(server: NameServer) -> None:
     server.ask(routing.PutSetting(namespace="ns", key="k", value="v"))
 
     one = server.ask(routing.GetSetting(namespace="ns", key="k"))

@@ -1,4 +1,4 @@
-"""Configuration entries of the name server."""
+"""Tests of the name server's key-value configuration entries."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ def test_entries_are_put_read_listed_and_deleted() -> None:
     assert table.namespace("ns") is None
 
 
-def test_the_file_has_the_format_of_rocketmq() -> None:
+def test_the_file_uses_the_rocketmq_format() -> None:
     table = KvTable()
     table.put("ORDER_TOPIC_CONFIG", "T", "broker-a:4")
 
@@ -32,7 +32,7 @@ def test_the_file_has_the_format_of_rocketmq() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_an_edited_file_is_read_however_the_editor_saved_it(tmp_path: Path, encoding: str) -> None:
+def test_an_edited_file_is_read_in_any_common_encoding(tmp_path: Path, encoding: str) -> None:
     text = '{\r\n"configTable": {"ns": {"k": "Größe"}}}'
     (tmp_path / "kvConfig.json").write_text(text, encoding=encoding)
 
@@ -40,7 +40,7 @@ def test_an_edited_file_is_read_however_the_editor_saved_it(tmp_path: Path, enco
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"configTable":{"ns":1}}'])
-def test_another_file_is_refused(text: str) -> None:
+def test_a_file_in_another_format_is_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         KvTable.from_text(text)
 

@@ -1,4 +1,4 @@
-"""A name server on a real socket, and as a process."""
+"""Tests of a name server on a real socket and as a separate process."""
 
 import json
 import os
@@ -53,14 +53,14 @@ async def register(connection: Connection, name: str = "broker-a") -> None:
     await connection.call(request, TOPICS)
 
 
-async def test_a_broker_is_in_the_route_until_its_connection_ends(tmp_path: Path) -> None:
+async def test_a_broker_is_in_the_route_until_its_connection_closes(tmp_path: Path) -> None:
     codes = []
     with trio.fail_after(30):
         async with running(tmp_path) as (_, port), open_connection("127.0.0.1", port) as client:
             async with open_connection("127.0.0.1", port) as broker:
                 await register(broker)
                 known = await client.call(routing.GetRoute(topic="A"))
-            while 17 not in codes:  # the end of a connection is seen an iteration later
+            while 17 not in codes:  # The server notices a closed connection one iteration later.
                 answer = await client.call(routing.GetRoute(topic="A"), accept=(0, 17))
                 codes.append(answer.code)
 
@@ -95,14 +95,14 @@ async def test_entries_survive_a_restart(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["kvConfig.json"]
 
 
-def test_entries_that_cannot_be_read_stop_the_start(tmp_path: Path) -> None:
+def test_an_unreadable_kv_file_aborts_startup(tmp_path: Path) -> None:
     (tmp_path / "kvConfig.json").write_text("{")
 
     with pytest.raises(FailStop, match=r"kvConfig\.json"):
         KvFile(tmp_path).load()
 
 
-def test_the_process_announces_that_it_serves_and_stops_on_a_signal(tmp_path: Path) -> None:
+def test_the_process_announces_readiness_and_stops_on_a_signal(tmp_path: Path) -> None:
     read_end, write_end = os.pipe()
     command = [sys.executable, "-m", "namesrv", "--set", "listen=127.0.0.1:0"]
     with (
@@ -134,7 +134,7 @@ def test_the_process_announces_that_it_serves_and_stops_on_a_signal(tmp_path: Pa
         (["listen=127.0.0.1:0", "data_dir={file}/below"], 70, "cannot be used"),
     ],
 )
-async def test_a_start_that_fails_says_why_in_one_line(
+async def test_a_failed_startup_reports_the_reason_in_one_line(
     nursery: trio.Nursery, tmp_path: Path, settings: list[str], code: int, words: str
 ) -> None:
     with (
@@ -167,7 +167,7 @@ async def test_a_start_that_fails_says_why_in_one_line(
         ({"listen": "9876"}, "listen = '9876': expected host:port"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, complaint) -> None:
+def test_invalid_settings_are_rejected(settings, complaint) -> None:
     with pytest.raises(ValueError, match=complaint):
         NamesrvConfig(**settings)
 
@@ -196,7 +196,7 @@ async def test_changed_settings_survive_a_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"enableTopicList":"no"}', '{"colour":true}'])
-async def test_changed_settings_that_cannot_be_read_are_left_out(tmp_path: Path, text: str) -> None:
+async def test_unreadable_saved_settings_are_ignored(tmp_path: Path, text: str) -> None:
     (tmp_path / "namesrv-settings.json").write_text(text)
 
     with trio.fail_after(30):

@@ -1,4 +1,4 @@
-"""The route table after registrations, closed connections and changes by operators."""
+"""Tests of the route table after registrations, closed connections and admin changes."""
 
 import pytest
 from attrs import evolve
@@ -59,7 +59,7 @@ def body(topics: tuple[TopicConfig, ...], version: DataVersion) -> RegisterBody:
 
 
 class Registry:
-    """A route table with a short way to register; by default each address has a connection."""
+    """A route table with a registration helper. By default, each address has its own connection."""
 
     def __init__(self, **policy: bool) -> None:
         self.table = RouteTable(RoutePolicy(**policy))
@@ -149,7 +149,7 @@ def test_a_deposed_leader_registers_its_own_id(registry: Registry) -> None:
     assert registry.members() == {0: N1, 1: N0}
 
 
-def test_the_same_term_may_take_an_id_over(registry: Registry) -> None:
+def test_a_member_with_the_same_term_may_take_over_an_id(registry: Registry) -> None:
     registry.register(N0, 0, term=2)
 
     registry.register(N1, 0, term=2)
@@ -162,7 +162,7 @@ def founded(*directory_ids: str, cluster: str = "dledger") -> RegistrationOrigin
 
 
 def copied(*places: str) -> RegistrationOrigin:
-    """The data directories a0 and a1, at these addresses."""
+    """Return an origin that has the data directories a0 and a1 at these addresses."""
     origin = RegistrationOrigin.of("dledger", ",".join(("a0", "a1", *places)))
     assert origin is not None
     return origin
@@ -182,7 +182,7 @@ UNSURE = founded()
         (UNSURE, "cannot tell yet"),
     ],
 )
-def test_a_broker_of_another_group_does_not_get_the_name(
+def test_a_broker_from_another_group_cannot_take_the_broker_name(
     registry: Registry, stray: RegistrationOrigin, remark: str
 ) -> None:
     registry.register(N0, 0, term=1, origin=OURS)
@@ -199,7 +199,7 @@ def test_a_broker_of_another_group_does_not_get_the_name(
     [founded("a0", "a1"), founded("a2", "a3"), None],
     ids=["behind", "a folder was replaced", "says nothing"],
 )
-def test_a_broker_that_may_be_of_the_group_gets_the_name(
+def test_a_broker_that_may_belong_to_the_group_can_use_the_broker_name(
     registry: Registry, origin: RegistrationOrigin | None
 ) -> None:
     registry.register(N0, 0, term=1, origin=OURS)
@@ -209,12 +209,12 @@ def test_a_broker_that_may_be_of_the_group_gets_the_name(
     assert registry.members() == {0: N1}
 
 
-def test_the_copy_of_a_group_does_not_get_its_name(registry: Registry) -> None:
+def test_a_copy_of_a_group_cannot_take_its_name(registry: Registry) -> None:
     registry.register(N0, 0, term=1, origin=copied(THIS_MACHINE, BETWEEN))
 
     with pytest.raises(RegistrationRefused, match="one of the two groups is a copy"):
         registry.register(N1, 0, term=9, origin=copied(THERE))
-    registry.register(N2, 1, term=9, origin=copied(BETWEEN, THERE))  # one member has moved
+    registry.register(N2, 1, term=9, origin=copied(BETWEEN, THERE))  # One member has moved.
 
     assert registry.members() == {0: N0, 1: N2}
 
@@ -250,7 +250,7 @@ def test_founders_register_before_they_know_their_data_directories(registry: Reg
     assert registry.members() == {0: N0, 2: N1}
 
 
-def test_a_broker_of_another_group_is_removed_once_it_knows_its_data_directories(
+def test_a_broker_from_another_group_is_removed_once_it_knows_its_directories(
     registry: Registry,
 ) -> None:
     registry.register(N0, 1, origin=OURS)
@@ -262,7 +262,7 @@ def test_a_broker_of_another_group_is_removed_once_it_knows_its_data_directories
     assert registry.members() == {1: N0}
 
 
-def test_a_broker_of_another_group_that_names_a_members_address_does_not_replace_it(
+def test_a_broker_from_another_group_cannot_replace_a_member_at_the_same_address(
     registry: Registry,
 ) -> None:
     registry.register(N0, 0, origin=OURS)
@@ -274,7 +274,7 @@ def test_a_broker_of_another_group_that_names_a_members_address_does_not_replace
     assert registry.members() == {0: N0, 2: N1}
 
 
-def test_the_name_is_free_with_the_last_member_of_a_group(registry: Registry) -> None:
+def test_the_name_is_released_when_the_last_member_of_a_group_leaves(registry: Registry) -> None:
     registry.register(N0, 0, origin=OURS)
     registry.table.remove_connection(registry.connections[N0])
 
@@ -283,7 +283,7 @@ def test_the_name_is_free_with_the_last_member_of_a_group(registry: Registry) ->
     assert registry.members() == {0: N1}
 
 
-def test_a_single_broker_with_an_emptied_folder_keeps_its_name(registry: Registry) -> None:
+def test_a_single_broker_with_an_emptied_directory_keeps_its_name(registry: Registry) -> None:
     """The name server may not have noticed that its old connection closed."""
     registry.register(N0, 0, origin=founded("a0"))
 
@@ -292,7 +292,7 @@ def test_a_single_broker_with_an_emptied_folder_keeps_its_name(registry: Registr
     assert registry.members() == {0: N0}
 
 
-def test_an_id_is_free_when_the_member_with_the_higher_term_is_gone(registry: Registry) -> None:
+def test_an_id_is_released_when_the_member_with_the_higher_term_leaves(registry: Registry) -> None:
     registry.register(N1, 0, term=9)
     registry.register(N2, 3, term=9)
     registry.table.remove_connection(registry.connections[N1])
@@ -302,7 +302,7 @@ def test_an_id_is_free_when_the_member_with_the_higher_term_is_gone(registry: Re
     assert registry.members() == {0: N0, 3: N2}
 
 
-def test_the_end_of_a_deposed_leaders_connection_leaves_the_new_one_alone(
+def test_closing_the_connection_of_a_deposed_leader_keeps_the_new_leader(
     registry: Registry,
 ) -> None:
     registry.register(N0, 0, term=1)
@@ -313,7 +313,7 @@ def test_the_end_of_a_deposed_leaders_connection_leaves_the_new_one_alone(
     assert registry.members() == {0: N1}
 
 
-# -- the rule of exactly one topic ---------------------------------------------------------------
+# --- registrations with exactly one topic ---------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -369,7 +369,7 @@ def test_topics_missing_from_a_later_table_are_kept(registry: Registry) -> None:
     assert set(registry.table.topics()) == {"A", "B", "C"}
 
 
-def test_topics_missing_from_a_later_table_are_dropped_where_the_policy_says_so() -> None:
+def test_topics_missing_from_a_later_table_are_dropped_if_the_policy_is_enabled() -> None:
     registry = Registry(delete_topic_with_broker_registration=True)
     registry.register(topics=(topic("A"), topic("B")))
 
@@ -392,7 +392,7 @@ def test_a_known_topic_changes_only_with_the_data_version(registry: Registry) ->
     "change",
     [{"state_version": 2}, {"timestamp": 1}, {"counter": 1}],
 )
-def test_each_part_of_a_data_version_counts(change: dict[str, int]) -> None:
+def test_each_part_of_a_data_version_is_compared(change: dict[str, int]) -> None:
     first = registration(topics=(topic("A"), topic("B")))
     table = RouteTable()
     table.register(first, connection=1, now_ms=0)
@@ -413,7 +413,7 @@ def test_an_unknown_topic_is_added_even_with_an_equal_data_version(registry: Reg
     assert registry.perm("C") == 6
 
 
-def test_a_slaves_topics_do_not_count(registry: Registry) -> None:
+def test_topics_from_a_slave_are_ignored(registry: Registry) -> None:
     registry.register(N0, 0)
 
     registry.register(N1, 2, topics=(topic("Orders", perm=2), topic("Other")), counter=5)
@@ -422,13 +422,13 @@ def test_a_slaves_topics_do_not_count(registry: Registry) -> None:
     assert "Other" not in registry.table.topics()
 
 
-def test_an_old_slave_brings_no_topics_even_when_alone(registry: Registry) -> None:
+def test_topics_from_an_old_slave_are_ignored_even_when_it_is_alone(registry: Registry) -> None:
     registry.register(N1, 2, acting=None)
 
     assert registry.table.topics() == ()
 
 
-def test_the_smallest_slave_brings_topics_where_it_says_anything_of_acting(
+def test_the_lowest_slave_registers_topics_if_it_sends_the_acting_master_flag(
     registry: Registry,
 ) -> None:
     registry.register(N1, 2, acting=False)
@@ -443,7 +443,7 @@ def test_an_acting_masters_topics_are_read_only(registry: Registry) -> None:
     assert registry.perm() == 4
 
 
-def test_a_larger_slave_brings_no_topics(registry: Registry) -> None:
+def test_topics_from_a_slave_with_a_higher_id_are_ignored(registry: Registry) -> None:
     registry.register(N1, 2, acting=False, topics=())
 
     registry.register(N2, 3, acting=False)
@@ -451,7 +451,7 @@ def test_a_larger_slave_brings_no_topics(registry: Registry) -> None:
     assert registry.table.topics() == ()
 
 
-def test_a_takeover_brings_the_new_leaders_topics_although_its_version_is_known(
+def test_a_new_leader_updates_topics_even_if_its_data_version_is_known(
     registry: Registry,
 ) -> None:
     registry.register(N0, 0, term=1)
@@ -462,10 +462,10 @@ def test_a_takeover_brings_the_new_leaders_topics_although_its_version_is_known(
     assert registry.route().queue_datas[0].write_queue_nums == 16
 
 
-# -- going away ----------------------------------------------------------------------------------
+# --- removal of brokers ---------------------------------------------------------------------------
 
 
-def test_topics_vanish_with_the_last_member(registry: Registry) -> None:
+def test_topics_are_removed_with_the_last_member(registry: Registry) -> None:
     registry.register(N0, 0)
     registry.register(N1, 2)
     registry.register(
@@ -493,7 +493,7 @@ def test_a_closed_connection_removes_all_its_brokers(registry: Registry) -> None
     assert [group.broker_name for group in registry.table.broker_groups()] == ["broker-c"]
 
 
-def test_the_end_of_an_old_connection_leaves_a_broker_alone_that_came_back(
+def test_closing_an_old_connection_does_not_remove_a_reconnected_broker(
     registry: Registry,
 ) -> None:
     registry.register(N0, 0, connection=5)
@@ -526,7 +526,7 @@ def test_a_heartbeat_postpones_expiry(registry: Registry) -> None:
     assert len(registry.table.expire(now_ms=180_001)) == 1
 
 
-def test_unregistering_goes_by_the_address(registry: Registry) -> None:
+def test_unregistering_matches_by_address(registry: Registry) -> None:
     registry.register(N0, 0, term=1)
     registry.register(N1, 0, term=2)
 
@@ -538,7 +538,7 @@ def test_unregistering_goes_by_the_address(registry: Registry) -> None:
     assert registry.members() == {}
 
 
-def test_a_group_left_with_slaves_becomes_read_only_where_a_slave_may_act(
+def test_a_group_with_only_slaves_becomes_read_only_if_acting_master_is_enabled(
     registry: Registry,
 ) -> None:
     registry.register(N0, 0, acting=True)
@@ -549,7 +549,7 @@ def test_a_group_left_with_slaves_becomes_read_only_where_a_slave_may_act(
     assert registry.perm() == 4
 
 
-def test_a_group_left_with_slaves_stays_as_it_is_otherwise(registry: Registry) -> None:
+def test_a_group_with_only_slaves_is_otherwise_unchanged(registry: Registry) -> None:
     registry.register(N0, 0)
     registry.register(N1, 2)
 
@@ -575,7 +575,7 @@ def test_an_unknown_topic_has_no_route(registry: Registry) -> None:
     assert registry.table.topic_route("Unknown") is None
 
 
-def test_the_smallest_slave_is_shown_as_master_where_the_policy_says_so() -> None:
+def test_the_lowest_slave_is_shown_as_master_if_the_policy_is_enabled() -> None:
     registry = Registry(support_acting_master=True)
     registry.register(N0, 0, acting=True)
     registry.register(N2, 3, acting=True)
@@ -614,7 +614,7 @@ def test_system_topics_are_the_names_of_clusters_and_brokers(registry: Registry)
     assert registry.table.system_topics() == (("DefaultCluster", "broker-a"), N0)
 
 
-def test_topics_of_a_cluster(registry: Registry) -> None:
+def test_the_topics_of_a_cluster_are_listed(registry: Registry) -> None:
     registry.register(topics=(topic("A"), topic("B")))
     registry.register(
         N1, 0, cluster="Other", broker_name="broker-x", topics=(topic("A"), topic("C"))
@@ -627,7 +627,7 @@ def test_topics_of_a_cluster(registry: Registry) -> None:
 # -- operators -----------------------------------------------------------------------------------
 
 
-def test_write_permission_is_taken_and_given_back(registry: Registry) -> None:
+def test_write_permission_can_be_wiped_and_restored(registry: Registry) -> None:
     registry.register(topics=(topic("A", perm=7), topic("B")))
 
     assert registry.table.wipe_write_perm("broker-a") == 2
@@ -663,7 +663,7 @@ def test_a_topic_is_deleted_everywhere_or_in_one_cluster(registry: Registry) -> 
     assert registry.table.topic_route("Orders") is None
 
 
-def test_registered_queues_count_only_on_groups_that_exist(registry: Registry) -> None:
+def test_registered_queues_apply_only_to_existing_groups(registry: Registry) -> None:
     registry.register()
     queues = [
         QueueData(broker_name=name, read_queue_nums=1, write_queue_nums=1, perm=6)

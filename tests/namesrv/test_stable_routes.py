@@ -1,4 +1,4 @@
-"""The routes of a group whose members have registered a stable address."""
+"""Tests of the routes of a broker group whose members have registered a stable address."""
 
 from attrs import evolve
 
@@ -10,7 +10,7 @@ STABLE = "10.0.0.100:10901"
 
 
 def table_of(*stable_addresses: str | None) -> RouteTable:
-    """The first member leads. Each member's connection has the number of its id."""
+    """Build a table in which the first member is the leader and connection ids equal broker ids."""
     table = RouteTable()
     for broker_id, (address, stable) in enumerate(zip((N0, N1, N2), stable_addresses, strict=True)):
         member = evolve(registration(address, broker_id), stable_address=stable)
@@ -40,7 +40,7 @@ def test_routes_name_the_members_until_all_of_them_have_a_stable_address() -> No
     assert table.groups_for_clients()[0].member_addrs is None
 
 
-def test_the_leader_decides_while_the_stable_address_is_being_changed() -> None:
+def test_the_leaders_stable_address_is_used_while_it_is_being_changed() -> None:
     assert {0: "new:1"} == routed(table_of("new:1", STABLE, STABLE))
 
 

@@ -1,4 +1,4 @@
-"""Which routes get a second, write-only broker name, and which clients see it."""
+"""Tests of which routes get a second, write-only broker name, and which clients see it."""
 
 import json
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ OURS = RegistrationOrigin(cluster="c", directory_ids=frozenset({"1"}))
 
 @frozen
 class Client:
-    """What the handlers use of a request's context."""
+    """The parts of a request context that the handlers use."""
 
     language: str = "JAVA"
     frame: SimpleNamespace = field(factory=lambda: SimpleNamespace(fields={}))
@@ -77,7 +77,7 @@ def server(empty):
     return empty
 
 
-def test_the_second_name_leads_to_a_follower_and_has_only_write_queues(server):
+def test_the_second_name_points_to_a_follower_and_has_only_write_queues(server):
     found = route(server)
 
     assert [(broker["brokerName"], broker["brokerAddrs"]) for broker in found["brokerDatas"]] == [
@@ -148,7 +148,7 @@ def test_a_real_group_keeps_a_name_that_ends_with_the_suffix(server):
 
 
 @pytest.mark.parametrize("group", [{"stable_address": "lb:1"}, {"origin": None}])
-def test_groups_with_a_stable_address_and_rocketmqs_groups_have_no_second_name(empty, group):
+def test_stable_address_groups_and_rocketmq_groups_have_no_second_name(empty, group):
     add_group(empty, **group)
 
     assert list(masters(empty)) == [OWN]

@@ -1,4 +1,4 @@
-"""Commands for the tests of the replicated state: one example of each, and random ones."""
+"""Commands for the replicated state tests: one example of each, and random generators."""
 
 from attrs import frozen
 from hypothesis import strategies as st
@@ -246,7 +246,7 @@ MESSAGES: list[Message] = [
     ("orders", 3, -1504546191, b"third one"),
 ]
 
-# Few names, so that commands meet the same topics, groups and queues again and again.
+# Use few names, so that commands often refer to the same topics, groups and queues.
 _names = st.sampled_from(["a", "b", "c", "%RETRY%g", "not.legal", HALF_TOPIC])
 _groups = st.sampled_from(["g", "h", "not/legal"])
 _times = st.integers(0, 2**40)
@@ -267,7 +267,7 @@ _offsets = st.integers(-1, 3) | st.integers(0, 2**40)
 _commits = st.lists(st.tuples(_groups, _names, _queue_ids, _offsets), max_size=4).map(tuple)
 
 _owned = {
-    "stamped_ms": st.integers(0, 200_000),  # a few leases
+    "stamped_ms": st.integers(0, 200_000),  # This spans a few lock leases.
     "group": _groups,
     "owner": st.sampled_from(["one", "other"]),
     "queues": st.lists(st.tuples(_names, _queue_ids), max_size=3).map(tuple),
@@ -279,7 +279,7 @@ _reset = {
     "topic": _names,
     "queues": st.lists(st.tuples(_queue_ids, st.integers(-1, 3)), max_size=3).map(tuple),
 }
-# Where the records of the first entries are, and where none is.
+# These are the positions of the records in the first entries, plus positions without a record.
 _positions = st.integers(0, 3000)
 
 _claims = st.builds(
@@ -451,7 +451,7 @@ payloads: st.SearchStrategy[bytes] = st.one_of(
 
 
 def log_of(payloads: list[bytes]) -> list[Entry]:
-    """Entries whose payloads lie 40 bytes apart, as entry headers would have it."""
+    """Return entries whose payloads are 40 bytes apart, to leave room for entry headers."""
     entries = []
     position = 0
     for payload in payloads:

@@ -1,4 +1,4 @@
-"""Commands are decoded as they were encoded, and any other payload is refused."""
+"""Tests that commands survive an encoding round trip and that other payloads are rejected."""
 
 import contextlib
 from pathlib import Path
@@ -51,7 +51,7 @@ def golden(name: str) -> bytes:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_commands_keep_their_bytes(name: str) -> None:
+def test_commands_match_their_golden_bytes(name: str) -> None:
     """A log written by any release must be readable by every later one."""
     assert EXAMPLES[name] == decode_command(golden(name))
     assert golden(name) == encode_command(EXAMPLES[name])
@@ -65,15 +65,15 @@ def test_a_number_beyond_64_bits_is_not_encoded(offset: int) -> None:
         encode_command(command)
 
 
-def test_messages_keep_their_bytes() -> None:
+def test_messages_match_their_golden_bytes() -> None:
     assert golden("01-put-messages") == encode_put_messages(1_700_000_000_000, MESSAGES)
 
 
-def test_moved_messages_keep_their_bytes() -> None:
+def test_moved_messages_match_their_golden_bytes() -> None:
     assert golden("13-move-messages") == encode_move(MOVE, MESSAGES)
 
 
-def test_redelivered_messages_keep_their_bytes() -> None:
+def test_redelivered_messages_match_their_golden_bytes() -> None:
     assert golden("21-redeliver-messages") == encode_redelivery(DUE, MESSAGES)
 
 
@@ -83,7 +83,7 @@ def test_every_tag_has_golden_bytes() -> None:
     assert {put_messages.TAG, *CARRIERS, *COMMANDS} == tags
 
 
-def test_moved_messages_come_back() -> None:
+def test_moved_messages_round_trip() -> None:
     payload = encode_move(MOVE, MESSAGES)
     command = decode_command(payload)
 
@@ -110,7 +110,7 @@ def test_a_malformed_move_is_refused() -> None:
         decode_command(good[:1] + b"\x02" + good[2:])
 
 
-def test_redelivered_messages_come_back() -> None:
+def test_redelivered_messages_round_trip() -> None:
     payload = encode_redelivery(DUE, MESSAGES)
     command = decode_command(payload)
 
@@ -139,12 +139,12 @@ def test_a_malformed_redelivery_is_refused() -> None:
 
 
 @given(commands)
-def test_a_command_comes_back(command: Command) -> None:
+def test_a_command_round_trips(command: Command) -> None:
     assert command == decode_command(memoryview(encode_command(command)))
 
 
 @given(st.integers(-(2**63), 2**63 - 1), messages)
-def test_messages_come_back(stamped_ms: int, sent: list[Message]) -> None:
+def test_messages_round_trip(stamped_ms: int, sent: list[Message]) -> None:
     payload = encode_put_messages(stamped_ms, sent)
     command = decode_command(payload)
 
@@ -177,20 +177,20 @@ DELETE = encode_command(DeleteTopic(stamped_ms=1, name="a"))
         DELETE[:-1],
         DELETE + b"\x00",
         DELETE[:2] + b"\x9f\x01\x61a\xff",  # an array of indefinite length
-        DELETE[:2] + b"\x82\x18\x01\x61a",  # 1 in two bytes
+        DELETE[:2] + b"\x82\x18\x01\x61a",  # 1 encoded in two bytes
         DELETE[:2] + b"\x82\x01\x7f\x61a\xff",  # a string of indefinite length
-        DELETE[:2] + b"\x81\x01",  # a field is missing
-        DELETE[:2] + b"\x83\x01\x61a\x01",  # one too many
-        DELETE[:2] + b"\x82\xf5\x61a",  # true is no integer
-        DELETE[:2] + b"\x82\xf9\x3c\x00\x61a",  # nor is 1.0
-        DELETE[:2] + b"\x82\x01\x41a",  # bytes are no string
-        DELETE[:2] + b"\x82\x01\xf6",  # null is no name
+        DELETE[:2] + b"\x81\x01",  # a missing field
+        DELETE[:2] + b"\x83\x01\x61a\x01",  # an extra field
+        DELETE[:2] + b"\x82\xf5\x61a",  # true instead of an integer
+        DELETE[:2] + b"\x82\xf9\x3c\x00\x61a",  # 1.0 instead of an integer
+        DELETE[:2] + b"\x82\x01\x41a",  # bytes instead of a string
+        DELETE[:2] + b"\x82\x01\xf6",  # null instead of a name
         DELETE[:2] + b"\x82\xc2\x49\x01" + bytes(8) + b"\x61a",  # 2**64
         DELETE[:2] + b"\x82\x1b\xff" + bytes(7) + b"\x61a",  # more than 2**63
         DELETE[:2] + b"\xa1\x01\x61a",  # a map
-        DELETE[:2] + b"\xa2\x01\x61a\x01\x61a",  # with its key twice
+        DELETE[:2] + b"\xa2\x01\x61a\x01\x61a",  # a map with a duplicate key
         DELETE[:2] + b"\x82\x01\x62\xff\xff",  # not UTF-8
-        DELETE[:2] + b"\x81" * 100_000 + b"\x00",  # deep
+        DELETE[:2] + b"\x81" * 100_000 + b"\x00",  # deep nesting
         DELETE[:2] + b"\x82\x01\xd8\x1c\x61a",  # a shareable value
         b"\x09\x01" + cbor2.dumps([1, [["g", "t", 0]]]),
         b"\x06\x01" + cbor2.dumps([1, ["g"]]),
@@ -203,7 +203,7 @@ def test_a_payload_that_no_encoder_writes_is_malformed(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize("start", [b"\x00\x01", b"\xff\x01", b"\x05\x02", b"\x05\x00"])
-def test_another_builds_command_is_unknown(start: bytes) -> None:
+def test_a_command_from_another_build_is_unknown(start: bytes) -> None:
     with pytest.raises(UnknownCommand, match=f"tag {start[0]} version {start[1]}"):
         decode_command(start + DELETE[2:])
 
@@ -264,18 +264,18 @@ END = END_HEAD.pack(15, 1, 1, 4711, Verdict.COMMITTED)
         "none",
     ],
 )
-def test_a_malformed_end_of_a_transaction_is_refused(payload: bytes) -> None:
+def test_a_malformed_end_transaction_is_rejected(payload: bytes) -> None:
     with pytest.raises(MalformedCommand):
         decode_command(payload)
 
 
 @pytest.mark.parametrize("payload", [b"\x0f\x02" + END[2:] + PUT, END + b"\x01\x02" + PUT[2:]])
-def test_an_end_of_another_version_is_unknown(payload: bytes) -> None:
+def test_an_end_transaction_of_another_version_is_unknown(payload: bytes) -> None:
     with pytest.raises(UnknownCommand, match="version 2"):
         decode_command(payload)
 
 
-def test_the_first_record_is_found_in_whatever_carries_one() -> None:
+def test_the_first_record_is_found_in_every_command_that_carries_one() -> None:
     end = END + PUT
     rolled_back = EndTransaction(stamped_ms=1, half_position=1, verdict=Verdict.ROLLED_BACK)
 
@@ -292,7 +292,7 @@ def test_the_first_record_is_found_in_whatever_carries_one() -> None:
         lambda tag, rest: bytes((tag, 1)) + rest, st.integers(1, 16), st.binary(max_size=80)
     )
 )
-def test_noise_never_raises_anything_else(payload: bytes) -> None:
+def test_random_bytes_raise_only_decoding_errors(payload: bytes) -> None:
     with contextlib.suppress(Unappliable):
         decode_command(payload)
 

@@ -1,4 +1,4 @@
-"""Equal logs give equal states; and invariants of the state after any log."""
+"""Tests that equal logs produce equal states, and that invariants hold after any log."""
 
 import pytest
 from hypothesis import given
@@ -19,17 +19,17 @@ logs = st.lists(payloads, max_size=25)
 
 @given(logs)
 def test_equal_logs_give_equal_states(log: list[bytes]) -> None:
-    one, other = ReplicatedState(), ReplicatedState()
+    first, other = ReplicatedState(), ReplicatedState()
     for entry in log_of(log):
-        assert one.apply(entry) == other.apply(Entry(entry.position, memoryview(entry.payload)))
+        assert first.apply(entry) == other.apply(Entry(entry.position, memoryview(entry.payload)))
 
-    assert one.state_digest() == other.state_digest()
-    assert one.state() == other.state()
+    assert first.state_digest() == other.state_digest()
+    assert first.state() == other.state()
 
 
 @given(logs)
 def test_the_effects_alone_rebuild_every_queue(log: list[bytes]) -> None:
-    """The consume queues of a member have every offset that the state has assigned."""
+    """A member's consume queues contain every offset that the state has assigned."""
     machine = ReplicatedState()
     index: dict[str, dict[int, bytes]] = {}
     starts: dict[tuple[str, int], int] = {}
@@ -66,8 +66,8 @@ def test_no_offset_outlives_its_topic(log: list[bytes]) -> None:
         assert all(machine.offsets.of_topic(group, t) for t in machine.offsets.topics_of(group))
 
 
-def test_the_digest_sees_every_table() -> None:
-    """Each example changes something, so each digest is a new one."""
+def test_the_digest_covers_every_table() -> None:
+    """Each example changes the state, so each digest must be different."""
     machine = ReplicatedState()
     digests = {machine.state_digest()}
     names = ("02-initialise", "09-commit-offsets", "08-delete-group")
@@ -81,13 +81,13 @@ def test_the_digest_sees_every_table() -> None:
 
 
 def test_the_digest_does_not_depend_on_the_order_of_creation() -> None:
-    one, other = ReplicatedState(), ReplicatedState()
+    first, other = ReplicatedState(), ReplicatedState()
     names = ("a", "b")
-    for machine, order in ((one, names), (other, names[::-1])):
+    for machine, order in ((first, names), (other, names[::-1])):
         topics = tuple(TopicConfig(name=name) for name in order)
         machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=topics))))
 
-    assert one.state_digest() == other.state_digest()
+    assert first.state_digest() == other.state_digest()
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The page on the broker's formats matches the code."""
+"""Tests that the documentation of the broker's formats matches the code."""
 
 import re
 from pathlib import Path
@@ -19,7 +19,7 @@ PAGE = (Path(__file__).parents[2] / "docs/development/formats-broker.md").read_t
 
 
 def table(*columns: str) -> list[tuple[str, ...]]:
-    """The rows of the first table with these columns."""
+    """Return the rows of the first table that has these columns."""
     head = "| " + " | ".join(columns) + " |\n"
     lines = PAGE[PAGE.index(head) + len(head) :].splitlines()[1:]
     rows = []
@@ -82,7 +82,7 @@ def test_every_section_of_a_snapshot_is_on_the_page() -> None:
     assert f"version: {snapshot.VERSION} " in PAGE[PAGE.index("## Snapshot") :]
 
 
-def test_the_sizes_on_the_page_are_those_of_the_code() -> None:
+def test_the_sizes_on_the_page_match_the_code() -> None:
     assert f"at most {put_messages.MESSAGES_MAX:,}" in PAGE
     assert f"{put_messages.MESSAGE.size} *m*" in PAGE
     assert f"after {snapshot_sections.ROWS_MAX:,} rows" in PAGE
@@ -93,7 +93,7 @@ def test_the_sizes_on_the_page_are_those_of_the_code() -> None:
 
 
 def test_the_layouts_on_the_page_add_up() -> None:
-    """In each table an offset is the sum of the offset and the size before."""
+    """In each table, an offset is the sum of the previous row's offset and size."""
     checked = 0
     for block in re.findall(r"\| offset \| size \| field \|\n\|---:.*\n((?:\|.*\n)+)", PAGE):
         at = 0

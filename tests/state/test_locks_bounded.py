@@ -1,4 +1,4 @@
-"""The number of locks is bounded, however many groups and owners clients invent."""
+"""Tests that the number of locks is bounded, however many groups and owners clients use."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def table(monkeypatch) -> Locks:
     return Locks()
 
 
-def test_a_full_lock_table_gives_no_more_locks(table) -> None:
+def test_a_full_lock_table_grants_no_more_locks(table) -> None:
     assert (A, B) == table.take("shop", "one", (A, B, C), 0)
     assert () == table.take("audit", "two", (C,), 0)
 
@@ -28,7 +28,7 @@ def test_released_locks_make_room(table) -> None:
     assert (A, B) == table.take("bills", "one", (A, B, C), 0)
 
 
-def test_a_full_lock_table_frees_ended_leases_of_every_group(table) -> None:
+def test_a_full_lock_table_frees_expired_leases_of_every_group(table) -> None:
     table.take("shop", "one", (A, B), 0)
 
     assert (C,) == table.take("audit", "two", (C,), LEASE_MS + 1)

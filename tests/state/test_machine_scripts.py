@@ -1,14 +1,15 @@
-"""Golden scripts of the state machine: commands above `---`, their replies and effects below.
+"""Golden scripts for the state machine, with commands above `---` and their results below it.
 
-    put orders/0 orders/0          a message each: topic/queue[:tags code][*record size]
+    put orders/0 orders/0
     ---
     stored orders/0 offset 0 at 66
     stored orders/0 offset 1 at 166
     > IndexMessages orders/0 from 0: 66+100#0 166+100#0
 
-Lines with `>` are effects. Every command is encoded, as the payload of a log entry right behind
-the one before it. To write new expectations, run pytest with REWRITE=1 and read the diff: that run
-fails on purpose.
+Each argument of `put` is one message, written as `topic/queue[:tags code][*record size]`. Lines
+that start with `>` are effects. Every command is encoded as the payload of a log entry that
+directly follows the previous one. To update the expected output, run pytest with REWRITE=1 and
+review the diff. That run fails deliberately.
 """
 
 import os
@@ -85,7 +86,7 @@ class Entry:
 
 @define
 class ScriptRunner:
-    """Runs the lines of a script on a machine, and returns the replies and effects as text."""
+    """Runs script lines against a state machine and returns the replies and effects as text."""
 
     machine: ReplicatedState = field(factory=ReplicatedState)
     stamped_ms: int = 1000
@@ -222,7 +223,7 @@ class ScriptRunner:
         )
 
     def do_locks(self) -> Iterator[str]:
-        """All locks, with the time at which their owner asked last."""
+        """List all locks, with the time at which each owner last requested its lock."""
         for group, topic, queue_id, owner, renewed_ms in self.machine.locks.state():
             yield f"{group}: {topic}/{queue_id} {owner} since {renewed_ms}"
 
@@ -236,8 +237,8 @@ class ScriptRunner:
         settings = dict(word.split("=") for word in words[:at])
         queue, _, offsets = source.partition(":")
         topic, queue_id = queue.split("/")
-        first, after = (int(each) for each in offsets.split("-"))
-        soonest, latest = (int(each) for each in settings.get("times", "0-0").split("-"))
+        first, after = (int(number) for number in offsets.split("-"))
+        soonest, latest = (int(number) for number in settings.get("times", "0-0").split("-"))
         move = Move(
             stamped_ms=self.stamped_ms,
             topic=topic,
@@ -320,7 +321,7 @@ class ScriptRunner:
 
     def do_ack(self, group: str, queue: str, handle: str, offsets: str) -> Iterator[str]:
         """`ack group queue first@stamp offset,…`"""
-        runs = runs_of(int(each) for each in offsets.split(","))
+        runs = runs_of(int(number) for number in offsets.split(","))
         ack = Ack(*_pop_key(group, queue), *_handle(handle), runs)
         yield from self._complete(
             AcknowledgeMessages(stamped_ms=self.stamped_ms, acks=(ack,), changes=())
@@ -355,7 +356,7 @@ class ScriptRunner:
         yield from map(effect_line, applied.effects)
 
     def do_redeliver(self, group: str, queue: str, *words: str) -> Iterator[str]:
-        """`redeliver group queue first@stamp=offset,… … put …`: with the offsets seen in flight"""
+        """`redeliver group queue first@stamp=offset,… … put …`, listing the offsets seen in flight."""
         at = words.index("put")
         key = _pop_key(group, queue)
         found = self.machine.pops.get(key)
@@ -364,8 +365,8 @@ class ScriptRunner:
             handle, _, offsets = word.partition("=")
             checkpoint = found.checkpoints.get(_handle(handle)) if found else None
             numbers = [
-                checkpoint.offsets.index(int(each)) if checkpoint else 0
-                for each in offsets.split(",")
+                checkpoint.offsets.index(int(number)) if checkpoint else 0
+                for number in offsets.split(",")
             ]
             expired.append((*_handle(handle), sum(1 << number for number in numbers)))
         due = DueMessages(
@@ -384,15 +385,17 @@ class ScriptRunner:
         yield from map(effect_line, applied.effects)
 
     def do_in_flight(self) -> Iterator[str]:
-        """All messages in flight, with the group's offset in the queue."""
+        """List all messages in flight, with the group's offset in each queue."""
         for (group, topic, queue_id), queue in sorted(
             self.machine.pops.queues(), key=lambda item: item[0]
         ):
             progress = self.machine.offsets.get(group, topic, queue_id)
             yield f"{group} of {topic}/{queue_id} is at {progress}, pops from {queue.next_offset}"
-            for (first, pop_ms), each in sorted(queue.checkpoints.items(), key=lambda i: i[0]):
-                offsets = ",".join(map(str, each.in_flight()))
-                yield f"  {first}@{pop_ms}: {offsets} until {each.until_ms}"
+            for (first, pop_ms), checkpoint in sorted(
+                queue.checkpoints.items(), key=lambda i: i[0]
+            ):
+                offsets = ",".join(map(str, checkpoint.in_flight()))
+                yield f"  {first}@{pop_ms}: {offsets} until {checkpoint.until_ms}"
             for offset, held in queue.order.held.items():
                 until = f"until {held.until_ms}, {held.count} before"
                 yield f"  in order {offset}@{held.pop_ms} {until}"
@@ -418,7 +421,7 @@ class ScriptRunner:
             yield "no modes"
 
     def do_commit_half(self, position: str, queue: str) -> Iterator[str]:
-        """`commit-half 66 orders/0`: end the half at log position 66 with a message there."""
+        """`commit-half 66 orders/0` commits the half message at log position 66 to `orders/0`."""
         yield from self._end_half(Verdict.COMMITTED, position, queue)
 
     def do_roll_back_half(self, position: str) -> Iterator[str]:
@@ -433,7 +436,7 @@ class ScriptRunner:
         )
 
     def do_halves(self) -> Iterator[str]:
-        """All pending half messages."""
+        """List all pending half messages."""
         for (
             position,
             offset,
@@ -547,7 +550,7 @@ def _claim(word: str) -> Claim:
         queue_id=int(queue_id),
         first_offset=int(first),
         next_offset=int(following),
-        runs=runs_of(int(each) for each in offsets.split(",")) if offsets else (),
+        runs=runs_of(int(number) for number in offsets.split(",")) if offsets else (),
     )
 
 
@@ -566,7 +569,7 @@ def _positions(words: tuple[str, ...]) -> tuple[tuple[int, int], ...]:
 
 
 def played(script: str) -> str:
-    """The script with its actual results as expectations."""
+    """Run the script and return it with its actual results as the expected output."""
     runner = ScriptRunner()
     blocks = []
     for block in script.strip().split("\n\n"):
@@ -587,5 +590,5 @@ def test_script(path: Path) -> None:
     assert expected == actual
 
 
-def test_there_are_scripts() -> None:
+def test_the_scripts_directory_is_not_empty() -> None:
     assert len(SCRIPTS) >= 5

@@ -1,4 +1,4 @@
-"""Which recalls the table of moves keeps, and for how long."""
+"""Tests of which recalls the move table keeps, and for how long."""
 
 import pytest
 
@@ -41,7 +41,7 @@ def test_a_waiting_queue_is_moved_in_order_without_gaps(table, first_offset, adm
     assert admitted is table.admits(move_of(table, HOUR_MS, first_offset))
 
 
-def test_a_move_that_does_not_know_the_newest_recall_is_declined(table) -> None:
+def test_a_move_that_has_not_seen_the_newest_recall_is_declined(table) -> None:
     table.recall("orders", "a", HOUR_MS)
     move = move_of(table, HOUR_MS, 0)
     table.recall("orders", "b", HOUR_MS)
@@ -50,7 +50,7 @@ def test_a_move_that_does_not_know_the_newest_recall_is_declined(table) -> None:
     assert table.admits(move_of(table, HOUR_MS, 0))
 
 
-def test_a_group_of_the_first_level_keeps_few_recalls(table) -> None:
+def test_a_group_at_feature_level_1_keeps_few_recalls(table) -> None:
     answers = [
         table.recall_at_first_level("orders", name, 10 * HOUR_MS) for name in ("a", "b", "c", "b")
     ]
@@ -60,7 +60,7 @@ def test_a_group_of_the_first_level_keeps_few_recalls(table) -> None:
     assert not table.recalled("orders", "c", 10 * HOUR_MS)
 
 
-def test_a_recall_counts_for_one_delivery_time(table) -> None:
+def test_a_recall_applies_to_only_one_delivery_time(table) -> None:
     table.recall("orders", "a", 1 * HOUR_MS)
     before = table.recalled("orders", "a", 2 * HOUR_MS)
     table.recall("orders", "a", 2 * HOUR_MS)
@@ -69,7 +69,7 @@ def test_a_recall_counts_for_one_delivery_time(table) -> None:
     assert all(table.recalled("orders", "a", hours * HOUR_MS) for hours in (1, 2))
 
 
-def test_recalls_of_the_past_make_room_at_the_first_level_an_hour_later(table) -> None:
+def test_at_feature_level_1_recalls_are_freed_an_hour_after_their_time(table) -> None:
     table.recall_at_first_level("orders", "a", 1 * HOUR_MS)
     table.recall_at_first_level("orders", "b", 1 * HOUR_MS + 1)
     delivered(table, RECALL_KEPT_MS + HOUR_MS - 1)
@@ -100,7 +100,7 @@ def test_the_number_of_recalls_is_bounded(monkeypatch, bound) -> None:
     assert [True, False] == [table.recalled("orders", "u", hour * HOUR_MS) for hour in (3, 4)]
 
 
-def test_a_recall_makes_room_an_hour_after_its_time(monkeypatch) -> None:
+def test_a_recall_is_freed_an_hour_after_its_time(monkeypatch) -> None:
     monkeypatch.setattr(recalls, "RECALLS_MAX", 1)
     table = Moves()
     table.recall("orders", "a", HOUR_MS)
@@ -112,7 +112,7 @@ def test_a_recall_makes_room_an_hour_after_its_time(monkeypatch) -> None:
     assert table.recall("orders", "b", 9 * HOUR_MS) is None
 
 
-def test_half_a_million_recalls_take_little_memory() -> None:
+def test_half_a_million_recalls_use_little_memory() -> None:
     table = Recalls()
     for number in range(500_000):
         assert table.add("orders", f"U{number}", HOUR_MS + 7 * number, number + 1) is None

@@ -1,4 +1,4 @@
-"""Legal and illegal names, attributes and settings."""
+"""Tests of the validation of names, attributes and settings."""
 
 import pytest
 
@@ -29,7 +29,7 @@ def test_illegal_topic_names(name: str) -> None:
     assert names.topic_name_error(name) is not None
 
 
-def test_a_group_leaves_room_for_its_retry_topic() -> None:
+def test_a_group_name_leaves_room_for_its_retry_topic_prefix() -> None:
     longest = "g" * 120
 
     assert names.group_name_error(longest) is None
@@ -51,7 +51,7 @@ def test_a_group_leaves_room_for_its_retry_topic() -> None:
         ("OFFSET_MOVED_EVENT", True),
     ],
 )
-def test_topics_only_the_broker_writes(name: str, closed: bool) -> None:
+def test_internal_topics_are_writable_only_by_the_broker(name: str, closed: bool) -> None:
     assert closed is not names.producers_may_send(name)
 
 
@@ -75,7 +75,7 @@ def test_every_standard_name_is_legal() -> None:
     assert all(names.is_system_group(group.name) for group in standard_groups())
 
 
-def test_a_topic_made_from_a_template_is_none_itself() -> None:
+def test_a_topic_created_from_a_template_is_not_itself_a_template() -> None:
     template = TopicConfig(name="TBW102", read_queues=8, write_queues=8, perm=7)
 
     made = topic_from_template("orders", template, 4)
@@ -84,7 +84,7 @@ def test_a_topic_made_from_a_template_is_none_itself() -> None:
     assert 1 == topic_from_template("orders", template, 0).write_queues
 
 
-def test_topics_of_a_group() -> None:
+def test_retry_and_dead_letter_topic_names_are_derived_from_the_group() -> None:
     assert ("%RETRY%g", 2) == (retry_topic("g", 2).name, retry_topic("g", 2).read_queues)
     assert ("%DLQ%g", 6) == (dead_letter_topic("g").name, dead_letter_topic("g").perm)
 
@@ -98,11 +98,11 @@ def test_topics_of_a_group() -> None:
         ("+a=b=c", (("a", "b=c"),)),
     ],
 )
-def test_attribute_changes_are_read(text: str, changes: tuple[object, ...]) -> None:
+def test_attribute_changes_are_parsed(text: str, changes: tuple[object, ...]) -> None:
     assert changes == parse_changes(text)
 
 
 @pytest.mark.parametrize("text", ["a=b", "+a", "-a=b", "+=b", "+a=", "-", "+a=b,-a"])
-def test_odd_attribute_changes_are_refused(text: str) -> None:
+def test_malformed_attribute_changes_are_rejected(text: str) -> None:
     with pytest.raises(InvalidAttributes):
         parse_changes(text)

@@ -1,4 +1,4 @@
-"""Popped messages are never in flight twice, lost, or delivered again once acknowledged."""
+"""Tests that popped messages are never in flight twice, lost, or redelivered after an ack."""
 
 from collections import Counter
 from itertools import pairwise
@@ -83,7 +83,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_every_message_is_with_one_consumer_then_acknowledged_or_moved(plan: list) -> None:
+def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan: list) -> None:
     machine = machine_with()
     now = 10
     with_whom: dict[int, tuple[int, int]] = {}
@@ -146,9 +146,9 @@ def test_every_message_is_with_one_consumer_then_acknowledged_or_moved(plan: lis
                 group="shop",
                 topic="orders",
                 queue_id=0,
-                checkpoints=tuple((*handle, each.pending) for handle, each in due),
+                checkpoints=tuple((*handle, checkpoint.pending) for handle, checkpoint in due),
             )
-            gone = [offset for _, each in due for offset in each.in_flight()]
+            gone = [offset for _, checkpoint in due for offset in checkpoint.in_flight()]
             payload = encode_redelivery(redelivery, [("again", 0, 0, b"x")] * len(gone))
             assert Done(changed=True) == machine.apply(Entry(0, payload)).reply
             moved.update(gone)
@@ -169,23 +169,25 @@ def follows(machine: ReplicatedState, with_whom: dict[int, tuple[int, int]]) -> 
         assert not with_whom
         assert 0 == machine.pops.count
         return
-    there = {o: h for h, each in queue.checkpoints.items() for o in each.in_flight()}
-    assert with_whom == there
-    assert len(there) == queue.in_flight
+    handles_by_offset = {
+        o: h for h, checkpoint in queue.checkpoints.items() for o in checkpoint.in_flight()
+    }
+    assert with_whom == handles_by_offset
+    assert len(handles_by_offset) == queue.in_flight
     assert len(queue.checkpoints) == machine.pops.count
-    assert min(there) == queue.progress == machine.offsets.get(*KEY)
-    assert min(each.until_ms for each in queue.checkpoints.values()) == queue.due_ms
+    assert min(handles_by_offset) == queue.progress == machine.offsets.get(*KEY)
+    assert min(checkpoint.until_ms for checkpoint in queue.checkpoints.values()) == queue.due_ms
 
 
 @given(st.sets(st.integers(0, 60), min_size=1))
-def test_runs_are_offsets(offsets: set[int]) -> None:
+def test_runs_encode_exactly_their_offsets(offsets: set[int]) -> None:
     runs = runs_of(sorted(offsets))
 
     assert sorted(offsets) == list(offsets_of(runs))
     assert all(sum(run) < following for run, (following, _) in pairwise(runs))
 
 
-def test_the_heaps_keep_within_what_is_in_flight() -> None:
+def test_the_heaps_are_bounded_by_the_messages_in_flight() -> None:
     """A message whose invisible time is changed repeatedly leaves no stale entries."""
     machine = machine_with()
     pop(machine, 0, 2)
@@ -200,7 +202,7 @@ def test_the_heaps_keep_within_what_is_in_flight() -> None:
     assert 2 == queue.in_flight
 
 
-def test_messages_in_flight_of_a_queue_are_bounded(monkeypatch) -> None:
+def test_messages_in_flight_per_queue_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(pops, "IN_FLIGHT_MAX", 3)
     machine = machine_with()
     assert () == pop(machine, 0, 2)
@@ -236,7 +238,7 @@ def test_pop_checkpoints_are_bounded(monkeypatch, ordered) -> None:
     assert 0 == machine.pops.count
 
 
-def test_no_more_is_popped_or_acknowledged_at_once_than_a_checkpoint_holds() -> None:
+def test_a_pop_or_acknowledgement_cannot_exceed_the_capacity_of_a_checkpoint() -> None:
     machine = machine_with(messages=100)
     assert Reason.INVALID_SETTING is pop(machine, 0, pops.MESSAGES_MAX + 1)
     assert () == pop(machine, 0, pops.MESSAGES_MAX)

@@ -1,4 +1,4 @@
-"""The number of pending resets is bounded, however many unused groups are reset."""
+"""Tests that the number of pending resets is bounded, however many unused groups are reset."""
 
 import pytest
 
@@ -47,13 +47,13 @@ def test_a_reset_beyond_the_limit_is_declined_as_a_whole(machine) -> None:
     assert () == machine.offsets.topics_of("audit")
 
 
-def test_a_queue_that_is_reset_again_takes_no_room(machine) -> None:
+def test_resetting_a_queue_again_uses_no_extra_capacity(machine) -> None:
     reset(machine, "shop", "orders", 0, 1)
 
     assert Done(changed=True) == reset(machine, "shop", "orders", 1, 0, 1)
 
 
-def test_ended_resets_make_room(machine) -> None:
+def test_completed_resets_free_capacity(machine) -> None:
     reset(machine, "shop", "orders", 0, 1)
     machine.apply(Entry(0, encode_command(DeleteTopic(stamped_ms=3, name="orders"))))
 

@@ -1,4 +1,4 @@
-"""A restored snapshot equals the captured state, and any other bytes are refused."""
+"""Tests that a restored snapshot equals the captured state, and that invalid data is rejected."""
 
 import struct
 import zlib
@@ -62,7 +62,7 @@ def tables_of(machine: ReplicatedState) -> list[object]:
 
 
 def example(version: int = snapshot.VERSION) -> ReplicatedState:
-    """A machine with rows in every table that a version has."""
+    """Return a state with rows in every table of the given snapshot version."""
     names = ["bills", "%RETRY%shop"] + ["SCHEDULE_TOPIC_XXXX"] * (version >= 3)
     topics = tuple(TopicConfig(name=name) for name in names)
     log = [
@@ -111,7 +111,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
 
 
 def with_checksums(data: bytes) -> bytes:
-    """The same sections with valid crcs, as a wrong encoder would write them."""
+    """Return the same sections with valid checksums, as a faulty encoder would write them."""
     header = data[: HEADER.size - 4]
     crc = zlib.crc32(header)
     parts = [header, struct.pack(">I", crc)]
@@ -132,7 +132,7 @@ def sections(data: bytes) -> list[tuple[int, bytes]]:
 
 
 def snapshot_of(*parts: tuple[int, object]) -> bytes:
-    """Sections with these contents and an end that fits."""
+    """Build a snapshot from these sections and a matching end section."""
     data = encode_snapshot(ReplicatedState(), AT)[: HEADER.size]
     for kind, plain in parts:
         body = encode(plain)
@@ -151,7 +151,7 @@ places = st.builds(
 
 
 @given(logs, logs, places)
-def test_a_restored_machine_goes_on_like_the_original(
+def test_a_restored_state_behaves_like_the_original(
     before: list[bytes], after: list[bytes], at: Place
 ) -> None:
     original = machine_of(before)
@@ -166,7 +166,7 @@ def test_a_restored_machine_goes_on_like_the_original(
 
 
 @given(logs, logs, logs)
-def test_a_machine_takes_over_a_restored_state_and_keeps_its_tables(
+def test_adopting_a_restored_state_keeps_the_same_table_objects(
     overgrown: list[bytes], before: list[bytes], after: list[bytes]
 ) -> None:
     original, member = machine_of(before), machine_of(overgrown)
@@ -178,12 +178,12 @@ def test_a_machine_takes_over_a_restored_state_and_keeps_its_tables(
     for entry in log_of(after):
         assert original.apply(entry) == member.apply(entry)
     assert original.state_digest() == member.state_digest()
-    assert all(one is other for one, other in zip(held, tables_of(member), strict=True))
+    assert all(table is other for table, other in zip(held, tables_of(member), strict=True))
 
 
 @given(logs)
 def test_equal_states_give_equal_bytes(log: list[bytes]) -> None:
-    """Also if one state was restored, so that its tables were filled in another order."""
+    """This holds even if one state was restored and so filled its tables in a different order."""
     machine = machine_of(log)
     data = encode_snapshot(machine, AT)
 
@@ -192,16 +192,16 @@ def test_equal_states_give_equal_bytes(log: list[bytes]) -> None:
 
 def test_the_order_of_creation_does_not_change_a_snapshot() -> None:
     topics = tuple(TopicConfig(name=name) for name in ("a", "b"))
-    one, other = (
+    first, other = (
         machine_of([encode_command(EnsureTopics(stamped_ms=1, topics=order))])
         for order in (topics, topics[::-1])
     )
 
-    assert encode_snapshot(one, AT) == encode_snapshot(other, AT)
+    assert encode_snapshot(first, AT) == encode_snapshot(other, AT)
 
 
-def test_a_snapshot_keeps_its_bytes() -> None:
-    """A snapshot of any release must be restored by every later one."""
+def test_a_snapshot_matches_its_golden_bytes() -> None:
+    """Every later release must be able to restore a snapshot from any earlier one."""
     for version in snapshot.VERSIONS:
         golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
         machine, at = restore_snapshot(memoryview(golden))
@@ -211,7 +211,7 @@ def test_a_snapshot_keeps_its_bytes() -> None:
 
 
 @pytest.mark.parametrize("version", [4, 5])
-def test_members_of_an_earlier_release_can_read_the_snapshots_of_their_level(version: int) -> None:
+def test_an_earlier_release_can_read_snapshots_of_its_feature_level(version: int) -> None:
     golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
 
     assert golden == encode_snapshot(example(version), AT)
@@ -224,7 +224,7 @@ def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
 
 
 def test_every_field_of_the_state_is_in_the_snapshot() -> None:
-    """A new field of the state must be added to the snapshot, in a new version, and then here."""
+    """Add a new state field to a new version of the snapshot first, and then to this test."""
     fields = {
         kind: {f.name for f in attrs.fields(kind)} for kind in (ReplicatedState, Topics, Groups)
     }
@@ -256,12 +256,12 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "users",
             ),
         },
-        Topics: {"data_version", "by_name", "_sorted"},  # the last follows from the others
+        Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.
         Groups: {"data_version", "by_name"},
         Queues: {"messages_total", "bytes_total", "by_topic"},
         QueueRange: {"min_offset", "next_offset", "last_stored_ms"},
-        Offsets: {"_groups", "_pairs"},  # the last follows from the first
-        Locks: {"_groups", "_keys"},  # likewise
+        Offsets: {"_groups", "_pairs"},  # The last is derived from the first.
+        Locks: {"_groups", "_keys"},  # The last is derived from the first.
         QueueLock: {"owner", "renewed_ms"},
         Moves: {
             *("moved_ms", "recalls_count", "last_deletion", "_cursors", "_recalls", "condensed"),
@@ -274,10 +274,10 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Pops: {"count", "_queues"},
         PopQueue: {
             *("next_offset", "checkpoints", "order"),
-            *("in_flight", "_by_lowest", "_by_time"),  # these follow from the others
+            *("in_flight", "_by_lowest", "_by_time"),  # These are derived from the others.
         },
         Order: {"attempt_id", "held"},
-        # `changed` is in no snapshot: only the clock of an embedded cluster reads it
+        # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
         Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended"},
         Held: {"pop_ms", "until_ms", "count", "changed", "suspended"},
         RequestModes: {"_modes"},
@@ -334,7 +334,7 @@ def test_chunks_stay_small_however_large_the_state(monkeypatch: pytest.MonkeyPat
     assert per_kind.count(SectionKind.QUEUES) >= 20
 
 
-def test_a_row_larger_than_a_chunk_has_a_section_of_its_own(
+def test_a_row_larger_than_a_chunk_gets_its_own_section(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(snapshot_sections, "BODY_BYTES_MAX", 100)
@@ -347,7 +347,7 @@ def test_a_row_larger_than_a_chunk_has_a_section_of_its_own(
     assert machine.state() == restore_snapshot(data)[0].state()
 
 
-def test_every_flipped_bit_is_found() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for at in range(len(data)):
         damaged = bytearray(data)
@@ -356,7 +356,7 @@ def test_every_flipped_bit_is_found() -> None:
             restore_snapshot(damaged)
 
 
-def test_every_truncation_is_found() -> None:
+def test_every_truncation_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for length in range(len(data)):
         with pytest.raises(SnapshotRefused, match="truncated"):
@@ -364,7 +364,7 @@ def test_every_truncation_is_found() -> None:
 
 
 @given(st.binary(max_size=100))
-def test_noise_is_refused(data: bytes) -> None:
+def test_random_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(SnapshotRefused):
         restore_snapshot(data)
 
@@ -376,7 +376,7 @@ def damaged(at: int) -> bytes:
 
 
 def without(kind: SectionKind) -> bytes:
-    """The valid snapshot without one section."""
+    """Return the valid snapshot with one section removed."""
     at = HEADER.size
     for number, body in sections(GOOD):
         size = SECTION.size + len(body)
@@ -396,7 +396,7 @@ TOPIC = ["a", 1, 1, 6, "SINGLE_TAG", 0, False, []]
 
 
 def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
-    """A row of the section POPS."""
+    """Return a row of the POPS section."""
     if checkpoints is None:
         checkpoints = [[5, 1, 9, 1, [[5, 1]]]]
     return ["g", "a", 0, 7, checkpoints, "", list(in_order)]
@@ -522,11 +522,11 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
     ],
 )
-def test_a_refusal_names_what_is_wrong(data: bytes, reason: str) -> None:
+def test_the_error_for_an_invalid_snapshot_names_the_problem(data: bytes, reason: str) -> None:
     with pytest.raises(SnapshotRefused, match=reason):
         restore_snapshot(data)
 
 
-def test_the_examples_for_refusals_are_valid_without_the_damage() -> None:
+def test_the_invalid_examples_are_valid_without_their_corruption() -> None:
     assert GOOD == with_checksums(GOOD)
     restore_snapshot(snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC])))

@@ -1,4 +1,4 @@
-"""A half message ends at most once, whatever verdicts arrive."""
+"""Tests that a half message ends at most once, whatever verdicts arrive."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -17,7 +17,7 @@ from tests.state.example_commands import Entry
 AT = Place(index=1, term=1, position=1)
 TOPICS = tuple(TopicConfig(name=name) for name in (HALF_TOPIC, "orders"))
 
-# Each step: a new half, or a verdict on one of the first five, or a start from a snapshot.
+# Each step adds a half message, sends a verdict for one of the first five, or restores a snapshot.
 _steps = st.lists(
     st.just("half") | st.just("snapshot") | st.tuples(st.integers(0, 4), st.sampled_from(Verdict)),
     max_size=40,
@@ -25,7 +25,7 @@ _steps = st.lists(
 
 
 @given(_steps)
-def test_the_first_verdict_counts_and_puts_its_message_with_it(steps) -> None:
+def test_only_the_first_verdict_takes_effect_and_stores_its_message(steps) -> None:
     machine, position = ReplicatedState(), 40
     machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=TOPICS))))
     halves: list[int] = []
