@@ -32,21 +32,21 @@ def matches(tree: Any, properties: dict[str, str]) -> bool:
 
 def truth(tree: Any, properties: dict[str, str]) -> bool | None:
     """Evaluate a tree as a condition. A bare property is never true."""
-    value = worth(tree, properties)
+    value = evaluate(tree, properties)
     if tree[0] == "property" and value is not None:
         return False
     assert value is None or isinstance(value, bool), tree
     return value
 
 
-def worth(tree: Any, properties: dict[str, str]) -> Any:
+def evaluate(tree: Any, properties: dict[str, str]) -> Any:
     match tree:
         case ("property", name):
             return properties.get(name)
         case ("literal", value):
             return value
         case ("minus", inner):
-            value = worth(inner, properties)
+            value = evaluate(inner, properties)
             return Number(value.kind, -value.value) if isinstance(value, Number) else None
         case ("not", inner):
             return inverted(truth(inner, properties))
@@ -67,28 +67,28 @@ def worth(tree: Any, properties: dict[str, str]) -> Any:
                 return True
             return None if first is None or second is None else False
         case ("=", left, right):
-            return equal(worth(left, properties), worth(right, properties))
+            return equal(evaluate(left, properties), evaluate(right, properties))
         case ("<>", left, right):
-            return inverted(equal(worth(left, properties), worth(right, properties)))
+            return inverted(equal(evaluate(left, properties), evaluate(right, properties)))
         case (">" | ">=" | "<" | "<=", left, right):
-            first = worth(left, properties)
+            first = evaluate(left, properties)
             if first is None:
                 return None
-            second = worth(right, properties)
+            second = evaluate(right, properties)
             return None if second is None else ordered(tree[0], first, second)
         case ("between", value, low, high):
-            return worth(("and", (">=", value, low), ("<=", value, high)), properties)
+            return evaluate(("and", (">=", value, low), ("<=", value, high)), properties)
         case ("not between", value, low, high):
-            return worth(("or", ("<", value, low), (">", value, high)), properties)
+            return evaluate(("or", ("<", value, low), (">", value, high)), properties)
         case ("in" | "not in", inner, texts):
-            value = worth(inner, properties)
+            value = evaluate(inner, properties)
             return None if value is None else (value in texts) == (tree[0] == "in")
         case ("is null", inner):
-            return worth(inner, properties) is None
+            return evaluate(inner, properties) is None
         case ("is not null", inner):
-            return worth(inner, properties) is not None
+            return evaluate(inner, properties) is not None
         case (kind, inner, text):
-            value = worth(inner, properties) if text else None
+            value = evaluate(inner, properties) if text else None
             if not isinstance(value, str):
                 return False
             found = {

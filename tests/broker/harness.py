@@ -490,7 +490,7 @@ class BrokerHarness:
 
 def header(request: type[Request[Any]], frame: Frame | None) -> Any:
     """Decode the header of the response to a request."""
-    assert frame is not None, "not answered"
+    assert frame is not None, "there is no response"
     kind = reply_type(request)
     assert kind is not None
     return decode(kind, frame.fields)

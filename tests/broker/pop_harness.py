@@ -41,8 +41,8 @@ class TwoBrokerGroups:
         config = self.topics.get(topic)
         if config is None:
             return None
-        ours = [Queue(topic, BROKER, queue_id) for queue_id in range(config.read_queues)]
-        return [*ours, Queue(topic, "broker-b", 0)]
+        local = [Queue(topic, BROKER, queue_id) for queue_id in range(config.read_queues)]
+        return [*local, Queue(topic, "broker-b", 0)]
 
 
 @define(eq=False, slots=False)
@@ -172,7 +172,7 @@ class Got:
 
 
 def pop(**how: Any) -> PopMessage:
-    given: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "consumer_group": GROUP,
         "topic": "orders",
         "queue_id": -1,
@@ -180,18 +180,18 @@ def pop(**how: Any) -> PopMessage:
         "invisible_time": INVISIBLE_MS,
         "poll_time": 0,
     }
-    return PopMessage(**(given | how))
+    return PopMessage(**(defaults | how))
 
 
 def ack(handle: Handle, topic: str = "orders", **how: Any) -> AckMessage:
-    given: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "consumer_group": GROUP,
         "topic": handle.real_topic(GROUP, topic),
         "queue_id": handle.queue_id,
         "extra_info": handle.encode(),
         "offset": handle.offset,
     }
-    return AckMessage(**(given | how))
+    return AckMessage(**(defaults | how))
 
 
 Wait = Callable[[], Frame | None]

@@ -105,7 +105,7 @@ class BrokerGroup:
 
     def config(self, name: str, **settings: Any) -> BrokerConfig:
         ledger = LedgerSettings(peers=self._peers, **self.ledger_settings)
-        given = {
+        defaults = {
             "node": name,
             "listen": self._addresses[name],
             "members": self._addresses,
@@ -116,7 +116,7 @@ class BrokerGroup:
             "forward_wait_ms": 10_000,
             "ledger": ledger,
         }
-        return BrokerConfig(**(given | self.settings | settings))
+        return BrokerConfig(**(defaults | self.settings | settings))
 
     async def start(self, *names: str, **settings: Any) -> None:
         """Start members and wait until each one serves clients or has stopped.

@@ -56,7 +56,7 @@ async def test_a_message_is_found_by_every_kind_of_lookup(tmp_path: Path) -> Non
         (by_unique,) = await messages.by_id(at.admin, "orders", first.message_id)
         (by_offset,) = await messages.by_id(at.admin, "orders", first.offset_message_id)
         stored_ms = round(by_offset.stored_at.timestamp() * 1000)
-        all_of_it = [
+        all_bodies = [
             stored.body async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
         ]
         paid = [
@@ -69,7 +69,7 @@ async def test_a_message_is_found_by_every_kind_of_lookup(tmp_path: Path) -> Non
 
     assert {b"one", b"two"} == {stored.body for stored in by_key}
     assert by_unique == by_offset
-    assert ([b"one", b"two"], [b"one"], []) == (all_of_it, paid, before)
+    assert ([b"one", b"two"], [b"one"], []) == (all_bodies, paid, before)
 
 
 async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) -> None:
@@ -79,13 +79,15 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
             await at.client.send("orders", b"%d" % number, queue=number % 2)
         with pytest.raises(UnknownName, match="'shop'"):
             await groups.settings(admin, "shop")
-        where = await groups.update(admin, "shop", {"retry_max_times": 3}, cluster="DefaultCluster")
-        await groups.update(admin, "shop", {"consume_enable": False}, broker_address=where[0])
+        updated = await groups.update(
+            admin, "shop", {"retry_max_times": 3}, cluster="DefaultCluster"
+        )
+        await groups.update(admin, "shop", {"consume_enable": False}, broker_address=updated[0])
         (shop,) = await groups.settings(admin, "shop")
         await groups.update(admin, "audit", {}, cluster="DefaultCluster")
         to_one = await groups.reset(admin, "shop", "orders", queue_id=1, offset=1)
-        to_the_end = await groups.reset(admin, "shop", "orders")
-        to_the_begin = await groups.reset(admin, "shop", "orders", at_ms=0)
+        to_end = await groups.reset(admin, "shop", "orders")
+        to_start = await groups.reset(admin, "shop", "orders", at_ms=0)
         await groups.reset(admin, "shop", "orders")
         await groups.clone(admin, "shop", "audit", "orders", offline=True)
         progress = await admin.consumer_progress("audit")
@@ -107,8 +109,8 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
         shop.config.consume_enable,
     )
     assert [(1, 1)] == [(target.queue_id, target.offset) for target in to_one]
-    assert [(0, 2), (1, 2)] == [(target.queue_id, target.offset) for target in to_the_end]
-    assert [(0, 0), (1, 0)] == [(target.queue_id, target.offset) for target in to_the_begin]
+    assert [(0, 2), (1, 2)] == [(target.queue_id, target.offset) for target in to_end]
+    assert [(0, 0), (1, 0)] == [(target.queue_id, target.offset) for target in to_start]
     assert 0 == progress.lag
     assert {"shop": Standing.CONSUMED, "audit": Standing.CONSUMED} == tracks
 

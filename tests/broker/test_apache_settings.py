@@ -165,7 +165,9 @@ def test_name_servers_can_be_set_in_the_environment_as_in_rocketmq(load) -> None
         ("maxMessageSize=99999999", "max_message_bytes = 99999999: must be between 1 and"),
     ],
 )
-def test_settings_that_would_weaken_the_broker_are_refused(load, text: str, complaint: str) -> None:
+def test_settings_that_would_weaken_the_broker_are_rejected(
+    load, text: str, complaint: str
+) -> None:
     with pytest.raises(SettingsError, match=complaint):
         load(text)
 
@@ -193,7 +195,7 @@ def test_the_format_of_a_file_is_recognised_by_its_content(load) -> None:
     )
 
 
-def test_a_mixture_of_both_formats_is_refused(load) -> None:
+def test_a_mixture_of_both_formats_is_rejected(load) -> None:
     with pytest.raises(
         SettingsError,
         match="no setting listenPort; the equivalent of RocketMQ's listenPort is liste",

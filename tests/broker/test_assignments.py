@@ -36,10 +36,10 @@ def harness(tmp_path) -> PopHarness:
 async def share(
     harness: PopHarness, client: str = "c1", **how
 ) -> list[tuple[str, int, str]] | None:
-    question = AssignmentQuestion(
+    query = AssignmentQuestion(
         **({"topic": "orders", "consumer_group": GROUP, "client_id": client} | how)
     )
-    answer = await harness.ask_async(QueryAssignment(), encode_body(question))
+    answer = await harness.ask_async(QueryAssignment(), encode_body(query))
     found = decode_body(Assignments, answer.body).message_queue_assignments
     if found is None:
         return None
@@ -47,8 +47,8 @@ async def share(
 
 
 def set_mode(harness: PopHarness, **how) -> int:
-    given = {"topic": "orders", "consumer_group": GROUP, "mode": "POP"}
-    answer = harness.ask(SetRequestMode(), encode_body(RequestMode(**(given | how))))
+    defaults = {"topic": "orders", "consumer_group": GROUP, "mode": "POP"}
+    answer = harness.ask(SetRequestMode(), encode_body(RequestMode(**(defaults | how))))
     assert answer is not None
     return answer.code
 
@@ -126,7 +126,7 @@ def test_request_modes_are_stored_and_listed(harness) -> None:
         ({"mode": "PUSH"}, 29),
     ],
 )
-def test_an_invalid_request_mode_is_refused(harness, how, code) -> None:
+def test_an_invalid_request_mode_is_rejected(harness, how, code) -> None:
     assert code == set_mode(harness, **how)
 
 
@@ -177,7 +177,7 @@ def source(name_server: NameServer, **queues: int) -> TopicQueues:
     return TopicQueues(broker)
 
 
-def told(queues) -> list[tuple[str, int]] | None:
+def queue_names(queues) -> list[tuple[str, int]] | None:
     return None if queues is None else [(q.broker, q.queue_id) for q in queues]
 
 
@@ -186,12 +186,12 @@ async def test_name_servers_supply_the_queues_of_other_broker_groups() -> None:
     server.said = [route(a=7, b=2)]
     queues = source(server, orders=1)
 
-    assert [("a", 0), ("b", 0), ("b", 1)] == told(await queues.of("orders"))
-    assert [("a", 0), ("b", 0), ("b", 1)] == told(await queues.of("orders"))
+    assert [("a", 0), ("b", 0), ("b", 1)] == queue_names(await queues.of("orders"))
+    assert [("a", 0), ("b", 0), ("b", 1)] == queue_names(await queues.of("orders"))
     assert 1 == server.asked
     server.now_ms += topic_queues.BELIEVED_MS
     server.said = [route(b=1)]
-    assert [("a", 0), ("b", 0)] == told(await queues.of("orders"))
+    assert [("a", 0), ("b", 0)] == queue_names(await queues.of("orders"))
 
 
 async def test_queues_are_unknown_if_no_name_server_responds() -> None:
@@ -199,8 +199,8 @@ async def test_queues_are_unknown_if_no_name_server_responds() -> None:
     server.said = [Unreachable("h:1", "down"), b"[", ResponseError(1, "broken"), route(b=1)]
     queues = source(server, orders=1)
 
-    assert [None] * 3 == [told(await queues.of("orders")) for _ in range(3)]
-    assert [("a", 0), ("b", 0)] == told(await queues.of("orders"))
+    assert [None] * 3 == [queue_names(await queues.of("orders")) for _ in range(3)]
+    assert [("a", 0), ("b", 0)] == queue_names(await queues.of("orders"))
 
 
 async def test_a_topic_unknown_to_name_servers_has_only_local_queues() -> None:
@@ -208,12 +208,12 @@ async def test_a_topic_unknown_to_name_servers_has_only_local_queues() -> None:
     server.said = [ResponseError(17, "no topic"), ResponseError(17, "no topic")]
     queues = source(server, orders=1)
 
-    assert [("a", 0)] == told(await queues.of("orders"))
-    assert None is told(await queues.of("bills"))
+    assert [("a", 0)] == queue_names(await queues.of("orders"))
+    assert None is queue_names(await queues.of("bills"))
 
 
 async def test_without_name_servers_there_are_only_local_queues() -> None:
     queues = source(NameServer(), orders=2)
     queues.broker.config.namesrv = ()
 
-    assert [("a", 0), ("a", 1)] == told(await queues.of("orders"))
+    assert [("a", 0), ("a", 1)] == queue_names(await queues.of("orders"))

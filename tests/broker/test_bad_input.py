@@ -27,7 +27,7 @@ from dledger_py.remoting.wire.schema import spelling, value_type
 from tests.broker.running_brokers import PATIENCE_S, brokers, dial, send
 
 ROUNDS: Final = 15
-"""The number of requests, over all request codes, that are sent with each of two seeds."""
+"""The number of passes over all request codes, for each of two seeds."""
 
 EXCEPTION = re.compile(r"^\w*(Error|Exception|Warning|Exit|Interrupt|Busy|Closed|StopIteration)\b")
 
@@ -111,12 +111,12 @@ def _kinds(code: int) -> dict[str, Any]:
 
 def random_fields(rng: random.Random, code: int) -> dict[str, str]:
     """Return fields with the correct names, some of them invalid and some missing."""
-    given: dict[str, str] = {wire: _default(wire, kind) for wire, kind in _kinds(code).items()}
-    for wire, kind in rng.sample([*_kinds(code).items()], min(len(given), rng.randrange(4))):
-        given[wire] = _invalid_value(rng, wire, kind)
+    values: dict[str, str] = {wire: _default(wire, kind) for wire, kind in _kinds(code).items()}
+    for wire, kind in rng.sample([*_kinds(code).items()], min(len(values), rng.randrange(4))):
+        values[wire] = _invalid_value(rng, wire, kind)
     if rng.random() < 0.1:
-        given.pop(rng.choice(list(given) or [""]), None)
-    return given
+        values.pop(rng.choice(list(values) or [""]), None)
+    return values
 
 
 def _document(rng: random.Random, depth: int = 0) -> Any:
@@ -227,19 +227,19 @@ async def test_requests_with_random_field_values_get_a_response(
     """
     rng = random.Random(seed)
     problems: list[Any] = []
-    told: defaultdict[int, set[int]] = defaultdict(set)
+    codes_seen: defaultdict[int, set[int]] = defaultdict(set)
     async with brokers(tmp_path, size) as group:
         await group.start()
-        asked = [await group.wait_leader(), *await group.wait_followers()][-1]
-        codes = sorted(asked.broker.context.routes.by_code)
+        target = [await group.wait_leader(), *await group.wait_followers()][-1]
+        codes = sorted(target.broker.context.routes.by_code)
         with structlog.testing.capture_logs() as logged:
-            async with dial(asked) as client:
+            async with dial(target) as client:
                 for _ in range(ROUNDS):
                     await _prepare(client)
                     for code in codes:
                         wire, body = random_fields(rng, code), random_body(rng, code)
                         frame = await answer_to(client, code, wire, body)
-                        told[code].add(frame.code)
+                        codes_seen[code].add(frame.code)
                         if frame.code == 1 and EXCEPTION.match(frame.remark or ""):
                             problems.append((code, frame.remark, wire, body[:80]))
                 await client.call(GetBrokerRuntime())
@@ -247,7 +247,7 @@ async def test_requests_with_random_field_values_get_a_response(
 
     assert [] == problems
     # Many of the requests also succeeded.
-    assert len([code for code in told if 0 in told[code]]) > 25
+    assert len([code for code in codes_seen if 0 in codes_seen[code]]) > 25
 
 
 async def test_one_way_requests_get_no_response_and_do_not_close_the_connection(
@@ -270,9 +270,9 @@ async def test_one_way_requests_get_no_response_and_do_not_close_the_connection(
                 framer = Framer()
                 answers: list[Frame] = []
                 while 8 not in [frame.opaque for frame in answers]:
-                    heard = framer.feed(await stream.receive_some())
+                    frames = framer.feed(await stream.receive_some())
                     # Ignore requests from the broker.
-                    answers += [frame for frame in heard if frame.flag & 1]
+                    answers += [frame for frame in frames if frame.flag & 1]
 
     assert [8] == [frame.opaque for frame in answers]
     assert [] == [event for event in logged if event["log_level"] in ("error", "critical")]
@@ -395,12 +395,12 @@ async def test_each_invalid_request_gets_a_specific_code_and_remark(tmp_path: Pa
         leader = await group.wait_leader()
         async with dial(leader) as client:
             await _prepare(client)
-            for code, (what, changed, body, expected, remark) in rows:
+            for code, (description, changed, body, expected, remark) in rows:
                 defaults = {wire: _default(wire, kind) for wire, kind in _kinds(code).items()}
-                given: dict[str, str | None] = defaults | VALID.get(code, {}) | changed
-                wire = {name: value for name, value in given.items() if value is not None}
+                sent_fields: dict[str, str | None] = defaults | VALID.get(code, {}) | changed
+                wire = {name: value for name, value in sent_fields.items() if value is not None}
                 frame = await answer_to(client, code, wire, body)
                 if frame.code != expected or remark not in (frame.remark or ""):
-                    problems.append((code, what, expected, frame.code, frame.remark))
+                    problems.append((code, description, expected, frame.code, frame.remark))
 
     assert [] == problems

@@ -56,7 +56,7 @@ MEMBERS = {"n0": "127.0.0.1:3", "n1": "127.0.0.1:4"}
         ),
     ],
 )
-def test_invalid_settings_are_refused(settings, complaint) -> None:
+def test_invalid_settings_are_rejected(settings, complaint) -> None:
     with pytest.raises(ValueError, match=complaint):
         BrokerConfig(**settings)
 
@@ -75,14 +75,14 @@ def test_invalid_settings_are_refused(settings, complaint) -> None:
         ("ä" * 33, "is 66 bytes long, but the maximum is 64"),
     ],
 )
-def test_a_name_that_clients_and_tools_cannot_use_is_refused(setting, name, complaint) -> None:
+def test_a_name_that_clients_and_tools_cannot_use_is_rejected(setting, name, complaint) -> None:
     with pytest.raises(ValueError, match=f"^{setting} = .*{complaint}"):
         BrokerConfig(**{setting: name})
 
 
 @pytest.mark.parametrize("setting", ["cluster_name", "broker_name"])
 @pytest.mark.parametrize("sign", ["/", ";", ":", '"'])
-def test_a_name_with_a_separator_is_refused(setting, sign) -> None:
+def test_a_name_with_a_separator_is_rejected(setting, sign) -> None:
     with pytest.raises(ValueError, match=f"^{setting} = .*must not contain '{sign}'"):
         BrokerConfig(**{setting: f"a{sign}b"})
 
@@ -218,7 +218,7 @@ def test_a_broker_group_of_other_nodes_is_skipped() -> None:
         ([group(members={"n0": "a:1", "n1": "b"})], "group 'broker-a': address 'b' of 'n1'"),
     ],
 )
-def test_incompatible_groups_are_refused(groups, complaint) -> None:
+def test_incompatible_groups_are_rejected(groups, complaint) -> None:
     with pytest.raises(ValueError, match=complaint):
         two_groups(*groups)
 

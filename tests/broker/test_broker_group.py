@@ -25,7 +25,7 @@ def bodies(reply) -> list[bytes]:
     return [record.body for record in decode_records(reply.body)]
 
 
-def question(topic: str = "orders") -> QueryConsumerOffset:
+def offset_query(topic: str = "orders") -> QueryConsumerOffset:
     return QueryConsumerOffset(consumer_group=GROUP, topic=topic, queue_id=0)
 
 
@@ -44,7 +44,7 @@ async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:
             stored = await send(client, "orders", b"hello")
             await client.call(commit(1))
             end = await client.call(GetMaxOffset(topic="orders", queue_id=0))
-            offset = await reader.call(question())
+            offset = await reader.call(offset_query())
             await client.call(CreateTopic(topic="t", read_queue_nums=1, write_queue_nums=1, perm=6))
             await group.wait_applied_alike()
             copies = [
@@ -154,7 +154,7 @@ async def test_a_stopped_leader_is_replaced_without_losing_acknowledged_messages
                     nursery.start_soon(send_on, client, number)
             second = await group.wait_leader()
             await group.wait_applied_alike()
-            offset = await client.call(question())
+            offset = await client.call(offset_query())
             pulled = await pull(client, "orders")
         await group.start(first.node)
         await group.wait_followers()
@@ -241,7 +241,7 @@ async def test_a_fourth_member_joins_becomes_leader_and_is_discovered_by_the_oth
             await send(client, "orders", b"before")
             joining = evolve(group.config("n3").ledger, join=True)
             await group.start("n3", ledger=joining, join_wait_ms=0)
-            with pytest.raises(ResponseError) as nonsense:
+            with pytest.raises(ResponseError) as invalid:
                 await client.call(ChangeMembers(change="swap", node="n3"))
             with pytest.raises(ResponseError) as nameless:
                 await client.call(ChangeMembers(change="add", node="new", address="h:1"))
@@ -265,7 +265,7 @@ async def test_a_fourth_member_joins_becomes_leader_and_is_discovered_by_the_oth
             copy = await pull(client, "orders")
 
     assert (29, 29, 29, 1, 14) == tuple(
-        error.value.code for error in (nonsense, nameless, nowhere, again, not_the_leader)
+        error.value.code for error in (invalid, nameless, nowhere, again, not_the_leader)
     )
     assert "n3 is a member already" in str(again.value)
     assert [b"before", b"handed on to the newcomer", b"after"] == bodies(copy)

@@ -86,17 +86,17 @@ class Asking:
 
 
 @pytest.fixture
-def asking(tmp_path) -> Asking:
+def checker(tmp_path) -> Asking:
     return Asking(BrokerHarness(tmp_path))
 
 
-async def test_a_check_carries_the_fields_that_the_producer_needs_to_respond(asking) -> None:
-    harness = asking.harness
+async def test_a_check_carries_the_fields_that_the_producer_needs_to_respond(checker) -> None:
+    harness = checker.harness
     prepared(harness)
     reply = prepared(harness, b"pay", UNIQ_KEY="U2")
-    connection = asking.producer()
-    early = await asking.after(5.999)
-    sent = await asking.after(0.001)
+    connection = checker.producer()
+    early = await checker.after(5.999)
+    sent = await checker.after(0.001)
     check = connection.told[1]
     record = decode_record(connection.told_bodies[1])
 
@@ -119,14 +119,14 @@ async def test_a_check_carries_the_fields_that_the_producer_needs_to_respond(ask
     )
     assert "1" == properties_of(record.properties)["TRANSACTION_CHECK_TIMES"]
     assert GROUP == properties_of(record.properties)["PGROUP"]
-    assert 1 == asking.flushed
+    assert 1 == checker.flushed
 
 
-async def test_the_response_to_a_check_ends_the_transaction(asking) -> None:
-    harness = asking.harness
+async def test_the_response_to_a_check_ends_the_transaction(checker) -> None:
+    harness = checker.harness
     prepared(harness)
-    connection = asking.producer()
-    await asking.after(6)
+    connection = checker.producer()
+    await checker.after(6)
     (check,) = connection.told
     answer = verdict(
         prepared(harness, b"another"),
@@ -139,28 +139,28 @@ async def test_the_response_to_a_check_ends_the_transaction(asking) -> None:
     assert 0 == harness.ask(answer).code
     (committed,) = stored(harness)
     assert (b"pay", "1") == (committed.body, committed.property("TRANSACTION_CHECK_TIMES"))
-    assert 1 == await asking.after(6), "only the other one is asked about"
-    assert 0 == await asking.after(29.999)
+    assert 1 == await checker.after(6), "only the other half message is checked"
+    assert 0 == await checker.after(29.999)
 
 
-async def test_the_interval_between_checks_increases(asking) -> None:
-    prepared(asking.harness)
-    asking.producer()
-    await asking.after(6)
-    asked_at = [0] + [second for second in range(1, 2750) if await asking.after(1)]
+async def test_the_interval_between_checks_increases(checker) -> None:
+    prepared(checker.harness)
+    checker.producer()
+    await checker.after(6)
+    asked_at = [0] + [second for second in range(1, 2750) if await checker.after(1)]
     pauses = [after - before for before, after in pairwise(asked_at)]
 
     assert [30, 30, 30, 30, 30, 60, 120, 240, 300, 300, 300, 300, 300, 300] == pauses
 
 
-async def test_after_the_last_check_the_message_is_kept_for_operators(asking) -> None:
-    harness = asking.harness
+async def test_after_the_last_check_the_message_is_kept_for_operators(checker) -> None:
+    harness = checker.harness
     reply = prepared(harness)
-    asking.producer()
-    checks = [await asking.after(300) for _ in range(15)]
-    await asking.after(299)
+    checker.producer()
+    checks = [await checker.after(300) for _ in range(15)]
+    await checker.after(299)
     waiting = len(harness.machine.transactions)
-    await asking.after(1)
+    await checker.after(1)
     (kept,) = stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)
     late = harness.ask(verdict(reply))
 
@@ -170,111 +170,111 @@ async def test_after_the_last_check_the_message_is_kept_for_operators(asking) ->
     assert "15" == kept.property("TRANSACTION_CHECK_TIMES")
     assert [] == stored(harness)
     assert (1, True) == (late.code, "it is expired" in late.remark)
-    assert 0 == await asking.after(300)
+    assert 0 == await checker.after(300)
     assert 1 == harness.rates.transactions_expired.total
 
 
-async def test_without_a_producer_checks_are_not_counted_but_the_age_limit_applies(asking) -> None:
-    harness = asking.harness
+async def test_without_a_producer_checks_are_not_counted_but_the_age_limit_applies(checker) -> None:
+    harness = checker.harness
     prepared(harness)
-    asking.producer(group="others")
+    checker.producer(group="others")
     for _ in range(71):
-        assert 0 == await asking.after(3600)
+        assert 0 == await checker.after(3600)
     checks = harness.machine.transactions.state()[0][4]
     assert 1 == len(harness.machine.transactions)
-    await asking.after(3600)
+    await checker.after(3600)
 
     assert 0 == checks
     assert [b"pay"] == [record.body for record in stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)]
 
 
-async def test_a_producer_that_connects_late_is_checked_soon(asking) -> None:
-    prepared(asking.harness)
-    await asking.after(6)
-    asking.producer()
+async def test_a_producer_that_connects_late_is_checked_soon(checker) -> None:
+    prepared(checker.harness)
+    await checker.after(6)
+    checker.producer()
 
-    assert 0 == await asking.after(29.999)
-    assert 1 == await asking.after(0.001)
+    assert 0 == await checker.after(29.999)
+    assert 1 == await checker.after(0.001)
 
 
-async def test_checks_rotate_between_connections_and_skip_closed_ones(asking) -> None:
-    prepared(asking.harness)
-    one, other, gone = (asking.producer(f"p{number}") for number in range(3))
+async def test_checks_rotate_between_connections_and_skip_closed_ones(checker) -> None:
+    prepared(checker.harness)
+    first, other, gone = (checker.producer(f"p{number}") for number in range(3))
     gone.close()
     for seconds in (6, 30, 30, 30):
-        await asking.after(seconds)
+        await checker.after(seconds)
 
-    assert [2, 2, 0] == [len(connection.told) for connection in (one, other, gone)]
-
-
-async def test_the_check_immunity_time_is_honoured(asking) -> None:
-    prepared(asking.harness, CHECK_IMMUNITY_TIME_IN_SECONDS="60")
-    asking.producer()
-
-    assert 0 == await asking.after(6)
-    assert 0 == await asking.after(53.999)
-    assert 1 == await asking.after(0.001)
-    assert 1 == await asking.after(30)
+    assert [2, 2, 0] == [len(connection.told) for connection in (first, other, gone)]
 
 
-async def test_the_producer_group_of_a_half_message_is_read_once(asking) -> None:
+async def test_the_check_immunity_time_is_honoured(checker) -> None:
+    prepared(checker.harness, CHECK_IMMUNITY_TIME_IN_SECONDS="60")
+    checker.producer()
+
+    assert 0 == await checker.after(6)
+    assert 0 == await checker.after(53.999)
+    assert 1 == await checker.after(0.001)
+    assert 1 == await checker.after(30)
+
+
+async def test_the_producer_group_of_a_half_message_is_read_once(checker) -> None:
     """A producer group that is offline can have many pending half messages."""
-    harness = asking.harness
+    harness = checker.harness
     prepared(harness)
-    await asking.after(6)
+    await checker.after(6)
     harness.ledger.data = bytearray(len(harness.ledger.data))
 
-    assert 0 == await asking.after(30)
+    assert 0 == await checker.after(30)
 
 
-async def test_half_messages_outside_the_page_cache_are_read_by_a_thread(asking) -> None:
-    prepared(asking.harness)
-    connection = asking.producer()
-    asking.harness.ledger.cached = False
-    await asking.after(6)
+async def test_half_messages_outside_the_page_cache_are_read_by_a_thread(checker) -> None:
+    prepared(checker.harness)
+    connection = checker.producer()
+    checker.harness.ledger.cached = False
+    await checker.after(6)
 
     assert 1 == len(connection.told)
 
 
-async def test_a_check_that_was_not_counted_is_not_sent(asking) -> None:
-    prepared(asking.harness)
-    connection = asking.producer()
-    asking.refuse = NotLeader(None)
-    await asking.after(6)
-    told = len(connection.told)
-    asking.refuse = None
+async def test_a_check_that_was_not_counted_is_not_sent(checker) -> None:
+    prepared(checker.harness)
+    connection = checker.producer()
+    checker.refuse = NotLeader(None)
+    await checker.after(6)
+    sent_before = len(connection.told)
+    checker.refuse = None
 
-    assert (0, 0) == (told, asking.harness.machine.transactions.state()[0][4])
-    assert 1 == await asking.after(30)
+    assert (0, 0) == (sent_before, checker.harness.machine.transactions.state()[0][4])
+    assert 1 == await checker.after(30)
 
 
-async def test_a_half_message_that_ends_while_its_check_is_counted_is_not_checked(asking) -> None:
-    harness = asking.harness
+async def test_a_half_message_that_ends_while_its_check_is_counted_is_not_checked(checker) -> None:
+    harness = checker.harness
     reply = prepared(harness)
-    connection = asking.producer()
+    connection = checker.producer()
     harness.now_ms += 6_000
-    asking.meanwhile = lambda: harness.ask(verdict(reply, ROLLBACK))
-    await asking.actor.look()
+    checker.meanwhile = lambda: harness.ask(verdict(reply, ROLLBACK))
+    await checker.actor.look()
 
     assert [] == connection.told
-    assert {} == asking.actor._known
+    assert {} == checker.actor._known
 
 
-async def test_a_verdict_in_flight_takes_precedence_over_expiry(asking) -> None:
-    harness = asking.harness
+async def test_a_verdict_in_flight_takes_precedence_over_expiry(checker) -> None:
+    harness = checker.harness
     reply = prepared(harness)
     harness.now_ms += 72 * HOUR_MS
     harness.put(verdict(reply))
-    await asking.actor.look()
+    await checker.actor.look()
     harness.end_iteration()
-    await asking.after(30)
+    await checker.after(30)
 
     assert [b"pay"] == [record.body for record in stored(harness)]
     assert CHECKS_EXHAUSTED_TOPIC not in harness.machine.topics
 
 
-async def test_a_half_message_that_ended_during_its_read_does_not_expire(asking) -> None:
-    harness = asking.harness
+async def test_a_half_message_that_ended_during_its_read_does_not_expire(checker) -> None:
+    harness = checker.harness
     reply = prepared(harness)
 
     async def read_slowly(read: Any, *args: Any, abandon_on_cancel: bool) -> Any:
@@ -285,58 +285,58 @@ async def test_a_half_message_that_ended_during_its_read_does_not_expire(asking)
 
     harness.context.environment.host.run_in_thread = read_slowly
     harness.ledger.cached = False
-    await asking.after(72 * 3600)
+    await checker.after(72 * 3600)
 
     assert [b"pay"] == [record.body for record in stored(harness)]
     assert CHECKS_EXHAUSTED_TOPIC not in harness.machine.topics
 
 
-async def test_a_failed_expiry_is_retried(asking) -> None:
-    harness = asking.harness
+async def test_a_failed_expiry_is_retried(checker) -> None:
+    harness = checker.harness
     prepared(harness)
     harness.now_ms += 72 * HOUR_MS
-    await asking.actor.look()
+    await checker.actor.look()
     harness.ledger.refuse(NotLeader(None))
-    await asking.after(30)
+    await checker.after(30)
 
     assert [b"pay"] == [record.body for record in stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)]
 
 
-async def test_one_round_of_checks_does_a_bounded_amount_of_work(asking, monkeypatch) -> None:
+async def test_one_round_of_checks_does_a_bounded_amount_of_work(checker, monkeypatch) -> None:
     monkeypatch.setattr(check_back, "FOUND_MAX", 2)
     for _ in range(5):
-        prepared(asking.harness)
-    asking.producer()
+        prepared(checker.harness)
+    checker.producer()
 
-    assert [2, 2, 1, 0] == [await asking.after(seconds) for seconds in (6, 1, 1, 1)]
+    assert [2, 2, 1, 0] == [await checker.after(seconds) for seconds in (6, 1, 1, 1)]
 
 
-async def test_one_round_of_checks_holds_a_bounded_number_of_bytes(asking, monkeypatch) -> None:
+async def test_one_round_of_checks_holds_a_bounded_number_of_bytes(checker, monkeypatch) -> None:
     monkeypatch.setattr(check_back, "READ_BYTES_MAX", 500)
     for _ in range(3):
-        prepared(asking.harness, bytes(450))
-    asking.producer()
+        prepared(checker.harness, bytes(450))
+    checker.producer()
 
-    assert [1, 1, 1, 0] == [await asking.after(seconds) for seconds in (6, 1, 1, 1)]
+    assert [1, 1, 1, 0] == [await checker.after(seconds) for seconds in (6, 1, 1, 1)]
 
 
-async def test_a_new_leader_continues_the_check_count_of_the_previous_one(asking) -> None:
-    prepared(asking.harness)
-    asking.producer()
+async def test_a_new_leader_continues_the_check_count_of_the_previous_one(checker) -> None:
+    prepared(checker.harness)
+    checker.producer()
     for _ in range(10):
-        await asking.after(300)
-    successor = Asking(asking.harness)
+        await checker.after(300)
+    successor = Asking(checker.harness)
 
     assert [1] * 5 + [0] == [await successor.after(300) for _ in range(6)]
-    assert 0 == len(asking.harness.machine.transactions)
+    assert 0 == len(checker.harness.machine.transactions)
 
 
-async def test_the_leader_checks_half_messages_every_second(asking, autojump_clock) -> None:
-    harness = asking.harness
+async def test_the_leader_checks_half_messages_every_second(checker, autojump_clock) -> None:
+    harness = checker.harness
     prepared(harness)
-    connection = asking.producer()
+    connection = checker.producer()
     harness.leadership.leads = False
-    supervisor = Supervisor("test", (Child("check back", lambda: asking.actor),))
+    supervisor = Supervisor("test", (Child("check back", lambda: checker.actor),))
     async with trio.open_nursery() as nursery:
         await nursery.start(supervisor.serve)
         harness.now_ms += 6_000
@@ -355,11 +355,11 @@ async def test_the_leader_checks_half_messages_every_second(asking, autojump_clo
     assert (0, 0, 1) == (while_following, while_the_disk_is_full, len(connection.told))
 
 
-async def test_a_reelected_leader_does_not_duplicate_checks(asking, autojump_clock) -> None:
-    harness = asking.harness
+async def test_a_reelected_leader_does_not_duplicate_checks(checker, autojump_clock) -> None:
+    harness = checker.harness
     prepared(harness)
-    connection = asking.producer()
-    supervisor = Supervisor("test", (Child("check back", lambda: asking.actor),))
+    connection = checker.producer()
+    supervisor = Supervisor("test", (Child("check back", lambda: checker.actor),))
     async with trio.open_nursery() as nursery:
         await nursery.start(supervisor.serve)
         harness.now_ms += 6_000
@@ -375,16 +375,16 @@ async def test_a_reelected_leader_does_not_duplicate_checks(asking, autojump_clo
     assert (1, 2) == (before, len(connection.told))
 
 
-async def test_ended_half_messages_are_forgotten(asking) -> None:
-    harness = asking.harness
+async def test_ended_half_messages_are_forgotten(checker) -> None:
+    harness = checker.harness
     replies = [prepared(harness) for _ in range(3)]
-    asking.producer()
-    await asking.after(6)
+    checker.producer()
+    await checker.after(6)
     for reply in replies:
         harness.ask(verdict(reply, ROLLBACK))
-    await asking.after(30)
+    await checker.after(30)
 
-    assert (0, {}) == (len(asking.actor._due), asking.actor._known)
+    assert (0, {}) == (len(checker.actor._due), checker.actor._known)
     assert 3 == len(stored(harness, HALF_TOPIC, 0))
 
 
@@ -401,27 +401,27 @@ def test_half_messages_are_checked_at_the_expected_times(half, expected) -> None
     assert expected == TIMES.due_ms(half, 6_000)
 
 
-async def test_a_half_message_with_a_future_timestamp_is_checked_on_time(asking) -> None:
-    harness = asking.harness
+async def test_a_half_message_with_a_future_timestamp_is_checked_on_time(checker) -> None:
+    harness = checker.harness
     harness.now_ms += 96 * HOUR_MS
     prepared(harness)
-    asking.producer()
-    await asking.after(0)
+    checker.producer()
+    await checker.after(0)
     harness.now_ms -= 96 * HOUR_MS
-    asking.actor.clock_stepped()
+    checker.actor.clock_stepped()
 
-    assert (0, 1) == (await asking.after(5.999), await asking.after(0.001))
+    assert (0, 1) == (await checker.after(5.999), await checker.after(0.001))
 
 
-async def test_a_clock_step_on_a_single_node_does_not_expire_a_transaction(asking) -> None:
-    harness, clock = asking.harness, asking.harness.context.clock
+async def test_a_clock_step_on_a_single_node_does_not_expire_a_transaction(checker) -> None:
+    harness, clock = checker.harness, checker.harness.context.clock
     prepared(harness)
-    asking.producer()
+    checker.producer()
     harness.context.environment.host.now_ns = lambda: (harness.now_ms + 96 * HOUR_MS) * 1_000_000
     for _ in range(2):
         harness.now_ms += HOUR_MS
         clock.review([clock.read_wall()], voters=1)
 
     assert harness.now_ms + 96 * HOUR_MS == clock.now_ms()
-    assert 1 == await asking.after(0)
+    assert 1 == await checker.after(0)
     assert 1 == len(harness.machine.transactions)

@@ -130,15 +130,13 @@ def test_an_unknown_group_is_rejected_if_auto_creation_is_off(harness) -> None:
         max_msg_nums=1,
         sys_flag=0,
     )
-    came_back = SendMessage(
-        topic="%RETRY%shop", queue_id=0, producer_group="shop", reconsume_times=1
-    )
+    retry = SendMessage(topic="%RETRY%shop", queue_id=0, producer_group="shop", reconsume_times=1)
 
-    beaten = harness.beat("shop", "orders")
-    refused = [harness.ask(pull), harness.ask(came_back, b"x")]
+    heartbeat_response = harness.beat("shop", "orders")
+    refused = [harness.ask(pull), harness.ask(retry, b"x")]
     harness.beat("CID_RMQ_SYS_probe", "orders")  # RocketMQ's system groups are still created.
 
-    assert (0, 1) == (beaten.code, ids(harness))
+    assert (0, 1) == (heartbeat_response.code, ids(harness))
     assert [26, 26] == [answer.code for answer in refused]
     assert all("'shop' does not exist, apply first" in str(answer.remark) for answer in refused)
     assert "shop" not in harness.machine.groups
@@ -153,17 +151,17 @@ def test_all_consumers_in_a_group_are_notified_only_when_it_changes(harness) -> 
     first, second = harness.connect(), harness.connect()
     harness.beat("shop", "orders", client_id="c1", by=first)
     harness.beat("shop", "orders", client_id="c1", by=first)
-    told = [len(first.told)]
+    notified = [len(first.told)]
     harness.beat("shop", "orders", client_id="c2", by=second)
-    told += [len(first.told), len(second.told)]
+    notified += [len(first.told), len(second.told)]
     harness.beat("shop", "orders", "TagA", client_id="c2", by=second, version=2)
-    told += [len(first.told), len(second.told)]
+    notified += [len(first.told), len(second.told)]
     harness.beat("shop", "orders", "TagA", client_id="c2", by=second, version=3)
-    told += [len(first.told), len(second.told)]
+    notified += [len(first.told), len(second.told)]
     harness.ask(UnregisterClient(client_id="c2", consumer_group="shop"))
-    told += [len(first.told), len(second.told)]
+    notified += [len(first.told), len(second.told)]
 
-    assert [1, 2, 1, 3, 2, 3, 2, 4, 2] == told
+    assert [1, 2, 1, 3, 2, 3, 2, 4, 2] == notified
     assert {"shop"} == {request.consumer_group for request in first.told}
     assert ["c1"] == ids(harness)
 
@@ -202,11 +200,11 @@ def test_silent_clients_expire_according_to_the_monotonic_clock(harness) -> None
     harness.beat("shop", "orders")
     harness.now_ms += 10**9
     harness.heartbeats.expire()
-    stays = ids(harness)
+    before_expiry = ids(harness)
     harness.ticks_ms += SILENCE_MS + 1
     harness.heartbeats.expire()
 
-    assert (["c1"], 1) == (stays, ids(harness))
+    assert (["c1"], 1) == (before_expiry, ids(harness))
 
 
 def test_a_heartbeat_without_subscriptions_keeps_them_or_requests_a_full_one(harness) -> None:
@@ -390,9 +388,9 @@ def test_a_rolling_deployment_that_changes_a_subscription_is_not_logged(harness)
         for name in list(members):
             members.pop(name).close()
             members[f"{name}-new"] = harness.connect()
-            for beating, connection in members.items():
-                tag = "B" if "new" in beating else "A"
-                harness.beat("shop", "orders", tag, client_id=beating, by=connection, version=2)
+            for client_name, connection in members.items():
+                tag = "B" if "new" in client_name else "A"
+                harness.beat("shop", "orders", tag, client_id=client_name, by=connection, version=2)
             harness.ticks_ms += 30_000
         harness.ticks_ms += 60_000
         for name, connection in members.items():
@@ -446,12 +444,12 @@ LONG = {
 }
 
 
-@pytest.mark.parametrize("what", LONG)
-def test_a_heartbeat_with_an_overlong_field_is_rejected_and_not_stored(harness, what) -> None:
-    answer = harness.ask(Heartbeat(), encode_heartbeat(LONG[what]))
+@pytest.mark.parametrize("case", LONG)
+def test_a_heartbeat_with_an_overlong_field_is_rejected_and_not_stored(harness, case) -> None:
+    answer = harness.ask(Heartbeat(), encode_heartbeat(LONG[case]))
 
     assert 1 == answer.code
-    assert what in answer.remark
+    assert case in answer.remark
     assert 300 > len(answer.remark)
     assert [] == [*harness.table.consumer_groups()]
     assert {} == harness.table.producer_groups()
@@ -469,4 +467,4 @@ def test_the_total_size_of_subscriptions_is_limited(harness, monkeypatch) -> Non
     assert kept == [f"g{n}" for n in range(len(kept))]
     assert 1 < len(kept) < 9
     again = harness.beat("g0", "orders", client_id="c", by=harness.connect())
-    assert 0 == again.code, "a known group goes on"
+    assert 0 == again.code, "a known group is still accepted"

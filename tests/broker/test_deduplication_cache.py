@@ -97,7 +97,7 @@ def log() -> Log:
     return Log()
 
 
-def kept(count: int) -> DeduplicationCache:
+def leader_cache(count: int) -> DeduplicationCache:
     """Return a cache in the state that it has on the leader."""
     cache = DeduplicationCache(count)
     cache.start()
@@ -106,7 +106,7 @@ def kept(count: int) -> DeduplicationCache:
 
 @pytest.fixture
 def cache(log: Log) -> DeduplicationCache:
-    return kept(10)
+    return leader_cache(10)
 
 
 def test_a_message_is_found_by_topic_id_and_body(log, cache) -> None:
@@ -139,7 +139,7 @@ MESSAGES = st.builds(message, KEYS, BODIES, st.sampled_from(["orders", "stock"])
 
 @given(st.lists(st.lists(MESSAGES, min_size=1, max_size=6), max_size=5))
 def test_each_message_is_found_regardless_of_its_neighbours(entries) -> None:
-    log, cache, newest = Log(), kept(1000), {}
+    log, cache, newest = Log(), leader_cache(1000), {}
     for wanted in entries:
         cache.applied(*log.put(*wanted))
         for (topic, _, _, data), place in zip(wanted, log.places[-len(wanted) :], strict=True):
@@ -151,11 +151,11 @@ def test_each_message_is_found_regardless_of_its_neighbours(entries) -> None:
 
 @given(st.lists(st.lists(MESSAGES, min_size=1, max_size=6), max_size=5))
 def test_identities_are_the_same_before_and_after_storing(batches) -> None:
-    cache = kept(1000)
+    cache = leader_cache(1000)
     for batch in batches:
         records = [data for topic, _, _, data in batch if topic == "orders"]
         found = [identity_of(data, 0, len(data), "orders") for data in records]
-        assert [one for one in found if one] == cache.identities_of("orders", records)
+        assert [known for known in found if known] == cache.identities_of("orders", records)
 
 
 def test_unique_ids_of_different_lengths_are_found(log, cache) -> None:
@@ -246,7 +246,7 @@ def test_lookups_stay_correct_after_any_number_of_generations(log, cache, monkey
         cache.applied(*log.put(message(f"U{number}")))
         assert all(identity(f"U{n}") in cache for n in range(max(0, number - 9), number + 1))
         denied += identity(f"U{number - 20}") not in cache
-    assert denied == 200, "what left it is known to have"
+    assert denied == 200, "evicted messages are reported as absent"
     assert 4 <= cache._generation <= 9
 
 

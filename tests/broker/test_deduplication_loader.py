@@ -62,7 +62,7 @@ class Threads:
 
 
 @define(eq=False)
-class Kept:
+class LoaderHarness:
     loader: DeduplicationLoader
     ledger: Ledger
     threads: Threads
@@ -90,96 +90,96 @@ async def running():
     supervisor = Supervisor("test", (Child("loader", lambda: loader),))
     async with trio.open_nursery() as nursery:
         await nursery.start(supervisor.serve)
-        yield Kept(loader, ledger, threads, on_loaded)
+        yield LoaderHarness(loader, ledger, threads, on_loaded)
         nursery.cancel_scope.cancel()
 
 
 async def test_the_cache_starts_with_the_term_and_is_complete_once_loaded() -> None:
-    async with running() as kept:
-        kept.loader.role_changed(view())
-        await kept.next_read()
-        assert [(1, 7)] == kept.threads.read
-        assert (True, False) == (kept.cache.kept, kept.loader.loaded)
-        kept.loader.role_changed(view(ready=True))
-        kept.threads.may_end.set()
-        await kept.on_loaded.wait()
-        assert (True, 1) == (kept.loader.loaded, len(kept.cache))
-    assert [(1, 7)] == kept.threads.read, "a term is read for once"
+    async with running() as harness:
+        harness.loader.role_changed(view())
+        await harness.next_read()
+        assert [(1, 7)] == harness.threads.read
+        assert (True, False) == (harness.cache.kept, harness.loader.loaded)
+        harness.loader.role_changed(view(ready=True))
+        harness.threads.may_end.set()
+        await harness.on_loaded.wait()
+        assert (True, 1) == (harness.loader.loaded, len(harness.cache))
+    assert [(1, 7)] == harness.threads.read, "the log is read once per term"
 
 
 async def test_the_cache_is_cleared_when_leadership_ends() -> None:
-    async with running() as kept:
-        kept.threads.may_end.set()
-        kept.loader.role_changed(view())
-        await kept.on_loaded.wait()
-        kept.loader.role_changed(view("follower", 4))
-        assert (False, False, 0) == (kept.cache.kept, kept.loader.loaded, len(kept.cache))
-        kept.loader.role_changed(view("candidate", 5))
+    async with running() as harness:
+        harness.threads.may_end.set()
+        harness.loader.role_changed(view())
+        await harness.on_loaded.wait()
+        harness.loader.role_changed(view("follower", 4))
+        assert (False, False, 0) == (harness.cache.kept, harness.loader.loaded, len(harness.cache))
+        harness.loader.role_changed(view("candidate", 5))
         await trio.testing.wait_all_tasks_blocked()
-    assert 1 == len(kept.threads.read)
+    assert 1 == len(harness.threads.read)
 
 
 async def test_entries_loaded_for_a_past_term_are_discarded() -> None:
-    async with running() as kept:
-        kept.loader.role_changed(view(term=3))
-        await kept.next_read()
-        kept.loader.role_changed(view("follower", 4))
-        kept.ledger.applied_index, kept.ledger.committed_position = 9, 900
-        kept.ledger.log.readable_position = 900
-        kept.loader.role_changed(view(term=5))
-        assert not kept.on_loaded.is_set()
-        kept.threads.may_end.set()
-        await kept.on_loaded.wait()
-        assert [(1, 7), (1, 9)] == kept.threads.read
-        assert ((9, 1), None) == (kept.cache.find(9), kept.cache.find(7))
+    async with running() as harness:
+        harness.loader.role_changed(view(term=3))
+        await harness.next_read()
+        harness.loader.role_changed(view("follower", 4))
+        harness.ledger.applied_index, harness.ledger.committed_position = 9, 900
+        harness.ledger.log.readable_position = 900
+        harness.loader.role_changed(view(term=5))
+        assert not harness.on_loaded.is_set()
+        harness.threads.may_end.set()
+        await harness.on_loaded.wait()
+        assert [(1, 7), (1, 9)] == harness.threads.read
+        assert ((9, 1), None) == (harness.cache.find(9), harness.cache.find(7))
 
 
 async def test_a_reelected_leader_reloads_the_cache() -> None:
-    async with running() as kept:
-        kept.threads.may_end.set()
-        kept.loader.role_changed(view(term=3))
-        await kept.on_loaded.wait()
-        await kept.next_read()
-        kept.loader.role_changed(view(term=5))
-        assert (False, 0) == (kept.loader.loaded, len(kept.cache))
-        await kept.next_read()
+    async with running() as harness:
+        harness.threads.may_end.set()
+        harness.loader.role_changed(view(term=3))
+        await harness.on_loaded.wait()
+        await harness.next_read()
+        harness.loader.role_changed(view(term=5))
+        assert (False, 0) == (harness.loader.loaded, len(harness.cache))
+        await harness.next_read()
         await trio.testing.wait_all_tasks_blocked()
-        assert kept.loader.loaded
+        assert harness.loader.loaded
 
 
 async def test_loading_waits_until_applied_entries_are_written_to_disk(autojump_clock) -> None:
-    async with running() as kept:
-        kept.threads.may_end.set()
-        kept.ledger.log.readable_position = 699
-        kept.loader.role_changed(view())
+    async with running() as harness:
+        harness.threads.may_end.set()
+        harness.ledger.log.readable_position = 699
+        harness.loader.role_changed(view())
         await trio.sleep(1)  # The clock is virtual.
-        assert not kept.threads.read
-        kept.ledger.log.readable_position = 700
-        await kept.on_loaded.wait()
-    assert [(1, 7)] == kept.threads.read
+        assert not harness.threads.read
+        harness.ledger.log.readable_position = 700
+        await harness.on_loaded.wait()
+    assert [(1, 7)] == harness.threads.read
 
 
 async def test_old_messages_are_no_longer_found(autojump_clock) -> None:
-    async with running() as kept:  # Messages are cached for one second.
-        kept.threads.may_end.set()
+    async with running() as harness:  # Messages are cached for one second.
+        harness.threads.may_end.set()
         await trio.sleep(5)  # The clock is virtual.
-        kept.loader.role_changed(view())
-        await kept.on_loaded.wait()
+        harness.loader.role_changed(view())
+        await harness.on_loaded.wait()
         await trio.sleep(0.99)
-        kept.ledger.committed_position = 800
-        assert 0 == kept.cache.oldest_position, (
+        harness.ledger.committed_position = 800
+        assert 0 == harness.cache.oldest_position, (
             "messages stored before the term have an unknown age"
         )
         await trio.sleep(0.15)
-        assert 700 == kept.cache.oldest_position
+        assert 700 == harness.cache.oldest_position
         await trio.sleep(0.85)
-        assert 700 == kept.cache.oldest_position
+        assert 700 == harness.cache.oldest_position
         await trio.sleep(0.15)
-        assert 800 == kept.cache.oldest_position
+        assert 800 == harness.cache.oldest_position
 
-        kept.loader.role_changed(view(term=4))
+        harness.loader.role_changed(view(term=4))
         await trio.sleep(0.99)
-        assert 0 == kept.cache.oldest_position
+        assert 0 == harness.cache.oldest_position
 
 
 @pytest.mark.parametrize(
@@ -187,10 +187,10 @@ async def test_old_messages_are_no_longer_found(autojump_clock) -> None:
 )
 async def test_an_unreadable_log_stops_the_member(error, kind) -> None:
     async def lead() -> None:
-        async with running() as kept:
-            kept.threads.error = error
-            kept.threads.may_end.set()
-            kept.loader.role_changed(view())
+        async with running() as harness:
+            harness.threads.error = error
+            harness.threads.may_end.set()
+            harness.loader.role_changed(view())
             await trio.sleep_forever()
 
     with pytest.raises(BaseExceptionGroup) as raised:

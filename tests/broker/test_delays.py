@@ -199,7 +199,7 @@ def test_a_delivery_time_in_the_past_delivers_immediately(harness, text) -> None
 
 
 @pytest.mark.parametrize("text", ["soon", "1e3", "9" * 18, "9" * 40, " 1"])
-def test_an_invalid_delivery_time_is_refused(harness, text) -> None:
+def test_an_invalid_delivery_time_is_rejected(harness, text) -> None:
     answer = send(harness, TIMER_DELIVER_MS=text)
 
     assert 13 == answer.code
@@ -207,7 +207,7 @@ def test_an_invalid_delivery_time_is_refused(harness, text) -> None:
     assert 0 == harness.machine.queues.totals().messages
 
 
-def test_a_batch_with_a_delayed_message_is_refused(harness) -> None:
+def test_a_batch_with_a_delayed_message_is_rejected(harness) -> None:
     item = BatchItem(0, b"x", properties_text({"DELAY": "3"}).encode())
     request = SendMessage(topic="orders", queue_id=1, producer_group="pg", batch=True)
     answer = harness.ask(request, encode_batch_body([item]), code=320)
@@ -353,10 +353,10 @@ def test_the_number_of_moves_in_flight_is_limited(harness) -> None:
         send(harness, b"%d" % number, TIMER_DELAY_MS=str(1000 + 50 * number))
     harness.now_ms += 2000
     harness.deliveries.start_due()
-    under_way, pause_s = len(harness.ledger.proposed), harness.deliveries.sleep_s()
+    in_flight, pause_s = len(harness.ledger.proposed), harness.deliveries.sleep_s()
     go_on(harness)
 
-    assert (IN_FLIGHT_MAX, SLEEP_MAX_S) == (under_way, pause_s)
+    assert (IN_FLIGHT_MAX, SLEEP_MAX_S) == (in_flight, pause_s)
     assert IN_FLIGHT_MAX + 2 == len(bodies(harness))
 
 
@@ -413,10 +413,10 @@ def test_a_move_with_unknown_outcome_is_checked_after_a_pause(harness) -> None:
     pause_s = harness.deliveries.sleep_s()
     harness.now_ms += PAUSE_MS - 1
     harness.deliveries.start_due()
-    at_once = list(harness.ledger.proposed)
+    immediate = list(harness.ledger.proposed)
     go_on(harness, 1)
 
-    assert (PAUSE_MS / 1000, []) == (pause_s, at_once)
+    assert (PAUSE_MS / 1000, []) == (pause_s, immediate)
     assert [b"x"] == bodies(harness)
 
 
@@ -432,12 +432,12 @@ def test_a_retry_pause_is_not_extended_when_the_clock_is_set_back(harness) -> No
     assert [b"2"] == bodies(harness)
 
 
-def lose_the_lead(harness: BrokerHarness) -> None:
+def lose_leadership(harness: BrokerHarness) -> None:
     harness.leadership.leads = False
     harness.deliveries.role_changed()
 
 
-def lead_again(harness: BrokerHarness) -> None:
+def regain_leadership(harness: BrokerHarness) -> None:
     harness.leadership.leads = True
     harness.deliveries.role_changed()
 
@@ -459,9 +459,9 @@ def moved_by_another(harness: BrokerHarness) -> None:
 
 def test_a_reelected_leader_restarts_delivery_from_the_current_state(harness) -> None:
     send(harness, b"1", DELAY="1")
-    lose_the_lead(harness)
+    lose_leadership(harness)
     moved_by_another(harness)
-    lead_again(harness)
+    regain_leadership(harness)
     send(harness, b"2", DELAY="1")
     go_on(harness, 1000)
 
@@ -470,8 +470,8 @@ def test_a_reelected_leader_restarts_delivery_from_the_current_state(harness) ->
 
 def test_a_reelected_leader_moves_a_queue_only_once(harness) -> None:
     send(harness, DELAY="1")
-    lose_the_lead(harness)
-    lead_again(harness)
+    lose_leadership(harness)
+    regain_leadership(harness)
     harness.now_ms += 1000
     harness.deliveries.start_due()
 
@@ -484,8 +484,8 @@ def test_a_move_from_an_earlier_term_may_be_committed_late(harness) -> None:
     send(harness, b"2", DELAY="1")
     harness.now_ms += 500
     harness.deliveries.start_due()
-    lose_the_lead(harness)
-    lead_again(harness)
+    lose_leadership(harness)
+    regain_leadership(harness)
     harness.ledger.complete()
     go_on(harness, 499)
     before = bodies(harness)
@@ -499,11 +499,11 @@ def test_a_cold_read_may_finish_after_leadership_is_lost(harness) -> None:
     harness.now_ms += 1000
     harness.ledger.cached = False
     harness.deliveries.start_due()
-    lose_the_lead(harness)
+    lose_leadership(harness)
     harness.cold_reads.run()
     harness.ledger.cached = True
     moved_by_another(harness)
-    lead_again(harness)
+    regain_leadership(harness)
     send(harness, b"2", DELAY="1")
     go_on(harness, 1000)
 
@@ -514,7 +514,7 @@ def test_a_follower_sleeps_even_when_messages_are_due(harness) -> None:
     send(harness, b"1", DELAY="1")
     harness.put(sending(b"2", DELAY="2"), b"2", code=310)
     harness.batch.propose()
-    lose_the_lead(harness)
+    lose_leadership(harness)
     harness.ledger.complete()
     harness.now_ms += 9000
 
@@ -665,15 +665,15 @@ def test_a_retry_uses_its_delay_level_instead_of_its_original_delivery_time(harn
     retry = "%RETRY%shop"
     send(harness, b"1", topic=retry, DELAY="0", TIMER_DELAY_SEC="3600")
     send(harness, b"2", topic=retry, DELAY="3", TIMER_DELAY_SEC="3600")
-    at_once = bodies(harness, retry, 0)
+    immediate = bodies(harness, retry, 0)
     go_on(harness, 10_000)
 
-    assert [b"1"] == at_once
+    assert [b"1"] == immediate
     assert [b"1", b"2"] == bodies(harness, retry, 0)
 
 
 def test_the_log_is_retained_for_delayed_messages(harness) -> None:
-    nothing = harness.deliveries.first_needed_position()
+    initially = harness.deliveries.first_needed_position()
     send(harness, b"1", DELAY="1")
     send(harness, b"2", DELAY="2")
     first = harness.deliveries.first_needed_position()
@@ -681,7 +681,7 @@ def test_the_log_is_retained_for_delayed_messages(harness) -> None:
     second = harness.deliveries.first_needed_position()
     go_on(harness, 5000)
 
-    assert (None, None) == (nothing, harness.deliveries.first_needed_position())
+    assert (None, None) == (initially, harness.deliveries.first_needed_position())
     assert first < second
 
 
@@ -698,8 +698,8 @@ def recall(harness: BrokerHarness, handle: str, topic: str = "orders"):
 
 def test_a_recalled_message_is_not_delivered(harness) -> None:
     kept = send(harness, b"1", TIMER_DELAY_SEC="60")
-    gone = send(harness, b"2", TIMER_DELAY_SEC="60")
-    answer = recall(harness, handle_of(gone))
+    recalled = send(harness, b"2", TIMER_DELAY_SEC="60")
+    answer = recall(harness, handle_of(recalled))
     go_on(harness, 61_000)
 
     assert RecallHandle(
@@ -745,8 +745,8 @@ def test_a_message_in_flight_can_be_recalled(harness) -> None:
     assert (0, 1) == (statistics.delivered, statistics.dropped)
 
 
-@pytest.mark.parametrize("which, left", [(0, [b"2"]), (1, [b"1"])])
-def test_each_message_in_a_move_in_flight_can_be_recalled(harness, which, left) -> None:
+@pytest.mark.parametrize("index, left", [(0, [b"2"]), (1, [b"1"])])
+def test_each_message_in_a_move_in_flight_can_be_recalled(harness, index, left) -> None:
     start_ms = harness.now_ms
     handles = [
         handle_of(send(harness, body, TIMER_DELIVER_MS=str(start_ms + after_ms)))
@@ -756,7 +756,7 @@ def test_each_message_in_a_move_in_flight_can_be_recalled(harness, which, left) 
     harness.deliveries.start_due()
     moving, harness.ledger.proposed = harness.ledger.proposed, []
     harness.now_ms = start_ms
-    answer = recall(harness, handles[which])
+    answer = recall(harness, handles[index])
     harness.ledger.proposed = moving
     harness.now_ms += 50
     go_on(harness)
@@ -788,7 +788,7 @@ def test_a_message_that_was_delivered_cannot_be_recalled(harness) -> None:
         ("djIgYSBiIDEgZA==", 604),  # v2 a b 1 d
     ],
 )
-def test_a_forged_handle_is_refused(harness, handle, code) -> None:
+def test_a_forged_handle_is_rejected(harness, handle, code) -> None:
     assert code == recall(harness, handle).code
 
 
@@ -805,13 +805,13 @@ def test_a_forged_handle_is_refused(harness, handle, code) -> None:
 def test_a_recall_handle_for_another_topic_or_broker_is_rejected(
     harness, fields, topic, code
 ) -> None:
-    given = {
+    defaults = {
         "topic": "orders",
         "broker_name": BROKER,
         "deliver_ms": harness.now_ms + 1000,
         "unique_id": "U1",
     }
-    handle = RecallHandle(**given | fields).encode()
+    handle = RecallHandle(**defaults | fields).encode()
 
     assert code == recall(harness, handle, topic).code
 
@@ -849,12 +849,12 @@ def test_delay_levels_follow_the_settings(harness) -> None:
         go_on(harness, 1000)
 
     assert {b"second": 5, b"first": 7, b"beyond": 60} == seen
-    # This is the same as with the default levels.
+    # The offset is listed under its level, as with the default levels.
     assert {"2": 1} == parse(harness.ask(GetDelayOffsets()).body)["offsetTable"]
 
 
 @pytest.mark.parametrize("text", ["", "1", "1s,2s", "0s", "1w", "400d", "s", "1s " * 101])
-def test_invalid_delay_levels_are_refused(text: str) -> None:
+def test_invalid_delay_levels_are_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="delay_levels"):
         BrokerConfig(delay_levels=text)
 

@@ -68,7 +68,9 @@ def batch(*items: tuple[str, bytes], queue_id: int = 0) -> tuple[SendMessage, by
     )
 
 
-def asked(harness: BrokerHarness, request: SendMessage, body: bytes = b"body", **how: Any) -> Any:
+def send_header(
+    harness: BrokerHarness, request: SendMessage, body: bytes = b"body", **how: Any
+) -> Any:
     how.setdefault("code", BATCH if request.batch else V2)
     return header(SendMessage, harness.ask(request, body, **how))
 
@@ -97,28 +99,28 @@ def counted(harness: BrokerHarness) -> tuple[int, int, int]:
 
 @pytest.mark.parametrize("code", [10, V2])
 def test_a_duplicate_gets_the_same_response_as_the_original(harness, code) -> None:
-    first = asked(harness, send(), code=code)
+    first = send_header(harness, send(), code=code)
     harness.now_ms += 3000
     for queue_id in (0, 3):  # A client may retry on another queue.
-        assert first == asked(harness, send(queue_id=queue_id), code=code)
+        assert first == send_header(harness, send(queue_id=queue_id), code=code)
 
     assert 1 == len(stored(harness))
     assert (1, 2, 0) == counted(harness)
 
 
 def test_a_duplicate_may_have_its_properties_in_another_order(harness) -> None:
-    first = asked(harness, send())
+    first = send_header(harness, send())
     again = send()
     again.properties = properties_text(dict(reversed(ONE.items())))
-    assert first == asked(harness, again)
+    assert first == send_header(harness, again)
     assert 1 == len(stored(harness))
 
 
 def test_the_response_to_a_duplicate_names_the_member_that_stored_the_original(harness) -> None:
-    first = asked(harness, send())
+    first = send_header(harness, send())
     harness.context.store_host = bytes((10, 0, 0, 2)) + harness.context.store_host[4:]
-    other = asked(harness, send(UNIQ_KEY="0A0B0C0D0002"), code=10)
-    assert first.msg_id == asked(harness, send()).msg_id
+    other = send_header(harness, send(UNIQ_KEY="0A0B0C0D0002"), code=10)
+    assert first.msg_id == send_header(harness, send()).msg_id
     assert ("0A000001", "0A000002") == (first.msg_id[:8], other.msg_id[:8])
 
 
@@ -162,7 +164,7 @@ def test_retries_and_messages_without_a_unique_id_are_never_duplicates(harness, 
     harness.beat("shop", "orders")
     harness.ask(CreateTopic(topic="%DLQ%shop", read_queue_nums=1, write_queue_nums=1, perm=6))
     for _ in range(2):
-        asked(harness, request_())
+        send_header(harness, request_())
     for _ in range(2):
         harness.put(request_(), b"body", code=V2)
     harness.end_iteration()
@@ -171,66 +173,66 @@ def test_retries_and_messages_without_a_unique_id_are_never_duplicates(harness, 
 
 def test_a_retry_does_not_hide_the_original_from_duplicates(harness) -> None:
     harness.beat("shop", "orders")
-    first = asked(harness, send())
+    first = send_header(harness, send())
     back = SendBack(offset=position_of(first), group="shop", delay_level=0, max_reconsume_times=16)
     for _ in range(2):
         assert 0 == harness.ask(back).code
-    assert first == asked(harness, send())
+    assert first == send_header(harness, send())
     assert 2 == harness.machine.queues.next_offset("SCHEDULE_TOPIC_XXXX", 2)
 
 
 def test_a_duplicate_is_detected_until_the_original_is_too_old(harness) -> None:
-    first = asked(harness, send())
+    first = send_header(harness, send())
     harness.deduplication_cache.read_entry()
     place = harness.deduplication_cache.find(next(iter(harness.deduplication_cache._newest)))
     assert place is not None
     harness.deduplication_cache.oldest_position = place[0]
-    assert first == asked(harness, send())
+    assert first == send_header(harness, send())
     harness.deduplication_cache.oldest_position = place[0] + 1
-    deferred = asked(harness, send())
+    deferred = send_header(harness, send())
     assert (0, 1) == (first.queue_offset, deferred.queue_offset)
-    assert deferred == asked(harness, send())
+    assert deferred == send_header(harness, send())
 
 
 def test_a_wall_clock_change_does_not_age_originals(harness) -> None:
-    first = asked(harness, send())
+    first = send_header(harness, send())
     harness.now_ms += 3_600_000
-    assert first == asked(harness, send())
+    assert first == send_header(harness, send())
 
 
 def test_a_duplicate_is_detected_among_the_configured_number_of_messages(tmp_path) -> None:
     harness = opened(BrokerHarness(tmp_path, deduplication_messages=5))
-    first = asked(harness, send())
+    first = send_header(harness, send())
     for number in range(5):
-        asked(harness, send(UNIQ_KEY=f"{number:012}"))
-    assert first == asked(harness, send())
+        send_header(harness, send(UNIQ_KEY=f"{number:012}"))
+    assert first == send_header(harness, send())
     for number in range(10):
-        asked(harness, send(UNIQ_KEY=f"F{number:011}"))
-    assert first != asked(harness, send())
+        send_header(harness, send(UNIQ_KEY=f"F{number:011}"))
+    assert first != send_header(harness, send())
 
 
 def test_deduplication_can_be_switched_off(tmp_path) -> None:
     harness = opened(BrokerHarness(tmp_path, deduplication_messages=0))
-    assert [0, 1] == [asked(harness, send()).queue_offset for _ in range(2)]
+    assert [0, 1] == [send_header(harness, send()).queue_offset for _ in range(2)]
 
 
 def test_duplicates_of_one_way_sends_are_detected(harness) -> None:
     for _ in range(2):
         assert harness.ask(send(), b"body", code=V2, one_way=True) is None
-    first = asked(harness, send())
+    first = send_header(harness, send())
     assert 0 == first.queue_offset
     assert (1, 2, 0) == counted(harness)
 
 
 def test_a_follower_forwards_duplicates(harness) -> None:
-    asked(harness, send())
+    send_header(harness, send())
     harness.leadership.leads = False
     harness.put(send(), b"body", code=V2)
     assert 1 == len(harness.leadership.relayed)
 
 
 def test_a_nearly_full_disk_rejects_duplicates_too(harness) -> None:
-    asked(harness, send())
+    send_header(harness, send())
     harness.free_bytes = 1
     harness.disk.look()
     assert 0 != harness.ask(send(), b"body", code=V2).code
@@ -272,11 +274,11 @@ def test_a_duplicate_fails_with_its_pending_original_and_may_be_sent_again(harne
     assert 0 != first.code
     assert (first.code, first.remark) == (second.code, second.remark)
     assert {} == harness.batch.pending
-    assert 0 == asked(harness, send()).queue_offset
+    assert 0 == send_header(harness, send()).queue_offset
     assert (1, 0, 2) == counted(harness)
 
 
-def test_a_duplicate_is_refused_like_its_pending_original(harness) -> None:
+def test_a_duplicate_is_rejected_like_its_pending_original(harness) -> None:
     harness.put(DeleteTopic(topic="orders"))
     for _ in range(2):
         harness.put(send(), b"body", code=V2)
@@ -308,7 +310,7 @@ def test_completed_sends_are_no_longer_pending(harness) -> None:
 
 
 def test_a_duplicate_waits_until_the_original_is_read_from_disk(harness) -> None:
-    first = asked(harness, send())
+    first = send_header(harness, send())
     harness.ledger.cached = False
     assert harness.ask(send(), b"body", code=V2) is None
     harness.cold_reads.run()
@@ -317,7 +319,9 @@ def test_a_duplicate_waits_until_the_original_is_read_from_disk(harness) -> None
 
 
 def test_a_message_found_to_differ_after_a_disk_read_is_stored_exactly_once(harness) -> None:
-    asked(harness, send(colour="red"))  # It differs, but only reading it from the log shows that.
+    send_header(
+        harness, send(colour="red")
+    )  # It differs, but only reading it from the log shows that.
     harness.ledger.cached = False
     for _ in range(2):
         harness.put(send(), b"body", code=V2)
@@ -330,7 +334,7 @@ def test_a_message_found_to_differ_after_a_disk_read_is_stored_exactly_once(harn
 
 
 def test_a_member_deposed_during_a_disk_read_stores_nothing(harness) -> None:
-    asked(harness, send(colour="red"))
+    send_header(harness, send(colour="red"))
     harness.ledger.cached = False
     harness.put(send(), b"body", code=V2)
     harness.leadership.leads = False
@@ -341,36 +345,36 @@ def test_a_member_deposed_during_a_disk_read_stores_nothing(harness) -> None:
 
 
 def test_duplicates_of_trimmed_messages_are_stored(harness, monkeypatch) -> None:
-    asked(harness, send())
+    send_header(harness, send())
 
     def gone(*_arguments: object, **_more: object) -> bytearray:
         raise LookupError
 
     monkeypatch.setattr(type(harness.ledger), "read_bytes", gone)
-    assert 1 == asked(harness, send()).queue_offset
+    assert 1 == send_header(harness, send()).queue_offset
 
 
 def test_a_recreated_topic_does_not_match_duplicates_from_the_deleted_one(harness) -> None:
-    asked(harness, send())
+    send_header(harness, send())
     harness.ask(DeleteTopic(topic="orders"))
     opened(harness)
-    asked(harness, send("stock"))
-    assert 1 == asked(harness, send()).queue_offset
+    send_header(harness, send("stock"))
+    assert 1 == send_header(harness, send()).queue_offset
     assert (3, 0, 0) == counted(harness)
 
 
 def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> None:
-    asked(harness, send("stock"))
+    send_header(harness, send("stock"))
     harness.deduplication_cache.read_entry()
     place = harness.deduplication_cache.find(*harness.deduplication_cache._newest)
     monkeypatch.setattr(DeduplicationCache, "find", lambda self, identity: place)
     harness.fast_sends._is_cached = lambda identity: True
-    assert 0 == asked(harness, send()).queue_offset
+    assert 0 == send_header(harness, send()).queue_offset
     monkeypatch.setattr(
         duplicate_lookup, "identified_records", lambda payload, containing: [(IDENTITY, 40)]
     )
     monkeypatch.setattr(DuplicateLookup, "identity_of", lambda self, *_message: IDENTITY)
-    assert 1 == asked(harness, send()).queue_offset
+    assert 1 == send_header(harness, send()).queue_offset
     assert (3, 0, 0) == counted(harness)
 
 
@@ -378,9 +382,9 @@ def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> No
 
 
 def test_a_duplicate_of_a_timed_message_gets_the_same_recall_handle(harness) -> None:
-    first = asked(harness, send(queue_id=3, TIMER_DELAY_SEC="60"))
+    first = send_header(harness, send(queue_id=3, TIMER_DELAY_SEC="60"))
     harness.now_ms += 2000
-    again = asked(harness, send(queue_id=1, TIMER_DELAY_SEC="60"))
+    again = send_header(harness, send(queue_id=1, TIMER_DELAY_SEC="60"))
     assert first == again
     assert (3, harness.now_ms + 58_000) == (
         again.queue_id,
@@ -391,39 +395,39 @@ def test_a_duplicate_of_a_timed_message_gets_the_same_recall_handle(harness) -> 
 
 def test_a_recalled_message_may_be_sent_again(harness) -> None:
     timed = send(TIMER_DELAY_SEC="60")
-    first = asked(harness, timed)
+    first = send_header(harness, timed)
     harness.ask(RecallMessage(topic="orders", recall_handle=first.recall_handle))
     harness.now_ms += 2000
-    again = asked(harness, timed)
+    again = send_header(harness, timed)
     due_ms = [decode_handle(reply.recall_handle).deliver_ms for reply in (first, again)]
     assert [harness.now_ms + 58_000, harness.now_ms + 60_000] == due_ms
-    assert again == asked(harness, timed)
+    assert again == send_header(harness, timed)
     assert (2, 1, 0) == counted(harness)
 
 
 def test_a_duplicate_of_a_delivered_timed_message_is_detected(harness) -> None:
     timed = send(TIMER_DELIVER_MS=str(harness.now_ms + 1000))
-    first = asked(harness, timed)
+    first = send_header(harness, timed)
     harness.now_ms += 3000
-    assert first == asked(harness, timed)
+    assert first == send_header(harness, timed)
     assert (1, 1, 0) == counted(harness)
 
 
 def test_a_duplicate_of_a_delayed_message_is_detected(harness) -> None:
     for level in ("3", "99"):  # A level above the maximum uses the last level.
         delayed = send(queue_id=2, DELAY=level, UNIQ_KEY=f"0A0B{level}")
-        first = asked(harness, delayed)
+        first = send_header(harness, delayed)
         harness.now_ms += 3000
-        assert first == asked(harness, delayed)
+        assert first == send_header(harness, delayed)
         assert 2 == first.queue_id
     assert (2, 2, 0) == counted(harness)
 
 
 def test_a_duplicate_of_a_pending_half_message_is_the_same_transaction(harness) -> None:
     half = half_send("orders", 1)
-    first = asked(harness, half)
+    first = send_header(harness, half)
     harness.now_ms += 3000
-    again = asked(harness, half_send("orders", 2))
+    again = send_header(harness, half_send("orders", 2))
     assert first == again
     assert ("U1", 1, 1) == (again.transaction_id, again.queue_id, len(harness.machine.transactions))
 
@@ -432,9 +436,9 @@ def test_a_duplicate_of_a_pending_half_message_is_the_same_transaction(harness) 
 
 
 def test_a_half_message_resent_after_its_verdict_is_a_new_transaction(harness) -> None:
-    first = asked(harness, half_send("orders", 1))
+    first = send_header(harness, half_send("orders", 1))
     harness.ask(verdict(first, COMMIT))
-    second = asked(harness, half_send("orders", 1))
+    second = send_header(harness, half_send("orders", 1))
     assert first.msg_id != second.msg_id
     assert 1 == len(harness.machine.transactions)
 
@@ -455,7 +459,7 @@ THREE = (("0A01", b"one"), ("0A02", b"two"), ("0A03", b"three"))
 
 @pytest.mark.parametrize("pending", [False, True], ids=["stored", "pending"])
 def test_a_duplicate_batch_gets_the_same_response_as_the_original(harness, pending) -> None:
-    asked(harness, send())
+    send_header(harness, send())
     harness.put(*batch(*THREE), code=BATCH)
     if not pending:
         harness.end_iteration()
@@ -488,8 +492,8 @@ def test_a_batch_that_differs_is_stored(harness, items, pending) -> None:
 
 
 def test_a_prefix_of_a_stored_batch_is_a_duplicate(harness) -> None:
-    first = asked(harness, *batch(*THREE))
-    again = asked(harness, *batch(*THREE[:2]))
+    first = send_header(harness, *batch(*THREE))
+    again = send_header(harness, *batch(*THREE[:2]))
     assert first.msg_id.split(",")[:2] == again.msg_id.split(",")
     assert (3, 2, 0) == counted(harness)
 
@@ -498,21 +502,23 @@ def test_adjacent_messages_in_different_queues_do_not_match_a_batch(harness) -> 
     for key, body in THREE:
         harness.put(*batch((key, body), queue_id=int(key[-1]) % 2), code=BATCH)
     harness.end_iteration()
-    asked(harness, *batch(*THREE))
+    send_header(harness, *batch(*THREE))
     assert (6, 0, 0) == counted(harness)
 
 
 def test_messages_from_a_stored_batch_are_detected_individually(harness) -> None:
-    first = asked(harness, *batch(*THREE))
-    assert harness.deduplication_cache._unread.identities, "what is in it was known before"
+    first = send_header(harness, *batch(*THREE))
+    assert harness.deduplication_cache._unread.identities, (
+        "the entry's identities were known without reading it"
+    )
     again = send()
     again.properties = properties_text({"UNIQ_KEY": "0A02"})
-    reply = asked(harness, again, b"two")
+    reply = send_header(harness, again, b"two")
     assert (1, first.msg_id.split(",")[1]) == (reply.queue_offset, reply.msg_id)
     assert (3, 1, 0) == counted(harness)
 
 
 def test_a_batch_without_ids_is_stored_each_time(harness) -> None:
     for _ in range(2):
-        asked(harness, *batch(("", b"one"), ("", b"two")))
+        send_header(harness, *batch(("", b"one"), ("", b"two")))
     assert (4, 0, 0) == counted(harness)

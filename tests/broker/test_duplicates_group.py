@@ -69,13 +69,13 @@ async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one
             after = await send_all(client, queue_id=1)
             stored = await count_stored(client)
         await group.wait_applied_alike()
-        halves = pending_halves(group)
+        half_counts = pending_halves(group)
         leads = [member.leads for member in (follower, other)]
         sizes = [len(member.broker.context.deduplication_cache) for member in (follower, other)]
 
     assert before == after
     assert 1 == stored
-    assert {1} == halves
+    assert {1} == half_counts
     assert sizes == [3 if is_leader else 0 for is_leader in leads], (
         "only the leader keeps the cache"
     )
@@ -159,10 +159,10 @@ async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, m
             await client.call(TransferLeadership(transferee_id=away))
             await nodes.wait_leader(away)
             again = await send(client, "orders", b"%0500d" % 199, properties=text(199, {}))
-            gone = await send(client, "orders", b"%0500d" % 0, properties=text(0, {}))
+            trimmed = await send(client, "orders", b"%0500d" % 0, properties=text(0, {}))
         copies = len(nodes.made[away])
         group.nursery.cancel_scope.cancel()
 
-    assert 3 == copies, "it was opened again, to begin with a copy"
+    assert 3 == copies, "the ledger was reopened to install a copy"
     assert last.header == again.header
-    assert 200 == gone.header.queue_offset, "what the log has trimmed is stored again"
+    assert 200 == trimmed.header.queue_offset, "a duplicate of a trimmed message is stored"

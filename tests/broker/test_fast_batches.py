@@ -38,16 +38,16 @@ class Pair:
                     )
                 )
 
-    def _counted(self, *what):
-        messages = fast_batch(*what)
+    def _counted(self, *args):
+        messages = fast_batch(*args)
         self.taken += messages is not None
         return messages
 
     def send(self, body: bytes, **fields):
         """Send to both brokers and assert that their responses and logs are identical."""
         answers = []
-        for harness, way in ((self.fast_path, self._counted), (self.plain, lambda *_: None)):
-            self.monkeypatch.setattr(message_encoding, "fast_batch", way)
+        for harness, encoder in ((self.fast_path, self._counted), (self.plain, lambda *_: None)):
+            self.monkeypatch.setattr(message_encoding, "fast_batch", encoder)
             answers.append(ask(harness, body, **fields))
         assert answers[0] == answers[1]
         assert self.fast_path.ledger.data == self.plain.ledger.data
@@ -116,12 +116,12 @@ def test_the_fast_path_leaves_special_messages_to_the_handler(pair, items) -> No
 
 
 def test_malformed_batches_are_rejected_identically_on_both_paths(pair) -> None:
-    whole = encode_batch_body([COMMON, COMMON])
+    complete = encode_batch_body([COMMON, COMMON])
     sizes = [struct.pack(">i", size) for size in (-1, 0, 21, 22, 10_000)]
     body_sizes = [struct.pack(">i", size) for size in (-1, 3, 5, 10_000)]
-    bodies = [whole[:at] for at in range(1, len(whole)) if at != len(whole) // 2]
-    bodies += [size + whole[4:] for size in sizes]
-    bodies += [whole[:16] + size + whole[20:] for size in body_sizes]
+    bodies = [complete[:at] for at in range(1, len(complete)) if at != len(complete) // 2]
+    bodies += [size + complete[4:] for size in sizes]
+    bodies += [complete[:16] + size + complete[20:] for size in body_sizes]
     for body in bodies:
         assert 13 == pair.send(body).code
     assert 0 == pair.taken
@@ -131,10 +131,10 @@ def test_both_paths_have_the_same_limits(pair, monkeypatch) -> None:
     monkeypatch.setattr(message_encoding, "BATCH_MESSAGES_MAX", 2)
     assert 0 == pair.send(encode_batch_body([COMMON] * 2)).code
     assert 13 == pair.send(encode_batch_body([COMMON] * 3)).code
-    one = len(encode_batch_body([COMMON])) - 20 + 88 + 7
-    monkeypatch.setattr(message_encoding, "BATCH_RECORDS_BYTES_MAX", 2 * one)
+    record_size = len(encode_batch_body([COMMON])) - 20 + 88 + 7
+    monkeypatch.setattr(message_encoding, "BATCH_RECORDS_BYTES_MAX", 2 * record_size)
     assert 0 == pair.send(encode_batch_body([COMMON] * 2)).code
-    monkeypatch.setattr(message_encoding, "BATCH_RECORDS_BYTES_MAX", 2 * one - 1)
+    monkeypatch.setattr(message_encoding, "BATCH_RECORDS_BYTES_MAX", 2 * record_size - 1)
     assert 13 == pair.send(encode_batch_body([COMMON] * 2)).code
     assert 2 == pair.taken
 

@@ -66,9 +66,9 @@ def ask_raw(harness: BrokerHarness, fields: dict[str, str], body: bytes, *, one_
     assert harness.routes.answer(connection, Framer().feed(data)[0]) is None
     harness.end_iteration()
     assert connection.completed == before + 1
-    mine = [answer for answer in connection.answers if answer.opaque == OPAQUE]
+    matching = [answer for answer in connection.answers if answer.opaque == OPAQUE]
     connection.answers.clear()
-    return mine[0] if mine else None
+    return matching[0] if matching else None
 
 
 def totals(harness: BrokerHarness) -> tuple[object, ...]:
@@ -244,13 +244,13 @@ def test_the_fast_path_notices_a_changed_topic(pair, changed) -> None:
 
 
 def test_sends_to_a_concurrently_deleted_topic_are_rejected_on_both_paths(pair) -> None:
-    def tell(harness: BrokerHarness) -> None:
+    def action(harness: BrokerHarness) -> None:
         harness.put(DeleteTopic(topic="orders"))
         data = encode_request(V2, 70, common_send(), b"late")
         harness.routes.answer(harness.client, Framer().feed(data)[0])
         harness.end_iteration()
 
-    pair.both(tell)
+    pair.both(action)
     answers = [
         [answer for answer in harness.client.answers if answer.opaque == 70]
         for harness in (pair.fast_path, pair.plain)

@@ -32,11 +32,11 @@ async def next_leader(group: BrokerGroup) -> Member:
 
 
 def queues_of(client_id: str, queue_ids: Iterable[int] = (0,)) -> bytes:
-    asked = tuple(
+    queues = tuple(
         MessageQueue(topic="orders", broker_name="broker-a", queue_id=queue_id)
         for queue_id in queue_ids
     )
-    return encode_body(QueuesOfClient(client_id=client_id, consumer_group=GROUP, mq_set=asked))
+    return encode_body(QueuesOfClient(client_id=client_id, consumer_group=GROUP, mq_set=queues))
 
 
 async def locked(client: Connection, client_id: str) -> list[int]:
@@ -65,18 +65,18 @@ async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_pat
         async with dial(await group.wait_leader()) as client:
             await furnish(client, 0)
             await client.call(CreateGroup(), encode_body(GroupConfig(group_name=GROUP)))
-            mine = await locked(client, "one")
+            first_locked = await locked(client, "one")
         async with dial(await next_leader(group)) as client:
-            theirs = await locked(client, "other")
+            other_locked = await locked(client, "other")
             still = await locked(client, "one")
             await client.call(UnlockQueues(), queues_of("other"))
-            not_theirs = await locked(client, "other")
+            other_refused = await locked(client, "other")
             await client.call(UnlockQueues(), queues_of("one"))
             free = await locked(client, "other")
         await group.wait_applied_alike()
         states = digests(group)
 
-    assert ([0], [], [0], [], [0]) == (mine, theirs, still, not_theirs, free)
+    assert ([0], [], [0], [], [0]) == (first_locked, other_locked, still, other_refused, free)
     assert 1 == len(states)
 
 

@@ -16,7 +16,7 @@ from dledger_py.storage import Corrupt
 from tests.broker.keyed_messages import ListLog, log_of, put, record, wanted
 
 
-async def at_once(fn, *arguments, abandon_on_cancel=False):
+async def run_inline(fn, *arguments, abandon_on_cancel=False):
     return fn(*arguments)
 
 
@@ -27,11 +27,11 @@ def index_of(log: ListLog, folder, *, applied: int | None = None) -> KeyIndex:
         entry = log.entries[applied - 1]
         return applied, entry.position + len(entry.raw)
 
-    ledger = SimpleNamespace(log=log, wait_replayed=partial(at_once, list))
+    ledger = SimpleNamespace(log=log, wait_replayed=partial(run_inline, list))
     broker = SimpleNamespace(
         ledger=ledger,
         applied_place=place,
-        run_in_thread=at_once,
+        run_in_thread=run_inline,
         log_reader=Bytes(log),
         queues=AnyQueue(),
     )
@@ -46,7 +46,7 @@ async def indexed(log: ListLog, folder, **how) -> KeyIndex:
 
 
 @pytest.fixture
-def small(monkeypatch):
+def small_index(monkeypatch):
     """Limit ranges to two entries and files to two ranges."""
     monkeypatch.setattr(key_index, "RANGE_BYTES", 1000)
     monkeypatch.setattr("dledger_py.broker.store.key_ranges.RANGE_BYTES", 1200)
@@ -60,7 +60,7 @@ def spans(index: KeyIndex) -> list[tuple[int, int]]:
 # --- the index ------------------------------------------------------------------------------------
 
 
-async def test_full_ranges_are_written_to_files_in_log_order(tmp_path, small) -> None:
+async def test_full_ranges_are_written_to_files_in_log_order(tmp_path, small_index) -> None:
     log = log_of(11)
     index = await indexed(log, tmp_path)
 
@@ -71,13 +71,13 @@ async def test_full_ranges_are_written_to_files_in_log_order(tmp_path, small) ->
     assert (11, log.entries[10].position) == (index.next_index, index.next_position)
 
 
-async def test_only_applied_entries_are_indexed(tmp_path, small) -> None:
+async def test_only_applied_entries_are_indexed(tmp_path, small_index) -> None:
     index = await indexed(log_of(11), tmp_path, applied=5)
 
     assert 6 > index.next_index > 1
 
 
-async def test_indexing_resumes_after_the_last_key_file_on_startup(tmp_path, small) -> None:
+async def test_indexing_resumes_after_the_last_key_file_on_startup(tmp_path, small_index) -> None:
     log = log_of(11)
     first = await indexed(log, tmp_path)
     again = index_of(log, tmp_path)
@@ -88,7 +88,7 @@ async def test_indexing_resumes_after_the_last_key_file_on_startup(tmp_path, sma
 
 
 @pytest.mark.parametrize("change,left", [("another", []), ("shorter", [(1, 4)]), ("front", [])])
-async def test_key_files_from_another_log_are_removed(tmp_path, small, change, left) -> None:
+async def test_key_files_from_another_log_are_removed(tmp_path, small_index, change, left) -> None:
     await indexed(log_of(11), tmp_path)
     log = log_of(11, "other" if change == "another" else "k")
     if change == "front":
@@ -100,7 +100,7 @@ async def test_key_files_from_another_log_are_removed(tmp_path, small, change, l
     assert len(left) == len(list(tmp_path.iterdir()))
 
 
-async def test_key_files_are_removed_with_their_entries(tmp_path, small) -> None:
+async def test_key_files_are_removed_with_their_entries(tmp_path, small_index) -> None:
     log = log_of(15)
     index = await indexed(log, tmp_path)
     log.first_index = 6
@@ -113,7 +113,9 @@ async def test_key_files_are_removed_with_their_entries(tmp_path, small) -> None
     assert ([], [], 15) == (index.files, list(tmp_path.iterdir()), index.next_index)
 
 
-async def test_an_index_overtaken_by_retention_restarts_at_the_first_entry(tmp_path, small) -> None:
+async def test_an_index_overtaken_by_retention_restarts_at_the_first_entry(
+    tmp_path, small_index
+) -> None:
     log = log_of(15)
     index = await indexed(log, tmp_path, applied=7)
     assert index.ranges
@@ -130,7 +132,7 @@ async def test_an_index_overtaken_by_retention_restarts_at_the_first_entry(tmp_p
     assert index.files == again.files
 
 
-async def test_a_damaged_file_is_indexed_again(tmp_path, small) -> None:
+async def test_a_damaged_file_is_indexed_again(tmp_path, small_index) -> None:
     index = await indexed(log_of(15), tmp_path)
     before = spans(index)
     index.drop_from(index.files[1])
@@ -143,7 +145,7 @@ async def test_a_damaged_file_is_indexed_again(tmp_path, small) -> None:
 
 
 @pytest.mark.parametrize("error", [Corrupt("f", 0, "bad"), OSError("disk")])
-async def test_a_failed_log_read_is_retried(tmp_path, small, error, autojump_clock) -> None:
+async def test_a_failed_log_read_is_retried(tmp_path, small_index, error, autojump_clock) -> None:
     log = log_of(11)
     index = await indexed(log, tmp_path, applied=5)
     index.broker.applied_place = lambda: (log.end.index, log.end.position)
@@ -192,7 +194,9 @@ def search_of(index: KeyIndex) -> KeySearch:
     return KeySearch(index.broker, index)
 
 
-async def test_an_incomplete_search_is_marked_as_incomplete(tmp_path, small, monkeypatch) -> None:
+async def test_an_incomplete_search_is_marked_as_incomplete(
+    tmp_path, small_index, monkeypatch
+) -> None:
     """If the index is far behind, only the newest entries and the indexed ones are searched."""
     log = log_of(41)
     index = await indexed(log, tmp_path, applied=12)
@@ -228,19 +232,19 @@ async def test_the_number_of_waiting_searches_is_bounded(tmp_path, monkeypatch) 
 
 
 async def test_a_search_without_matches_stops_at_its_byte_limit(
-    tmp_path, small, monkeypatch
+    tmp_path, small_index, monkeypatch
 ) -> None:
     log = ListLog([put(record("k", topic="others", body=bytes(300)), topic="others")] * 41)
     index = await indexed(log, tmp_path)
     search = search_of(index)
-    whole = await search.find(wanted("k"), 1)
+    complete = await search.find(wanted("k"), 1)
     monkeypatch.setattr(key_search, "INDEXED_BYTES_MAX", 3000)
     part = await search.find(wanted("k"), 1)
 
-    assert (True, False) == (whole.complete, part.complete)
+    assert (True, False) == (complete.complete, part.complete)
 
 
-async def test_entries_deleted_during_a_search_are_skipped(tmp_path, small) -> None:
+async def test_entries_deleted_during_a_search_are_skipped(tmp_path, small_index) -> None:
     log = log_of(15)
     index = await indexed(log, tmp_path)
     log.first_index = 7

@@ -46,7 +46,7 @@ def keyed(keys: str, unique: str = "") -> str:
 
 
 @pytest.fixture
-def small(monkeypatch):
+def small_index(monkeypatch):
     """Configure the index with small files and very short pauses."""
     for module in (key_ranges, key_index):
         monkeypatch.setattr(module, "RANGE_BYTES", 1000)
@@ -141,13 +141,19 @@ async def test_a_message_is_found_as_soon_as_it_is_acknowledged(tmp_path) -> Non
         ({"begin_timestamp": 9, "end_timestamp": 8}, ResponseCode.QUERY_NOT_FOUND),
     ],
 )
-async def test_invalid_key_queries_are_refused(tmp_path, fields, code) -> None:
-    asked = {"topic": "orders", "key": "k", "max_num": 9, "begin_timestamp": 0, "end_timestamp": 9}
+async def test_invalid_key_queries_are_rejected(tmp_path, fields, code) -> None:
+    defaults = {
+        "topic": "orders",
+        "key": "k",
+        "max_num": 9,
+        "begin_timestamp": 0,
+        "end_timestamp": 9,
+    }
     async with brokers(tmp_path, 1) as group:
         await group.start()
         async with dial(await group.wait_leader()) as client:
             with pytest.raises(ResponseError) as caught:
-                await client.call(QueryMessage(**(asked | fields)), timeout_s=PATIENCE_S)
+                await client.call(QueryMessage(**(defaults | fields)), timeout_s=PATIENCE_S)
 
     assert code == caught.value.code
 
@@ -200,11 +206,11 @@ async def test_a_response_is_size_limited_but_always_includes_the_newest_message
         async with dial(await group.wait_leader()) as client:
             for size in (1000, 100, 101):
                 await send(client, "orders", bytes(size), properties=keyed("k"))
-            two = await found(client, "orders", "k")
+            two_found = await found(client, "orders", "k")
             await send(client, "orders", bytes(1001), properties=keyed("k"))
-            one = await found(client, "orders", "k")
+            one_found = await found(client, "orders", "k")
 
-    assert [[101, 100], [1001]] == [list(map(len, bodies)) for bodies in (two, one)]
+    assert [[101, 100], [1001]] == [list(map(len, bodies)) for bodies in (two_found, one_found)]
 
 
 async def test_a_query_returns_at_most_64_messages_by_key_and_32_by_unique_id(tmp_path) -> None:
@@ -235,7 +241,7 @@ async def test_a_follower_finds_the_messages_it_has_applied(tmp_path) -> None:
 
 
 async def test_the_index_finds_messages_beyond_the_unindexed_part(
-    tmp_path, small, monkeypatch
+    tmp_path, small_index, monkeypatch
 ) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
@@ -247,12 +253,12 @@ async def test_the_index_finds_messages_beyond_the_unindexed_part(
             old = await found(client, "orders", "U2", by_unique_key=True)
             slices = len(searched)
             every = await found(client, "orders", "all")
-            some = await found(client, "orders", "all", max_num=5)
+            limited = await found(client, "orders", "all", max_num=5)
 
     assert b"m2" + bytes(100) == old[0]
     assert slices <= 3  # The search reads the unindexed tail and the one range that has the key.
     assert [b"m%d" % n for n in reversed(range(40))] == [body.rstrip(b"\0") for body in every]
-    assert every[:5] == some
+    assert every[:5] == limited
 
 
 def spy_on_slices(monkeypatch) -> list[tuple[int, int]]:
@@ -272,7 +278,9 @@ def names_in(folder) -> list[str]:
 
 
 @pytest.mark.parametrize("damage", ["none", "body", "header", "missing", "unfinished"])
-async def test_startup_reuses_key_files_and_rebuilds_corrupt_ones(tmp_path, small, damage) -> None:
+async def test_startup_reuses_key_files_and_rebuilds_corrupt_ones(
+    tmp_path, small_index, damage
+) -> None:
     async with brokers(tmp_path, 1) as group:
         await group.start()
         member = await group.wait_leader()
@@ -311,7 +319,9 @@ async def test_startup_reuses_key_files_and_rebuilds_corrupt_ones(tmp_path, smal
     assert [[b"m%d" % n + bytes(100)] for n in range(40)] == answers
 
 
-async def test_a_key_index_that_cannot_be_written_does_not_stop_the_broker(tmp_path, small) -> None:
+async def test_a_key_index_that_cannot_be_written_does_not_stop_the_broker(
+    tmp_path, small_index
+) -> None:
     async with brokers(tmp_path, 1) as group:
         (tmp_path / "n0").mkdir()
         (tmp_path / "n0" / "keyindex").write_bytes(b"not a folder")
@@ -326,7 +336,7 @@ async def test_a_key_index_that_cannot_be_written_does_not_stop_the_broker(tmp_p
 
 
 @pytest.mark.parametrize("indexed", [False, True])
-async def test_older_messages_are_returned_page_by_page(tmp_path, small, indexed) -> None:
+async def test_older_messages_are_returned_page_by_page(tmp_path, small_index, indexed) -> None:
     """This includes messages from one batch, which share a timestamp."""
     items = [BatchItem(0, b"%d" % number, keyed("k").encode()) for number in range(70)]
     before, pages, bodies = None, [], []

@@ -30,7 +30,7 @@ KINDS = {
 }
 
 
-class Shop:
+class LargeMessageHarness:
     """A topic, a group with one retry, and the largest message that the broker accepts."""
 
     def __init__(self, folder, names: str) -> None:
@@ -95,8 +95,8 @@ class Shop:
 
 
 @pytest.fixture(params=NAMES)
-def shop(request, tmp_path) -> Shop:
-    return Shop(tmp_path, request.param)
+def shop(request, tmp_path) -> LargeMessageHarness:
+    return LargeMessageHarness(tmp_path, request.param)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -104,11 +104,11 @@ def test_the_largest_properties_survive_a_retry_and_become_a_dead_letter(shop, k
     shop.send_back(shop.send_largest(kind))
     retry = shop.retry_after_its_pause()
     shop.send_back(retry)
-    letter = shop.only(shop.dead_letters)
+    dead_letter = shop.only(shop.dead_letters)
 
-    assert (1, 2) == (retry.reconsume_times, letter.reconsume_times)
+    assert (1, 2) == (retry.reconsume_times, dead_letter.reconsume_times)
     if shop.topic == "orders" and kind != "batch":
-        assert "orders" == retry.property("RETRY_TOPIC") == letter.property("RETRY_TOPIC")
+        assert "orders" == retry.property("RETRY_TOPIC") == dead_letter.property("RETRY_TOPIC")
 
 
 @pytest.mark.parametrize("kind", ["plain", "delayed transaction", "batch"])
@@ -117,10 +117,10 @@ def test_the_largest_properties_survive_pops_and_become_a_dead_letter(shop, kind
     for attempt in range(2):
         assert attempt == shop.pop().reconsume_times
         shop.harness.passes(60_000)
-    letter = shop.only(shop.dead_letters)
+    dead_letter = shop.only(shop.dead_letters)
 
     if shop.topic == "orders" and kind != "batch":
-        assert "orders" == letter.property("RETRY_TOPIC")
+        assert "orders" == dead_letter.property("RETRY_TOPIC")
 
 
 @pytest.mark.parametrize("kind", ["plain", "batch"])
@@ -140,17 +140,17 @@ def test_a_consumer_can_send_the_largest_message_back_itself(shop, kind, retries
 
 
 def test_the_largest_dead_letter_can_be_sent_to_its_topic_again(tmp_path) -> None:
-    shop = Shop(tmp_path, "short")
+    shop = LargeMessageHarness(tmp_path, "short")
     shop.send_back(shop.send_largest("plain"), level=-1)
-    letter = props.decode(shop.only(shop.dead_letters).properties)
-    kept = {key: letter[key] for key in ("large", "RETRY_TOPIC")}
+    dead_letter = props.decode(shop.only(shop.dead_letters).properties)
+    kept = {key: dead_letter[key] for key in ("large", "RETRY_TOPIC")}
 
     assert 0 == shop.send("orders", render_properties("N" * 64, "paid", (), None, kept)).code
-    assert letter["large"] == stored(shop.harness, "orders", 0)[1].property("large")
+    assert dead_letter["large"] == stored(shop.harness, "orders", 0)[1].property("large")
 
 
 def test_a_body_that_exceeds_a_lowered_size_limit_can_be_sent_back(tmp_path) -> None:
-    shop = Shop(tmp_path, "short")
+    shop = LargeMessageHarness(tmp_path, "short")
     body = bytes(shop.harness.context.config.max_message_bytes + 1)
 
     assert 13 == shop.send("orders", "", body).code
@@ -159,7 +159,7 @@ def test_a_body_that_exceeds_a_lowered_size_limit_can_be_sent_back(tmp_path) -> 
 
 
 def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path) -> None:
-    shop = Shop(tmp_path, "longest")
+    shop = LargeMessageHarness(tmp_path, "longest")
     shop.harness.machine.feature_level.number = 2
     shop.send_back(shop.send_largest("batch"))
 
@@ -167,7 +167,7 @@ def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path)
 
 
 def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
-    shop = Shop(tmp_path, "short")
+    shop = LargeMessageHarness(tmp_path, "short")
     shop.send("orders", props.encode({PACKED: "2", "DELAY": "1"}))
     go_on(shop.harness, 1000)
 

@@ -79,23 +79,23 @@ async def gate(*leaders: FakeServer, addresses: tuple[str, ...] = (), **how) -> 
     """Yield a member whose peers n1, n2, … are the given servers."""
     found = [server.address for server in leaders] or list(addresses)
     members = {f"n{number}": address for number, address in enumerate(found, start=1)}
-    made = Gate({"n0": "127.0.0.1:1"} | members, **how)
-    supervisor = Supervisor("test", (Child("leadership", lambda: made.leadership),))
+    member = Gate({"n0": "127.0.0.1:1"} | members, **how)
+    supervisor = Supervisor("test", (Child("leadership", lambda: member.leadership),))
     async with trio.open_nursery() as nursery:
         await nursery.start(lambda task_status: supervisor.serve(task_status=task_status))
         with trio.fail_after(PATIENCE_S):
-            yield made
+            yield member
         nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager
 async def server() -> AsyncIterator[FakeServer]:
-    made = FakeServer()
-    async with running(made):
-        yield made
+    fake = FakeServer()
+    async with running(fake):
+        yield fake
 
 
-def answering(*codes: int) -> Callable[..., bytes]:
+def responding_with(*codes: int) -> Callable[..., bytes]:
     """Return a handler that responds with each code in turn and then repeats the last."""
     left = list(codes)
 
@@ -108,9 +108,9 @@ def answering(*codes: int) -> Callable[..., bytes]:
 
 async def test_the_leaders_response_is_returned_unchanged() -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(0)
-        async with gate(leader) as made:
-            answer = await made.answer(body=b"message")
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            answer = await member.answer(body=b"message")
         (request,) = leader.requests
 
     assert (0, b"body", "said 0") == (answer.code, answer.body, answer.remark)
@@ -122,9 +122,9 @@ async def test_the_leaders_response_is_returned_unchanged() -> None:
 @pytest.mark.parametrize("code", [1, 2, 13, 16, 17, 29])
 async def test_other_errors_from_the_leader_are_not_retried(code) -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(code, 0)
-        async with gate(leader) as made:
-            answer = await made.answer()
+        leader.handlers[FORWARD] = responding_with(code, 0)
+        async with gate(leader) as member:
+            answer = await member.answer()
 
     assert code == answer.code
     assert 1 == len(leader.requests)
@@ -132,9 +132,9 @@ async def test_other_errors_from_the_leader_are_not_retried(code) -> None:
 
 async def test_a_request_that_definitely_had_no_effect_is_retried() -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(14, 14, 0)
-        async with gate(leader) as made:
-            answer = await made.answer()
+        leader.handlers[FORWARD] = responding_with(14, 14, 0)
+        async with gate(leader) as member:
+            answer = await member.answer()
 
     assert 0 == answer.code
     assert 3 == len(leader.requests)
@@ -147,7 +147,7 @@ async def test_a_request_that_definitely_had_no_effect_is_retried() -> None:
 async def test_only_a_repeatable_request_is_repeated_when_its_outcome_is_unknown(
     repeatable, later_codes, code, requests
 ) -> None:
-    later = answering(*later_codes)
+    later = responding_with(*later_codes)
 
     def answer(peer, frame: Frame) -> bytes | None:
         if len(leader.requests) > 1:
@@ -156,8 +156,8 @@ async def test_only_a_repeatable_request_is_repeated_when_its_outcome_is_unknown
 
     async with server() as leader:
         leader.handlers[FORWARD] = answer
-        async with gate(leader) as made:
-            response = await made.answer(repeatable=repeatable)
+        async with gate(leader) as member:
+            response = await member.answer(repeatable=repeatable)
 
     assert (code, requests) == (response.code, len(leader.requests))
 
@@ -169,8 +169,8 @@ async def test_an_error_that_another_leader_would_also_return_is_not_retried() -
 
     async with server() as leader:
         leader.handlers[FORWARD] = full
-        async with gate(leader, wait_ms=60_000) as made:
-            answer = await made.answer()
+        async with gate(leader, wait_ms=60_000) as member:
+            answer = await member.answer()
 
     assert (14, "the broker's disk is nearly full") == (answer.code, answer.remark)
     assert 1 == len(leader.requests)
@@ -178,25 +178,25 @@ async def test_an_error_that_another_leader_would_also_return_is_not_retried() -
 
 async def test_the_last_error_is_returned_on_timeout() -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(14)
-        async with gate(leader, wait_ms=2_000) as made:
-            answer = await made.answer()
-            refused = made.leadership.statistics().refused
+        leader.handlers[FORWARD] = responding_with(14)
+        async with gate(leader, wait_ms=2_000) as member:
+            answer = await member.answer()
+            refused = member.leadership.statistics().refused
 
     assert (14, "said 14", 1) == (answer.code, answer.remark, refused)
 
 
 async def test_a_request_whose_outcome_is_unknown_is_never_sent_again() -> None:
     async with server() as leader, server() as next_leader:
-        next_leader.handlers[FORWARD] = answering(0)
-        async with gate(leader, next_leader) as made:
+        next_leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader, next_leader) as member:
             leader.handlers[FORWARD] = lambda peer, frame: None
-            made.relay()
+            member.relay()
             await leader.wait_for(lambda: leader.requests)
             await leader.drop_all()
-            made.become("follower", "n2")
-            await made.wait_idle()
-            answer = made.client.answers[-1]
+            member.become("follower", "n2")
+            await member.wait_idle()
+            answer = member.client.answers[-1]
 
     assert 1 == answer.code
     assert "may have been" in answer.remark
@@ -207,8 +207,8 @@ async def test_a_leader_that_does_not_respond_gives_an_unknown_outcome(monkeypat
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 2.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
-        async with gate(leader) as made:
-            answer = await made.answer()
+        async with gate(leader) as member:
+            answer = await member.answer()
             await leader.wait_for(lambda: leader.ends == [anyio.BrokenResourceError])
 
     assert (1, 1) == (answer.code, len(leader.requests))
@@ -218,13 +218,13 @@ async def test_a_deposed_leader_that_stops_responding_is_not_waited_for(monkeypa
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 10 * PATIENCE_S)
     async with server() as leader, server() as next_leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
-        next_leader.handlers[FORWARD] = answering(0)
-        async with gate(leader, next_leader) as made:
-            made.relay()
+        next_leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader, next_leader) as member:
+            member.relay()
             await leader.wait_for(lambda: leader.requests)
-            made.become("follower", "n2")
-            await made.wait_idle()
-            answer = made.client.answers[-1]
+            member.become("follower", "n2")
+            await member.wait_idle()
+            answer = member.client.answers[-1]
             # An undelivered request must not arrive later, because the client retries and then
             # sends further requests.
             await leader.wait_for(lambda: leader.ends == [anyio.BrokenResourceError])
@@ -237,14 +237,14 @@ async def test_a_late_response_from_a_deposed_leader_is_returned(monkeypatch) ->
     monkeypatch.setattr(module, "LAST_ANSWERS_S", PATIENCE_S)
     async with server() as leader, server() as next_leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
-        async with gate(leader, next_leader) as made:
-            made.relay()
+        async with gate(leader, next_leader) as member:
+            member.relay()
             await leader.wait_for(lambda: leader.requests)
-            made.become("follower", "n2")
+            member.become("follower", "n2")
             (request,) = leader.requests
             await leader.peers[0].send(encode_response(request, 0, remark="it was committed"))
-            await made.wait_idle()
-            answer = made.client.answers[-1]
+            await member.wait_idle()
+            answer = member.client.answers[-1]
 
     assert (0, "it was committed") == (answer.code, answer.remark)
 
@@ -255,13 +255,13 @@ async def test_briefly_losing_contact_with_the_leader_does_not_shorten_its_timeo
     monkeypatch.setattr(module, "ANSWER_TIMEOUT_S", 2.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
-        async with gate(leader) as made:
+        async with gate(leader) as member:
             start = trio.current_time()
-            made.relay()
+            member.relay()
             await leader.wait_for(lambda: leader.requests)
-            made.become("follower", None)
-            made.become("follower", "n1")
-            await made.wait_idle()
+            member.become("follower", None)
+            member.become("follower", "n1")
+            await member.wait_idle()
             waited = trio.current_time() - start
 
     assert waited >= module.ANSWER_TIMEOUT_S
@@ -278,37 +278,37 @@ async def test_connecting_to_a_deposed_leader_is_abandoned_for_the_next_leader(m
 
     monkeypatch.setattr("dledger_py.broker.dialer.open_connection", black_hole)
     async with server() as next_leader:
-        next_leader.handlers[FORWARD] = answering(0)
-        async with gate(addresses=("127.0.0.1:9", next_leader.address)) as made:
-            made.relay()
+        next_leader.handlers[FORWARD] = responding_with(0)
+        async with gate(addresses=("127.0.0.1:9", next_leader.address)) as member:
+            member.relay()
             await trio.testing.wait_all_tasks_blocked()
-            made.become("follower", "n2")
-            await made.wait_idle()
-            answer = made.client.answers[-1]
+            member.become("follower", "n2")
+            await member.wait_idle()
+            answer = member.client.answers[-1]
 
     assert 0 == answer.code
 
 
 async def test_a_member_that_becomes_the_leader_handles_the_request_itself() -> None:
-    async with gate() as made:
-        made.become("candidate", None)
-        made.relay(b"waited")
-        made.become("leader", "n0")
+    async with gate() as member:
+        member.become("candidate", None)
+        member.relay(b"waited")
+        member.become("leader", "n0")
         await trio.testing.wait_all_tasks_blocked()
-        early = len(made.redispatched)
-        made.become("leader", "n0", ready=True)
-        await made.wait_idle()
+        early = len(member.redispatched)
+        member.become("leader", "n0", ready=True)
+        await member.wait_idle()
 
     assert 0 == early
-    assert [b"waited"] == [frame.body for frame in made.redispatched]
-    assert [] == made.client.answers
+    assert [b"waited"] == [frame.body for frame in member.redispatched]
+    assert [] == member.client.answers
 
 
-async def test_without_a_leader_requests_wait_and_are_then_refused() -> None:
-    async with gate(wait_ms=60) as made:
-        made.become("follower", None)
+async def test_without_a_leader_requests_wait_and_are_then_rejected() -> None:
+    async with gate(wait_ms=60) as member:
+        member.become("follower", None)
         start = trio.current_time()
-        answer = await made.answer()
+        answer = await member.answer()
         waited = trio.current_time() - start
 
     assert 14 == answer.code
@@ -316,9 +316,9 @@ async def test_without_a_leader_requests_wait_and_are_then_refused() -> None:
 
 
 async def test_a_member_that_cannot_reach_any_peer_does_not_wait_for_a_leader() -> None:
-    async with gate(wait_ms=60_000, alone=True) as made:
-        made.become("follower", None)
-        answer = await made.answer()
+    async with gate(wait_ms=60_000, alone=True) as member:
+        member.become("follower", None)
+        answer = await member.answer()
 
     assert 14 == answer.code
 
@@ -327,13 +327,13 @@ async def test_an_unreachable_leader_is_retried_until_the_timeout() -> None:
     ports = PortReservations()
     unreachable = f"127.0.0.1:{ports.take_any()}"
     async with server() as next_leader:
-        next_leader.handlers[FORWARD] = answering(0)
-        async with gate(addresses=(unreachable, next_leader.address)) as made:
-            made.relay()
+        next_leader.handlers[FORWARD] = responding_with(0)
+        async with gate(addresses=(unreachable, next_leader.address)) as member:
+            member.relay()
             await trio.testing.wait_all_tasks_blocked()
-            made.become("follower", "n2")
-            await made.wait_idle()
-            answer = made.client.answers[-1]
+            member.become("follower", "n2")
+            await member.wait_idle()
+            answer = member.client.answers[-1]
     ports.close()
 
     assert 0 == answer.code
@@ -349,75 +349,75 @@ async def test_connecting_to_a_leader_that_drops_all_packets_times_out(
 
     monkeypatch.setattr("dledger_py.broker.dialer.open_connection", black_hole)
     monkeypatch.setattr(module, "DIAL_S", 0.05)
-    async with gate(addresses=("127.0.0.1:9",), wait_ms=100) as made:
+    async with gate(addresses=("127.0.0.1:9",), wait_ms=100) as member:
         for _ in range(20):
-            made.relay()
+            member.relay()
         start = trio.current_time()
-        await made.wait_idle()
+        await member.wait_idle()
         waited = trio.current_time() - start
 
-    assert [14] * 20 == [answer.code for answer in made.client.answers]
+    assert [14] * 20 == [answer.code for answer in member.client.answers]
     assert waited < 1
 
 
 async def test_requests_from_a_disconnected_client_are_not_forwarded() -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(0)
-        async with gate(leader) as made:
-            made.become("follower", None)
-            made.relay()
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            member.become("follower", None)
+            member.relay()
             await trio.testing.wait_all_tasks_blocked()
-            made.client.close()
-            made.become("follower", "n1")
-            await made.wait_idle()
+            member.client.close()
+            member.become("follower", "n1")
+            await member.wait_idle()
 
     assert [] == leader.requests
 
 
 async def test_one_way_requests_are_forwarded_without_a_response() -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(0)
-        async with gate(leader) as made:
-            made.relay(one_way=True)
-            await made.wait_idle()
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            member.relay(one_way=True)
+            await member.wait_idle()
 
     assert 1 == len(leader.requests)
-    assert ([], 1) == (made.client.answers, made.client.completed)
+    assert ([], 1) == (member.client.answers, member.client.completed)
 
 
 async def test_a_forwarded_request_is_not_forwarded_again() -> None:
-    async with gate() as made:
+    async with gate() as member:
         with pytest.raises(NoLeader):
-            made.relay(**{FORWARDED_BY: "n2"})
+            member.relay(**{FORWARDED_BY: "n2"})
 
 
 @pytest.mark.parametrize("name, bound", [("PENDING_MAX", 3), ("PENDING_BYTES_MAX", 3_500)])
 async def test_waiting_requests_are_bounded(monkeypatch, name, bound) -> None:
     monkeypatch.setattr(module, name, bound)
-    async with gate(wait_ms=60) as made:
-        made.become("follower", None)
+    async with gate(wait_ms=60) as member:
+        member.become("follower", None)
         for _ in range(3):
-            made.relay(bytes(1_000))
+            member.relay(bytes(1_000))
         with pytest.raises(TooBusy):
-            made.relay(bytes(1_000))
-        await made.wait_idle()
-        made.relay(bytes(1_000))
-        await made.wait_idle()
+            member.relay(bytes(1_000))
+        await member.wait_idle()
+        member.relay(bytes(1_000))
+        await member.wait_idle()
 
-    assert 4 == len(made.client.answers)
+    assert 4 == len(member.client.answers)
 
 
 async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() -> None:
     async with server() as leader:
-        leader.handlers[FORWARD] = answering(0)
-        async with gate(leader) as made:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
             for _ in range(10):
-                made.relay()
-            await made.wait_idle()
+                member.relay()
+            await member.wait_idle()
             dialled = len(leader.peers)
             await leader.drop_all()
-            while not made.leadership._connections["n1"].closed:
+            while not member.leadership._connections["n1"].closed:
                 await trio.lowlevel.checkpoint()
-            answer = await made.answer()
+            answer = await member.answer()
 
     assert (1, 0) == (dialled, answer.code)

@@ -36,7 +36,7 @@ def create(harness: BrokerHarness, name: str = "orders") -> None:
     harness.ask(CreateTopic(topic=name, read_queue_nums=4, write_queue_nums=4, perm=6))
 
 
-def make_again(harness: BrokerHarness) -> None:
+def recreate_topic(harness: BrokerHarness) -> None:
     assert 0 == harness.ask(DeleteTopic(topic="orders")).code
     create(harness)
 
@@ -85,20 +85,20 @@ def committed(harness: BrokerHarness, group: str = "shop") -> int:
 # --- topics ---
 
 
-@pytest.mark.parametrize("stands", [0, 2, 5], ids=["at the start", "halfway", "at the end"])
-def test_a_running_consumer_receives_every_message_of_a_recreated_topic(harness, stands) -> None:
+@pytest.mark.parametrize("position", [0, 2, 5], ids=["at the start", "halfway", "at the end"])
+def test_a_running_consumer_receives_every_message_of_a_recreated_topic(harness, position) -> None:
     """This holds for any offset that it has in memory or commits during the re-creation."""
     for number in range(5):
         send(harness, b"old %d" % number)
-    commit(harness, stands)
+    commit(harness, position)
     harness.ask(DeleteTopic(topic="orders"))
-    assert 17 == commit(harness, stands)
+    assert 17 == commit(harness, position)
     create(harness)
-    commit(harness, stands)
+    commit(harness, position)
     for number in range(3):
         send(harness, b"new %d" % number)
 
-    got, at = [], stands
+    got, at = [], position
     for _ in range(3):
         _code, at, bodies = pull(harness, at, commits=at)
         got += bodies
@@ -109,7 +109,7 @@ def test_a_running_consumer_receives_every_message_of_a_recreated_topic(harness,
 def test_a_new_consumer_receives_every_message_of_a_recreated_topic(harness) -> None:
     """This holds even if it queries its offset before the first message arrives."""
     send(harness, b"old")
-    make_again(harness)
+    recreate_topic(harness)
     first = harness.ask(GetMinOffset(topic="orders", queue_id=0))
     begins_at = [committed(harness, "fresh")]
     send(harness, b"new")
@@ -125,7 +125,7 @@ def test_a_delayed_message_for_a_deleted_topic_is_not_delivered(harness) -> None
     deferred = str(harness.now_ms + 60_000)
     send(harness, b"old", DELAY="3")
     send(harness, b"old timed", TIMER_DELIVER_MS=deferred)
-    make_again(harness)
+    recreate_topic(harness)
     send(harness, b"new", DELAY="3")
     go_on(harness, 61_000)
 
@@ -135,7 +135,7 @@ def test_a_delayed_message_for_a_deleted_topic_is_not_delivered(harness) -> None
 def test_a_delayed_retry_for_a_deleted_topic_is_not_delivered(harness) -> None:
     again = {"RETRY_TOPIC": "orders", "DELAY": "3"}
     send(harness, b"old", topic="%RETRY%shop", **again)
-    make_again(harness)
+    recreate_topic(harness)
     send(harness, b"new", topic="%RETRY%shop", **again)
     go_on(harness, 11_000)
 
@@ -146,7 +146,7 @@ def test_a_delayed_retry_for_a_deleted_topic_is_not_delivered(harness) -> None:
 def test_a_message_of_a_deleted_topic_may_be_sent_again(harness, properties) -> None:
     """It is not treated as a duplicate of the message that was deleted with the topic."""
     send(harness, b"order", **properties)
-    make_again(harness)
+    recreate_topic(harness)
     send(harness, b"order", **properties)
     go_on(harness, 11_000)
 
@@ -155,7 +155,7 @@ def test_a_message_of_a_deleted_topic_may_be_sent_again(harness, properties) -> 
 
 def test_a_half_message_of_a_deleted_topic_is_not_committed(harness) -> None:
     old = prepared(harness)
-    make_again(harness)
+    recreate_topic(harness)
     refused = harness.ask(verdict(old))
     new = prepared(harness, b"new")
     harness.ask(verdict(new))

@@ -28,10 +28,10 @@ async def shown(member: Member) -> dict[str, str]:
         return decode_settings((await client.call(GetBrokerConfig())).body)
 
 
-async def code_of(asked: Any) -> int:
+async def code_of(call: Any) -> int:
     """Return 0 on success, or the error code."""
     try:
-        await asked
+        await call
     except ResponseError as error:
         return error.code
     return 0
@@ -145,10 +145,10 @@ async def test_automatic_creation_of_groups_can_be_changed(tmp_path: Path) -> No
 async def test_a_member_that_missed_a_change_is_reported(tmp_path: Path) -> None:
     async with brokers(tmp_path, 3) as group:
         leader = await started(group)
-        gone = next(node for node in group.members if node != leader.node)
-        await group.stop(gone)
+        stopped = next(node for node in group.members if node != leader.node)
+        await group.stop(stopped)
         async with dial(leader) as client:
-            with pytest.raises(ResponseError, match=f"{gone} did not respond") as caught:
+            with pytest.raises(ResponseError, match=f"{stopped} did not respond") as caught:
                 await change(client, maxMessageSize="77")
         found = await shown(leader)
 
@@ -170,7 +170,7 @@ REFUSED = {
 }
 
 
-async def test_a_refused_change_changes_nothing(tmp_path: Path) -> None:
+async def test_a_rejected_change_changes_nothing(tmp_path: Path) -> None:
     async with brokers(tmp_path, 1) as group:
         leader = await started(group)
         before = await shown(leader)

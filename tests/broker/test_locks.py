@@ -27,10 +27,12 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def body(client: str, *queues: int, broker: str = BROKER, group: str = "shop") -> bytes:
-    asked = tuple(
+    message_queues = tuple(
         MessageQueue(topic="orders", broker_name=broker, queue_id=queue_id) for queue_id in queues
     )
-    return encode_body(QueuesOfClient(client_id=client, consumer_group=group, mq_set=asked))
+    return encode_body(
+        QueuesOfClient(client_id=client, consumer_group=group, mq_set=message_queues)
+    )
 
 
 def lock(harness: BrokerHarness, client: str, *queues: int, **how: str) -> list[int]:

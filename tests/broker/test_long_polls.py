@@ -12,8 +12,13 @@ COUNT = 10 * RUN_AT_ONCE_MAX
 
 def hold(polls: LongPolls, ran: list[int], count: int = COUNT, **more: Any) -> list[HeldPull]:
     def held(number: int) -> HeldPull:
-        which: dict[str, Any] = {"topic": "T", "queue_id": 0, "deadline_ms": 100, "tag_codes": None}
-        return HeldPull(**which | more, owner=number, resume=lambda: ran.append(number))
+        defaults: dict[str, Any] = {
+            "topic": "T",
+            "queue_id": 0,
+            "deadline_ms": 100,
+            "tag_codes": None,
+        }
+        return HeldPull(**defaults | more, owner=number, resume=lambda: ran.append(number))
 
     pulls = [held(number) for number in range(count)]
     for pull in pulls:
@@ -74,15 +79,15 @@ def test_a_postponed_pull_is_dropped_with_its_connection() -> None:
 def test_a_postponed_pull_waits_again_if_its_message_was_taken() -> None:
     """Other pulls took the message first, so the next message goes to those still waiting."""
     polls, ran = LongPolls(), list[int]()
-    there = [True]
-    hold(polls, ran, has_match=lambda: there[0])
+    available = [True]
+    hold(polls, ran, has_match=lambda: available[0])
     polls.wake("T", 0, [0])
-    there[0] = False
+    available[0] = False
     polls.run_postponed()
     assert polls.busy
     assert len(ran) == RUN_AT_ONCE_MAX
 
-    there[0] = True
+    available[0] = True
     polls.wake("T", 0, [0])
     polls.end_all()
     assert len(ran) == COUNT

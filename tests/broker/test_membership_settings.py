@@ -38,11 +38,11 @@ def test_members_alone_configures_a_replicated_group() -> None:
 def test_the_peer_listener_uses_the_client_listen_host_if_members_has_another() -> None:
     everywhere = broker(listen="0.0.0.0:10911").ledger_config()
     behind_nat = broker(listen="[::]:20911").ledger_config()
-    told = broker(listen="0.0.0.0:10911", ledger={"listen": "10.0.0.1:7"}).ledger_config()
+    explicit = broker(listen="0.0.0.0:10911", ledger={"listen": "10.0.0.1:7"}).ledger_config()
 
     assert ("0.0.0.0:10912", "[::]:20912") == (everywhere.listen, behind_nat.listen)
     assert PEERS == everywhere.peers == behind_nat.peers
-    assert "10.0.0.1:7" == told.listen
+    assert "10.0.0.1:7" == explicit.listen
 
 
 def test_given_peer_addresses_are_used() -> None:

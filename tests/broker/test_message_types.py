@@ -27,9 +27,9 @@ def create(name: str, attributes: str = "") -> CreateTopic:
 
 
 def send(name: str, properties: dict[str, str], *, batch: bool = False) -> SendMessage:
-    given = {"UNIQ_KEY": "U1"} | properties
+    merged = {"UNIQ_KEY": "U1"} | properties
     return SendMessage(
-        producer_group="pg", topic=name, queue_id=0, batch=batch, properties=encode(given)
+        producer_group="pg", topic=name, queue_id=0, batch=batch, properties=encode(merged)
     )
 
 

@@ -81,11 +81,11 @@ class Cluster:
         )
         for group_config in config.by_group():
             group_config.data_dir.mkdir(parents=True, exist_ok=True)
-        made = Node(config, on_ready=lambda: self.tell(node))
-        for broker in made.brokers:
+        instance = Node(config, on_ready=lambda: self.tell(node))
+        for broker in instance.brokers:
             broker.context.ledger.on_role_change(lambda view: self.tell())
             broker.context.ledger.after_turn(self.tell)
-        return made
+        return instance
 
     def start(self, *nodes: str, preferred: dict[str, str] | None = None) -> None:
         for node in nodes or NODES:
@@ -117,12 +117,12 @@ class Cluster:
 async def cluster(folder: Path) -> AsyncIterator[Cluster]:
     with trio.fail_after(PATIENCE_S):
         async with trio.open_nursery() as nursery:
-            made = Cluster(nursery, folder)
+            instance = Cluster(nursery, folder)
             try:
-                yield made
+                yield instance
             finally:
-                made.ports.close()
-                for process in made.processes.values():
+                instance.ports.close()
+                for process in instance.processes.values():
                     process.scope.cancel()
 
 

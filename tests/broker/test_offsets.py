@@ -110,7 +110,7 @@ def test_an_unknown_topic_or_queue_has_no_offset(harness) -> None:
         (GetMinOffset(topic="orders", queue_id=-1), 29),
     ],
 )
-def test_commits_for_missing_groups_and_queues_are_refused(harness, request_, code) -> None:
+def test_commits_for_missing_groups_and_queues_are_rejected(harness, request_, code) -> None:
     assert code == harness.ask(request_).code
 
 
@@ -186,10 +186,10 @@ def test_followers_forward_offset_queries_that_must_be_current(harness) -> None:
     harness.leadership.leads = False
     for request in (commit(1), query(), GetMaxOffset(topic="orders", queue_id=0)):
         harness.ask(request)
-    here = harness.ask(GetMinOffset(topic="orders", queue_id=0))
+    local = harness.ask(GetMinOffset(topic="orders", queue_id=0))
 
     assert [15, 14, 30] == [frame.code for frame in harness.leadership.relayed]
-    assert 0 == here.code
+    assert 0 == local.code
 
 
 # --- lookups by time ---

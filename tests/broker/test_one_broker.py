@@ -153,8 +153,8 @@ async def test_all_data_survives_a_restart(tmp_path) -> None:
         member = await group.wait_leader()
         async with dial(member) as client:
             pulled = [await pull(client, "orders", queue_id=queue_id) for queue_id in (0, 1)]
-            question = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
-            offset = await client.call(question)
+            query = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
+            offset = await client.call(query)
             after = await client.call(GetTopic(topic="orders"))
             last = await send(client, "orders", b"new")
 
@@ -218,13 +218,13 @@ async def test_a_deleted_and_recreated_topic_is_empty(tmp_path) -> None:
                 while not member.broker.context.long_polls.statistics().held:
                     await trio.lowlevel.checkpoint()
                 await client.call(DeleteTopic(topic="t"))
-            gone = await refused(client.call(GetTopic(topic="t")))
+            deleted = await refused(client.call(GetTopic(topic="t")))
             await client.call(create)
             moved = await pull(client, "t")
             pulled = await pull(client, "t", moved.header.next_begin_offset)
             table = parse((await client.call(GetAllTopics())).body)
 
-    assert 17 == gone[0] == held[0][0]
+    assert 17 == deleted[0] == held[0][0]
     assert (21, 1) == (moved.code, moved.header.next_begin_offset)
     assert (19, 1) == (pulled.code, pulled.header.max_offset)
     assert "t" in table["topicConfigTable"]

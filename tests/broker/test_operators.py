@@ -32,8 +32,8 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def create(name: str = "orders", **fields) -> CreateTopic:
-    given = {"read_queue_nums": 2, "write_queue_nums": 2, "perm": 6}
-    return CreateTopic(topic=name, **(given | fields))
+    defaults = {"read_queue_nums": 2, "write_queue_nums": 2, "perm": 6}
+    return CreateTopic(topic=name, **(defaults | fields))
 
 
 @pytest.mark.parametrize(
@@ -115,13 +115,13 @@ def test_system_topics_are_listed(harness) -> None:
 
 def test_a_group_can_be_created_and_deleted(harness) -> None:
     body = encode_body(GroupConfig(group_name="shop", retry_max_times=3))
-    made = harness.ask(CreateGroup(), body).code
+    created = harness.ask(CreateGroup(), body).code
     found = parse(harness.ask(GetGroup(group="shop")).body)
     listed = parse(harness.ask(GetAllGroups()).body)["subscriptionGroupTable"]
-    gone = harness.ask(DeleteGroup(group_name="shop")).code
+    deleted = harness.ask(DeleteGroup(group_name="shop")).code
     missing = harness.ask(GetGroup(group="shop")).code
 
-    assert (0, 3, 0, 26) == (made, found["retryMaxTimes"], gone, missing)
+    assert (0, 3, 0, 26) == (created, found["retryMaxTimes"], deleted, missing)
     assert {"type": "CUSTOMIZED"} == found["groupRetryPolicy"]
     assert "shop" in listed
 
@@ -220,7 +220,7 @@ async def test_consume_statistics_report_the_progress_of_a_group(harness, fields
 
 
 @pytest.mark.parametrize(
-    "fields, told",
+    "fields, reported",
     [
         ({}, {"other", "%RETRY%shop", "%RETRY%shop_other"}),
         ({"topic": "orders"}, set()),
@@ -228,7 +228,7 @@ async def test_consume_statistics_report_the_progress_of_a_group(harness, fields
         ({"topic_list": "orders"}, {"orders"}),
     ],
 )
-async def test_a_topic_that_a_group_has_left_has_no_lag(harness, fields, told) -> None:
+async def test_a_topic_that_a_group_has_left_has_no_lag(harness, fields, reported) -> None:
     topics = ("orders", "other", "%RETRY%shop_orders", "%RETRY%shop_other")
     for topic in topics:
         harness.ask(create(topic))
@@ -244,7 +244,7 @@ async def test_a_topic_that_a_group_has_left_has_no_lag(harness, fields, told) -
     def named(body: bytes) -> set[str]:
         return {parse(str(key).encode())["topic"] for key in parse(body)["offsetTable"]}
 
-    assert ({"orders"}, told) == (named(before.body), named(answer.body))
+    assert ({"orders"}, reported) == (named(before.body), named(answer.body))
 
 
 @pytest.mark.parametrize("consumed, queues", [(0, {0, 1}), (1, {0})])

@@ -60,7 +60,7 @@ def batch(*rows: BatchAck) -> bytes:
 
 def row(handles: list[Handle], **how) -> BatchAck:
     first = handles[0]
-    given = {
+    defaults = {
         "group": GROUP,
         "topic": "orders",
         "origin": first.origin.value,
@@ -69,7 +69,7 @@ def row(handles: list[Handle], **how) -> BatchAck:
         "pop_ms": first.pop_ms,
         "bits": ack_bits(first.first_offset, [handle.offset for handle in handles]),
     }
-    return BatchAck(**(given | how))
+    return BatchAck(**(defaults | how))
 
 
 # --- acknowledging -------------------------------------------------------------------------------
@@ -157,7 +157,7 @@ def test_a_second_acknowledgement_succeeds_and_changes_nothing(harness) -> None:
         ({"extra_info": f"0 {2**63} 0 0 0 broker-a 0 0"}, 1),
     ],
 )
-def test_an_acknowledgement_that_names_no_message_is_refused(harness, how, code) -> None:
+def test_an_acknowledgement_that_names_no_message_is_rejected(harness, how, code) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
 
@@ -165,7 +165,7 @@ def test_an_acknowledgement_that_names_no_message_is_refused(harness, how, code)
     assert 1 == in_flight(harness)
 
 
-def test_an_acknowledgement_of_a_trimmed_message_is_refused(harness) -> None:
+def test_an_acknowledgement_of_a_trimmed_message_is_rejected(harness) -> None:
     harness.send(b"0", b"1")
     handle = harness.pop().handles[0]
     harness.queues.trim("orders", 0, 1)
@@ -291,10 +291,10 @@ def test_an_unacknowledged_message_is_redelivered_after_its_invisible_time(harne
 def test_a_held_pop_gets_a_redelivered_message(harness) -> None:
     harness.send(b"0")
     harness.pop(invisible_time=1_000)
-    heard = waiting(harness)
+    poll = waiting(harness)
     harness.passes(1_000)
 
-    assert [b"0"] == Got(heard()).bodies
+    assert [b"0"] == Got(poll()).bodies
 
 
 def test_a_late_acknowledgement_takes_effect_until_the_message_is_moved(harness) -> None:
@@ -340,11 +340,11 @@ def test_a_failed_retry_stays_in_the_same_topic_until_it_becomes_a_dead_letter(h
     assert 2 == harness.queues.next_offset(RETRIES, 0)
     statistics = harness.redelivery.statistics()
     assert (2, 1, 0) == (statistics.retried, statistics.given_up, statistics.waiting_queues)
-    letter = harness.pop(topic="%DLQ%shop", consumer_group="audit").records[0]
+    dead_letter = harness.pop(topic="%DLQ%shop", consumer_group="audit").records[0]
     assert (b"0", 3, "orders") == (
-        letter.body,
-        letter.reconsume_times,
-        letter.property(props.RETRY_TOPIC),
+        dead_letter.body,
+        dead_letter.reconsume_times,
+        dead_letter.property(props.RETRY_TOPIC),
     )
 
 
@@ -355,9 +355,9 @@ def test_a_message_with_the_highest_retry_count_is_a_dead_letter(harness) -> Non
     harness.ask(request, b"0")
     harness.pop(invisible_time=1)
     harness.passes(1)
-    letters = harness.pop(topic="%DLQ%shop", consumer_group="audit")
+    dead_letters = harness.pop(topic="%DLQ%shop", consumer_group="audit")
 
-    assert ([b"0"], [most]) == (letters.bodies, letters.times)
+    assert ([b"0"], [most]) == (dead_letters.bodies, dead_letters.times)
 
 
 def test_some_pops_search_retries_first(harness) -> None:
@@ -416,11 +416,11 @@ def test_an_ordered_pop_waits_for_messages_from_unordered_pops(harness) -> None:
     harness.send(b"0")
     harness.pop(invisible_time=1)
     harness.now_ms += 1
-    heard = waiting(harness, order=True)
-    assert heard() is None
+    poll = waiting(harness, order=True)
+    assert poll() is None
     harness.passes(200)
 
-    assert [b"0"] == Got(heard()).bodies
+    assert [b"0"] == Got(poll()).bodies
 
 
 def test_a_new_leader_redelivers_messages_in_flight(harness) -> None:
@@ -535,7 +535,7 @@ def test_an_outdated_handle_cannot_change_the_invisible_time(harness) -> None:
         ({"extra_info": ""}, 1),
     ],
 )
-def test_an_invalid_invisible_time_is_refused(harness, how, code) -> None:
+def test_an_invalid_invisible_time_is_rejected(harness, how, code) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
 
@@ -552,7 +552,7 @@ def test_a_change_with_unknown_outcome_is_reported(harness) -> None:
     assert 1 == harness.client.answers[-1].code
 
 
-def test_a_full_table_refuses_new_invisible_times(harness, monkeypatch) -> None:
+def test_a_full_table_rejects_new_invisible_times(harness, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.broker.state.pops.CHECKPOINTS_MAX", 1)
     harness.send(b"0", b"1")
     handle = harness.pop().handles[0]
@@ -567,15 +567,15 @@ def test_a_full_table_refuses_new_invisible_times(harness, monkeypatch) -> None:
 def test_an_ordered_queue_has_one_consumer_at_a_time(harness) -> None:
     harness.send(b"0", b"1", b"2")
     got = harness.pop(order=True, max_msg_nums=2)
-    heard = waiting(harness, order=True)
+    poll = waiting(harness, order=True)
     assert [b"0", b"1"] == got.bodies
     assert 999 == got.reply.revive_qid
     assert "0 0 0" == got.reply.order_count_info
     harness.ack(got.handles[1])
-    assert heard() is None
+    assert poll() is None
     harness.ack(got.handles[0])
 
-    assert [b"2"] == Got(heard()).bodies
+    assert [b"2"] == Got(poll()).bodies
     assert 2 == progress(harness)
 
 
@@ -592,11 +592,11 @@ def test_an_ordered_message_is_redelivered_in_its_queue_and_counted(harness) -> 
     harness.send(b"0", b"1", b"2")
     got = harness.pop(order=True)
     harness.ack(got.handles[1])
-    heard = waiting(harness, order=True, poll_time=100_000)
+    poll = waiting(harness, order=True, poll_time=100_000)
     harness.passes(INVISIBLE_MS - 1)
-    assert heard() is None
+    assert poll() is None
     harness.passes(1)
-    again = Got(heard())
+    again = Got(poll())
 
     assert [b"0", b"2"] == again.bodies
     assert [1, 0] == again.counts
@@ -623,20 +623,20 @@ def test_a_repeated_attempt_id_gets_the_same_messages(harness) -> None:
 def test_an_invisible_time_of_0_unblocks_an_ordered_queue(harness) -> None:
     harness.send(b"0")
     handle = harness.pop(order=True).handles[0]
-    heard = waiting(harness, order=True)
+    poll = waiting(harness, order=True)
     reply = decode(InvisibleTimeReply, harness.change(handle, 500).fields)
     assert (handle.pop_ms, 999) == (reply.pop_time, reply.revive_qid)
-    assert heard() is None
+    assert poll() is None
     harness.passes(500)
 
-    assert [1] == Got(heard()).counts
+    assert [1] == Got(poll()).counts
 
 
 def test_ordered_and_unordered_pops_of_a_group_do_not_mix(harness) -> None:
     harness.send(b"0", b"1", b"2")
-    in_none = harness.pop(max_msg_nums=1)
+    unordered = harness.pop(max_msg_nums=1)
     assert 210 == harness.pop(order=True).code
-    harness.ack(in_none.handles[0])
+    harness.ack(unordered.handles[0])
     in_order = harness.pop(order=True, max_msg_nums=1)
     assert [b"1"] == in_order.bodies
     assert 210 == harness.pop().code
@@ -746,7 +746,7 @@ def _handle(offset: int) -> Handle:
 
 
 def _change(handle: Handle, ms: int, **how) -> ChangeInvisibleTime:
-    given = {
+    defaults = {
         "consumer_group": GROUP,
         "topic": "orders",
         "queue_id": handle.queue_id,
@@ -754,7 +754,7 @@ def _change(handle: Handle, ms: int, **how) -> ChangeInvisibleTime:
         "offset": handle.offset,
         "invisible_time": ms,
     }
-    return ChangeInvisibleTime(**(given | how))
+    return ChangeInvisibleTime(**(defaults | how))
 
 
 def test_a_renewable_handle_survives_changes_to_the_invisible_time(harness) -> None:

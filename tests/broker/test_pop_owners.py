@@ -17,7 +17,7 @@ def leave(harness: PopHarness) -> None:
     harness.ask(UnregisterClient(client_id="c1", consumer_group=GROUP))
 
 
-def goes_by(harness: PopHarness, ms: int) -> None:
+def advance_clock(harness: PopHarness, ms: int) -> None:
     harness.passes(ms)
     harness.heartbeats.expire()
     harness.end_iteration()
@@ -29,7 +29,7 @@ def test_messages_of_an_unregistered_consumer_are_available_immediately(harness)
     got = harness.pop()
     harness.ack(got.handles[0])
     leave(harness)
-    goes_by(harness, 0)
+    advance_clock(harness, 0)
     other = harness.connect()
     harness.beat(GROUP, "orders", client_id="c2", by=other)
     again = harness.pop(by=other)
@@ -58,11 +58,11 @@ def test_messages_of_a_lost_connection_return_unless_its_client_reconnects(
     harness.pop(invisible_time=3_600_000)
     harness.client.close()
     harness.client = harness.connect()
-    goes_by(harness, RETURN_MS - 1)
+    advance_clock(harness, RETURN_MS - 1)
     early = harness.pop().bodies
     if returns:
         harness.beat(GROUP, "orders")
-    goes_by(harness, 1)
+    advance_clock(harness, 1)
 
     assert [] == early
     assert ([] if returns else [b"x"]) == harness.pop().bodies
@@ -75,7 +75,7 @@ def test_a_closed_proxy_connection_returns_no_messages(harness) -> None:
     harness.send(b"x")
     harness.pop(by=proxy, invisible_time=3_600_000)
     proxy.close()
-    goes_by(harness, 2 * RETURN_MS)
+    advance_clock(harness, 2 * RETURN_MS)
 
     assert [] == harness.pop().bodies
 

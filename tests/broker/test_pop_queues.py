@@ -25,7 +25,7 @@ def resize(harness: PopHarness, queues: int) -> None:
 
 
 def looked_at(harness: PopHarness, request: PopMessage) -> list[int]:
-    return sorted(asked.key[2] for asked in harness.pop_queues.queries(request, None))
+    return sorted(query.key[2] for query in harness.pop_queues.queries(request, None))
 
 
 def test_a_pop_searches_only_queues_with_messages(harness) -> None:
@@ -61,20 +61,20 @@ def test_a_long_search_yields_to_other_requests_and_continues(harness, monkeypat
     for queue_id in range(40):
         harness.send(b"other", queue_id=queue_id, tag="b")
     harness.send(b"wanted", queue_id=5, tag="a")
-    choose, looked = PopSelection.select, []
+    choose, searched = PopSelection.select, []
 
-    def slow(choice, asked, *limits):
+    def slow(choice, query, *limits):
         harness.ticks_ms += SEARCH_MS_MAX
-        looked.append(asked.key[2])
-        return choose(choice, asked, *limits)
+        searched.append(query.key[2])
+        return choose(choice, query, *limits)
 
     monkeypatch.setattr(PopSelection, "select", slow)
     answer = harness.ask(pop(exp_type="TAG", exp="a", max_msg_nums=1))
     while answer is None:
-        assert harness.cold_reads.jobs, "nothing goes on"
+        assert harness.cold_reads.jobs, "the search has stalled"
         harness.cold_reads.run()
         harness.end_iteration()
         answer = harness.client.answers[-1] if harness.client.answers[-1].body else None
 
     assert [b"wanted"] == Got(answer).bodies
-    assert len(looked) == len(set(looked)), "the search began again"
+    assert len(searched) == len(set(searched)), "the search restarted"

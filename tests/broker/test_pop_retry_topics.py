@@ -113,11 +113,11 @@ def test_a_pop_that_waits_during_the_upgrade_gets_the_next_retry(harness) -> Non
     at_level_2(harness)
     harness.send(b"0")
     harness.pop(invisible_time=1_000)
-    heard = waiting(harness)
+    poll = waiting(harness)
     upgrade(harness)
     harness.passes(1_000)
 
-    assert [Origin.RETRY_V2] == [handle.origin for handle in Got(heard()).handles]
+    assert [Origin.RETRY_V2] == [handle.origin for handle in Got(poll()).handles]
 
 
 @pytest.mark.parametrize(

@@ -132,7 +132,7 @@ def test_a_pop_response_has_the_same_size_limit_as_a_pull(harness) -> None:
         ({"order": True, "attempt_id": "x" * 257}, 29),
     ],
 )
-def test_an_invalid_pop_is_refused(harness, how, code) -> None:
+def test_an_invalid_pop_is_rejected(harness, how, code) -> None:
     assert code == harness.ask(pop(**how)).code
     assert not harness.ledger.proposed
 
@@ -230,14 +230,14 @@ def test_a_filtered_pop_returns_matches_and_skips_the_rest(harness, how) -> None
 
 
 def test_skipped_messages_are_recorded_when_the_wait_ends(harness) -> None:
-    heard = waiting(harness, exp="b")
+    poll = waiting(harness, exp="b")
     for _ in range(5):
         before = harness.ledger.entries
         harness.send(b"a", tag="a")
-        assert 1 == harness.ledger.entries - before, "nothing but the message"
+        assert 1 == harness.ledger.entries - before, "only the message was written"
     harness.passes(15_000)
 
-    assert 210 == heard().code
+    assert 210 == poll().code
     assert 5 == progress(harness)[0]
 
 
@@ -252,9 +252,9 @@ def test_a_long_range_without_matches_is_skipped_in_steps(harness, monkeypatch) 
 
 
 def test_another_filter_sees_messages_that_the_first_skipped(harness) -> None:
-    heard = waiting(harness, exp="b")
+    poll = waiting(harness, exp="b")
     harness.send(b"a", tag="a")
-    assert heard() is None
+    assert poll() is None
 
     assert [b"a"] == harness.pop(exp="a").bodies
 
@@ -279,26 +279,26 @@ def test_records_on_disk_are_read_by_a_thread(harness) -> None:
 
 
 def test_a_pop_waits_for_the_first_message(harness) -> None:
-    heard = waiting(harness)
+    poll = waiting(harness)
     harness.send(b"0", queue_id=1)
 
-    assert [b"0"] == Got(heard()).bodies
+    assert [b"0"] == Got(poll()).bodies
     assert not harness.held_pops.busy
 
 
 def test_one_message_wakes_one_pop(harness) -> None:
-    heard = [waiting(harness) for _ in range(5)]
+    polls = [waiting(harness) for _ in range(5)]
     before = harness.ledger.entries
     harness.send(b"0")
 
-    assert 1 == sum(response() is not None for response in heard)
+    assert 1 == sum(response() is not None for response in polls)
     assert 2 == harness.ledger.entries - before
     harness.send(b"1")
-    assert 2 == sum(response() is not None for response in heard)
+    assert 2 == sum(response() is not None for response in polls)
 
 
 def test_an_entry_with_messages_for_several_queues_wakes_one_pop_per_queue(harness) -> None:
-    heard = [waiting(harness) for _ in range(3)]
+    polls = [waiting(harness) for _ in range(3)]
     for queue_id in (0, 1):
         harness.put(
             # Both messages are in one entry, so the queues are indexed one after the other.
@@ -307,7 +307,7 @@ def test_an_entry_with_messages_for_several_queues_wakes_one_pop_per_queue(harne
         )
     harness.end_iteration()
 
-    assert 2 == sum(response() is not None for response in heard)
+    assert 2 == sum(response() is not None for response in polls)
 
 
 @pytest.mark.parametrize("skew_ms", [-86_400_000, -20_000, 20_000])
@@ -315,7 +315,7 @@ def test_a_client_with_a_wrong_clock_gets_messages(harness, skew_ms) -> None:
     born_ms = harness.now_ms + skew_ms
     harness.send(b"0")
     assert [b"0"] == harness.pop(born_time=born_ms, poll_time=15_000).bodies
-    heard, watcher = waiting(harness, born_time=born_ms, queue_id=0), harness.connect()
+    poll, watcher = waiting(harness, born_time=born_ms, queue_id=0), harness.connect()
     notification = Notification(
         consumer_group=GROUP, topic="orders", queue_id=1, poll_time=15_000, born_time=born_ms
     )
@@ -323,17 +323,17 @@ def test_a_client_with_a_wrong_clock_gets_messages(harness, skew_ms) -> None:
     harness.send(b"1")
     harness.send(b"2", queue_id=1)
 
-    assert [b"1"] == Got(heard()).bodies
+    assert [b"1"] == Got(poll()).bodies
     assert "true" == watcher.answers[0].fields["hasMsg"]
 
 
 def test_a_pop_waits_for_its_poll_time_regardless_of_its_born_time(harness) -> None:
-    heard = waiting(harness, born_time=harness.now_ms - 10_000)
+    poll = waiting(harness, born_time=harness.now_ms - 10_000)
     harness.passes(14_999)
-    assert heard() is None
+    assert poll() is None
     harness.passes(1)
 
-    assert 210 == heard().code
+    assert 210 == poll().code
     assert 0 == len(harness.held_pops.polls._by_owner)
 
 
@@ -348,19 +348,19 @@ def test_a_closed_connection_drops_its_held_pops(harness) -> None:
 
 
 def test_deleting_a_topic_completes_its_held_pops(harness) -> None:
-    heard = waiting(harness)
+    poll = waiting(harness)
     harness.ask(DeleteTopic(topic="orders"))
 
-    assert 17 == heard().code
+    assert 17 == poll().code
 
 
 def test_a_reset_wakes_held_pops(harness) -> None:
     harness.send(b"0")
     harness.ack(harness.pop().handles[0])
-    heard = waiting(harness)
+    poll = waiting(harness)
     harness.ask(ResetOffsets(group=GROUP, topic="orders", timestamp=0))
 
-    assert [b"0"] == Got(heard()).bodies
+    assert [b"0"] == Got(poll()).bodies
 
 
 def test_the_number_of_held_pops_is_limited(harness, monkeypatch) -> None:
@@ -391,10 +391,10 @@ def test_messages_popped_from_another_leader_are_not_popped_again(harness) -> No
     client = harness.connect()
     harness.put(pop(max_msg_nums=2), by=client)
     harness.pop_batch.propose_if_due()
-    mine, harness.ledger.proposed = harness.ledger.proposed, []
+    held_back, harness.ledger.proposed = harness.ledger.proposed, []
     harness.pop_queues.selection.forget()
     other = harness.pop(max_msg_nums=1)
-    harness.ledger.proposed = mine
+    harness.ledger.proposed = held_back
     harness.end_iteration()
 
     assert [b"0"] == other.bodies
@@ -407,10 +407,10 @@ def test_a_pop_that_always_loses_the_race_eventually_gets_a_response(harness, mo
     client = harness.connect()
     harness.put(pop(max_msg_nums=1), by=client)
     harness.pop_batch.propose_if_due()
-    mine, harness.ledger.proposed = harness.ledger.proposed, []
+    held_back, harness.ledger.proposed = harness.ledger.proposed, []
     harness.pop_queues.selection.forget()
     harness.pop(max_msg_nums=1)
-    harness.ledger.proposed = mine
+    harness.ledger.proposed = held_back
     harness.end_iteration()
 
     assert 210 == Got(client.answers[0]).code
@@ -442,7 +442,7 @@ def test_no_message_is_popped_while_too_many_are_in_flight(harness, monkeypatch)
 
 def test_a_follower_forwards_pops_with_messages_and_holds_the_others(harness) -> None:
     harness.leadership.leads = False
-    heard = waiting(harness)
+    poll = waiting(harness)
     assert not harness.leadership.relayed
     harness.leadership.leads = True  # This stands in for a replicated message.
     harness.batch.propose()
@@ -451,7 +451,7 @@ def test_a_follower_forwards_pops_with_messages_and_holds_the_others(harness) ->
     harness.leadership.leads = False
     harness.end_iteration()
 
-    assert heard() is None
+    assert poll() is None
     assert [200050] == [frame.code for frame in harness.leadership.relayed]
     assert not harness.held_pops.busy
     harness.put(pop(poll_time=15_000))
@@ -473,29 +473,29 @@ def test_a_forwarded_pop_is_not_held(harness) -> None:
 
 
 def test_a_stopping_member_responds_to_all_held_pops(harness) -> None:
-    heard = waiting(harness), waiting(harness, order=True)
+    polls = waiting(harness), waiting(harness, order=True)
     harness.held_pops.end_all()
 
-    assert [210, 210] == [response().code for response in heard]
+    assert [210, 210] == [response().code for response in polls]
     assert waiting(harness)() is None
 
 
 def test_a_changed_topic_does_not_end_held_pops(harness) -> None:
-    heard = waiting(harness)
+    poll = waiting(harness)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=3, write_queue_nums=3, perm=6))
-    assert heard() is None
+    assert poll() is None
     harness.send(b"0", queue_id=2)
 
-    assert [b"0"] == Got(heard()).bodies
+    assert [b"0"] == Got(poll()).bodies
 
 
 def test_a_leader_change_completes_held_pops(harness) -> None:
-    heard = waiting(harness)
+    poll = waiting(harness)
     harness.leadership.leads = False
     harness.pop_queues.selection.forget()
     harness.held_pops.polls.wake_all()
 
-    assert 210 == heard().code
+    assert 210 == poll().code
 
 
 # --- notifications and peeks ----------------------------------------------------------------------
@@ -503,8 +503,8 @@ def test_a_leader_change_completes_held_pops(harness) -> None:
 
 def test_a_notification_reports_the_first_message_without_consuming_it(harness) -> None:
     def ask(**how):
-        given = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "poll_time": 15_000}
-        return Notification(**(given | how))
+        defaults = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "poll_time": 15_000}
+        return Notification(**(defaults | how))
 
     client = harness.connect()
     assert harness.ask(ask(), by=client) is None
@@ -540,8 +540,8 @@ def test_an_ordered_notification_is_sent_when_a_queue_is_unblocked(harness) -> N
 
 def test_a_peek_shows_the_next_messages_without_consuming_them(harness) -> None:
     def ask(**how):
-        given = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "max_msg_nums": 1}
-        return harness.ask(PeekMessage(**(given | how)))
+        defaults = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "max_msg_nums": 1}
+        return harness.ask(PeekMessage(**(defaults | how)))
 
     assert 19 == ask().code
     harness.send(b"0", b"1")

@@ -67,7 +67,7 @@ async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
             await redelivered(group, second, 1)
             shown = await runtime(client)
             rest = await popped(client, invisible_time=LONG_MS)
-            nothing = await popped(client)
+            empty = await popped(client)
             await acknowledge(client, *rest.handles)
             at = second.broker.context.state.offsets.get(GROUP, "orders", 0)
             await acknowledge(client, held.handles[1], held.handles[3])
@@ -81,7 +81,7 @@ async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
     assert [b"0", b"1", b"2", b"3"] == held.bodies
     assert [b"4"] == brief.bodies
     assert {b"4", b"5"} == set(rest.bodies)
-    assert 210 == nothing.code
+    assert 210 == empty.code
     assert (1, 6) == (at, at_end)
     assert ("2", "1") == (shown["popInFlight"], shown["popCheckpoints"])
     assert {"popRetried", "popGivenUp", "popsWaiting"} <= shown.keys()

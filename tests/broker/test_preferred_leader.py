@@ -161,10 +161,10 @@ class Figures:
 
 
 def figures(*, links: Any = None, **raft: Any) -> LedgerStatistics:
-    made: Any = Figures(raft=RaftFigures(**raft))
+    fake: Any = Figures(raft=RaftFigures(**raft))
     if links is not None:
-        made.links = links
-    return made
+        fake.links = links
+    return fake
 
 
 @pytest.mark.parametrize(

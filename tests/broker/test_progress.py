@@ -127,7 +127,7 @@ async def test_a_group_that_has_consumed_everything_has_no_delay(harness) -> Non
 
 
 @pytest.mark.parametrize("topic", ["none"])
-async def test_time_spans_of_an_unknown_topic_are_empty(harness, topic) -> None:
+async def test_a_time_span_query_for_an_unknown_topic_is_rejected(harness, topic) -> None:
     with pytest.raises(Refused, match="not exist") as refused:
         await harness.ask_async(QueryTimeSpans(topic=topic, group="shop"))
 
@@ -161,11 +161,13 @@ async def test_progress_is_reported_for_all_groups(harness, is_order, topics) ->
     commit(harness, "shop", 0, topic="bills")
     answer = await harness.ask_async(GetAllConsumeStats(is_order=is_order))
     body = parse(answer.body)
-    of_shop = next(by_group["shop"] for by_group in body["consumeStatsList"] if "shop" in by_group)
+    shop_statistics = next(
+        by_group["shop"] for by_group in body["consumeStatsList"] if "shop" in by_group
+    )
 
     assert "10.0.0.1:10911" == body["brokerAddr"]
     assert topics == [
-        parse(min(statistics["offsetTable"]).encode())["topic"] for statistics in of_shop
+        parse(min(statistics["offsetTable"]).encode())["topic"] for statistics in shop_statistics
     ]
     assert (0 if is_order else 1) == body["totalDiff"]
     if not is_order:
@@ -174,7 +176,7 @@ async def test_progress_is_reported_for_all_groups(harness, is_order, topics) ->
             "consumerOffset": 2,
             "pullOffset": 2,
             "lastTimestamp": START_MS + 10,
-        } == of_shop[0]["offsetTable"][key(0)]
+        } == shop_statistics[0]["offsetTable"][key(0)]
 
 
 async def test_topics_without_subscribers_are_omitted(harness) -> None:
@@ -190,8 +192,8 @@ async def test_topics_without_subscribers_are_omitted(harness) -> None:
 
 
 def entries(harness: BrokerHarness, index: int = 0, count: int = 10, **fields):
-    given = {"topic": "orders", "queue_id": 0} | fields
-    return harness.ask(QueryConsumeQueue(index=index, count=count, **given))
+    defaults = {"topic": "orders", "queue_id": 0} | fields
+    return harness.ask(QueryConsumeQueue(index=index, count=count, **defaults))
 
 
 def test_consume_queue_entries_are_returned(harness) -> None:
@@ -248,8 +250,8 @@ def test_several_topics_can_be_created_in_one_request(harness) -> None:
     answer = harness.ask(CreateTopics(), body)
 
     assert 0 == answer.code
-    made = parse(harness.ask(GetTopic(topic="a")).body)
-    assert (3, {"message.type": "FIFO"}) == (made["readQueueNums"], made["attributes"])
+    created = parse(harness.ask(GetTopic(topic="a")).body)
+    assert (3, {"message.type": "FIFO"}) == (created["readQueueNums"], created["attributes"])
     assert 4 == parse(harness.ask(GetTopic(topic="orders")).body)["perm"]
 
 

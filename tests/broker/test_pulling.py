@@ -24,16 +24,16 @@ GROUP = "TOOLS_CONSUMER"
 @pytest.fixture
 def harness(tmp_path) -> BrokerHarness:
     harness = BrokerHarness(tmp_path)
-    make_topic(harness)
+    create_topic(harness)
     return harness
 
 
-def make_topic(harness: BrokerHarness, name: str = "orders", read: int = 2, **fields) -> None:
-    given = {"write_queue_nums": 4, "perm": 6} | fields
-    assert harness.ask(CreateTopic(topic=name, read_queue_nums=read, **given)).code == 0
+def create_topic(harness: BrokerHarness, name: str = "orders", read: int = 2, **fields) -> None:
+    defaults = {"write_queue_nums": 4, "perm": 6} | fields
+    assert harness.ask(CreateTopic(topic=name, read_queue_nums=read, **defaults)).code == 0
 
 
-def make_group(harness: BrokerHarness, name: str, **settings) -> None:
+def create_group(harness: BrokerHarness, name: str, **settings) -> None:
     body = encode_body(GroupConfig(group_name=name, **settings))
     assert harness.ask(CreateGroup(), body).code == 0
 
@@ -46,7 +46,7 @@ def send(harness: BrokerHarness, *tags: str, topic: str = "orders") -> None:
 
 
 def pull(offset: int = 0, expression: str | None = "*", **fields) -> PullMessage:
-    given = {
+    defaults = {
         "consumer_group": GROUP,
         "topic": "orders",
         "queue_id": 0,
@@ -56,14 +56,14 @@ def pull(offset: int = 0, expression: str | None = "*", **fields) -> PullMessage
         "subscription": expression,
         "suspend_timeout_millis": 15_000,
     }
-    return PullMessage(**(given | fields))
+    return PullMessage(**(defaults | fields))
 
 
 def waiting(offset: int = 0, expression: str | None = "*", **fields) -> PullMessage:
     return pull(offset, expression, sys_flag=CARRIES_SUBSCRIPTION | MAY_SUSPEND, **fields)
 
 
-def places(answer) -> tuple[int, int, int]:
+def offset_fields(answer) -> tuple[int, int, int]:
     found = header(PullMessage, answer)
     return found.next_begin_offset, found.min_offset, found.max_offset
 
@@ -89,7 +89,7 @@ def test_every_pull_response_has_the_right_code_and_four_header_fields(
     answer = harness.ask(pull(offset))
 
     assert code == answer.code
-    assert (following, 0, messages) == places(answer)
+    assert (following, 0, messages) == offset_fields(answer)
     assert "0" == answer.fields["suggestWhichBrokerId"]
     assert bool(answer.body) == (code == 0)
 
@@ -105,22 +105,27 @@ def test_a_pull_returns_a_limited_number_of_complete_messages_with_offsets(harne
     answer = harness.ask(pull(3, max_msg_nums=5))
 
     assert [3, 4, 5, 6, 7] == [record.queue_offset for record in decode_records(answer.body)]
-    assert (8, 0, 300) == places(answer)
+    assert (8, 0, 300) == offset_fields(answer)
     assert 1 == len(decode_records(harness.ask(pull(max_msg_nums=0)).body))
 
 
 @pytest.mark.parametrize(
-    "language, asked, given",
+    "language, requested, returned",
     [("JAVA", 33, 32), ("GO", 2**31 - 1, 32), ("CPP", 31, 31), ("PYTHON", 2**31 - 1, 256)],
 )
-def test_non_java_clients_receive_at_most_32_messages(harness, language, asked, given) -> None:
+def test_non_java_clients_receive_at_most_32_messages(
+    harness, language, requested, returned
+) -> None:
     send(harness, *["TagA"] * 300)
     lengths = [
         len(decode_records(harness.ask(request, language=language).body))
-        for request in (pull(max_msg_nums=asked), pull(max_msg_nums=asked, subscription="TagA"))
+        for request in (
+            pull(max_msg_nums=requested),
+            pull(max_msg_nums=requested, subscription="TagA"),
+        )
     ]
 
-    assert [given, given] == lengths
+    assert [returned, returned] == lengths
 
 
 def test_the_client_cannot_control_how_much_of_the_index_is_read(harness, monkeypatch) -> None:
@@ -132,7 +137,7 @@ def test_the_client_cannot_control_how_much_of_the_index_is_read(harness, monkey
         lengths.append(limit)
         return read(topic, queue_id, offset, limit)
 
-    monkeypatch.setattr(type(harness.queues), "range", lambda self, *given: noting(*given))
+    monkeypatch.setattr(type(harness.queues), "range", lambda self, *args: noting(*args))
     harness.ask(pull(max_msg_nums=2**31 - 1), language="PYTHON")
     harness.ask(pull(max_msg_nums=2**31 - 1, subscription="TagA"), language="PYTHON")
 
@@ -187,8 +192,8 @@ def test_an_invalid_pull_is_rejected(harness, case) -> None:
 
 
 def test_pulls_require_topic_and_group_permissions(harness) -> None:
-    make_topic(harness, "closed", perm=2)
-    make_group(harness, "idle", consume_enable=False)
+    create_topic(harness, "closed", perm=2)
+    create_group(harness, "idle", consume_enable=False)
 
     assert 16 == harness.ask(pull(topic="closed")).code
     assert 16 == harness.ask(pull(consumer_group="idle")).code
@@ -208,12 +213,12 @@ def test_a_pull_uses_the_filter_of_the_newest_heartbeat(harness) -> None:
     assert [1] == [r.queue_offset for r in decode_records(harness.ask(pull(sys_flag=0)).body)]
     newer = decode_records(harness.ask(pull(sys_flag=0, sub_version=6)).body)
     assert [0, 1] == [r.queue_offset for r in newer]  # An unknown filter matches everything.
-    make_topic(harness, "unsubscribed")
+    create_topic(harness, "unsubscribed")
     assert 24 == harness.ask(pull(sys_flag=0, topic="unsubscribed")).code
 
 
 def test_broadcasting_can_be_forbidden(harness) -> None:
-    make_group(harness, "shouting", consume_broadcast_enable=False)
+    create_group(harness, "shouting", consume_broadcast_enable=False)
     harness.beat("shouting", "orders", model=MessageModel.BROADCASTING)
 
     assert 16 == harness.ask(pull(sys_flag=0, consumer_group="shouting")).code
@@ -289,9 +294,9 @@ def test_an_expired_long_poll_returns_the_offset_after_the_filtered_messages(har
     assert (20, 2) == (answer.code, header(PullMessage, answer).next_begin_offset)
 
 
-@pytest.mark.parametrize("asked, held_ms", [(-5, 0), (10, 10), (2**62, 100_000)])
-def test_the_waiting_time_of_a_long_poll_is_limited(harness, asked, held_ms) -> None:
-    harness.ask(waiting(suspend_timeout_millis=asked))
+@pytest.mark.parametrize("requested, held_ms", [(-5, 0), (10, 10), (2**62, 100_000)])
+def test_the_waiting_time_of_a_long_poll_is_limited(harness, requested, held_ms) -> None:
+    harness.ask(waiting(suspend_timeout_millis=requested))
     harness.polls.expire(held_ms - 1)
     before = harness.polls.statistics().held
     harness.polls.expire(held_ms)
@@ -312,7 +317,7 @@ def test_a_closed_connection_drops_its_held_pulls(harness) -> None:
 
 
 def test_deleting_a_topic_completes_only_its_own_held_pulls(harness) -> None:
-    make_topic(harness, "other")
+    create_topic(harness, "other")
     harness.ask(waiting())
     harness.ask(waiting(topic="other"))
     harness.ask(DeleteTopic(topic="orders"), by=harness.connect())
@@ -323,7 +328,7 @@ def test_deleting_a_topic_completes_only_its_own_held_pulls(harness) -> None:
 
 def test_removing_a_queue_completes_its_held_pulls(harness) -> None:
     harness.ask(waiting(queue_id=1))
-    make_topic(harness, "orders", read=1)
+    create_topic(harness, "orders", read=1)
 
     assert 29 == harness.client.answers[-2].code
     assert 0 == harness.polls.statistics().held
@@ -334,7 +339,7 @@ def test_a_role_change_completes_all_held_pulls(harness) -> None:
     harness.polls.wake_all()
 
     assert 19 == harness.client.answers[-1].code
-    assert (0, 0, 0) == places(harness.client.answers[-1])
+    assert (0, 0, 0) == offset_fields(harness.client.answers[-1])
 
 
 def test_completed_long_polls_are_removed_before_their_deadlines(harness) -> None:
@@ -353,18 +358,18 @@ def test_a_follower_never_reports_that_an_offset_is_past_the_end(harness, offset
     harness.leadership.leads = False
     answer = harness.ask(pull(offset))
 
-    assert (19, (offset, 0, 0)) == (answer.code, places(answer))
+    assert (19, (offset, 0, 0)) == (answer.code, offset_fields(answer))
     assert harness.ask(waiting(offset)) is None
 
 
 def test_only_a_confirmed_leader_reports_that_an_offset_is_past_the_end(harness) -> None:
     send(harness, "")
     harness.put(pull(9))
-    asked = len(harness.ledger.barriers)
+    barriers = len(harness.ledger.barriers)
     harness.ledger.refuse(NotLeader(None))
     answer = harness.client.answers[-1]
 
-    assert (1, 19, 9) == (asked, answer.code, header(PullMessage, answer).next_begin_offset)
+    assert (1, 19, 9) == (barriers, answer.code, header(PullMessage, answer).next_begin_offset)
 
 
 def test_a_pull_past_the_end_gets_a_message_that_arrived_in_the_meantime(harness) -> None:
@@ -372,7 +377,7 @@ def test_a_pull_past_the_end_gets_a_message_that_arrived_in_the_meantime(harness
     send(harness, "", "")
     answer = [a for a in harness.client.answers if a.remark == "FOUND"][-1]
 
-    assert (2, 0, 2) == places(answer)
+    assert (2, 0, 2) == offset_fields(answer)
 
 
 # --- cold messages ---
@@ -384,7 +389,10 @@ def test_messages_outside_the_page_cache_are_read_by_a_thread(harness) -> None:
 
     assert harness.ask(pull()) is None
     harness.cold_reads.run()
-    assert (0, (1, 0, 1)) == (harness.client.answers[-1].code, places(harness.client.answers[-1]))
+    assert (0, (1, 0, 1)) == (
+        harness.client.answers[-1].code,
+        offset_fields(harness.client.answers[-1]),
+    )
 
 
 def test_the_pull_offset_appears_in_the_progress_of_the_group(harness) -> None:

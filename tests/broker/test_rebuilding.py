@@ -116,8 +116,8 @@ _end = st.tuples(_topic, st.integers(0, 3))
 def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
     machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
-    halves = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
-    payloads = [encode_command(halves)]
+    half_topic = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
+    payloads = [encode_command(half_topic)]
     machine.apply(log_of(payloads)[0])
     firsts: dict[tuple[str, int], int] = {}  # The first retained offset of each queue.
     for step in steps:
@@ -335,7 +335,7 @@ async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(
                 await send(client, "orders", b"message %d!" % number)
         for name in ("n0", "n1"):
             await nodes.stop(name)
-            drop_front(tmp_path / name, name, 20)
+            trim_log(tmp_path / name, name, 20)
         for name in ("n0", "n1"):
             nodes.start(name)
         await nodes.wait_leader("n0", "n1")
@@ -361,7 +361,7 @@ async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(
         group.nursery.cancel_scope.cancel()
 
 
-def drop_front(folder: Path, name: str, index: int) -> None:
+def trim_log(folder: Path, name: str, index: int) -> None:
     identity = Identity(cluster="dledger", group="broker-a", member=name)
     opened = recover(RealFiles(), str(folder), identity, 2000)
     founders = (0, encode(Configuration(voters=("n0", "n1", "n2"))))

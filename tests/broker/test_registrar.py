@@ -34,9 +34,11 @@ from tests.client.fake_servers import FakeServer, Peer, running
 @asynccontextmanager
 async def name_server(folder: Path, port: int) -> AsyncIterator[NameServer]:
     async with trio.open_nursery() as nursery:
-        made = NameServer(NamesrvConfig(listen=f"127.0.0.1:{port}", data_dir=folder / "namesrv"))
-        await nursery.start(made.run)
-        yield made
+        instance = NameServer(
+            NamesrvConfig(listen=f"127.0.0.1:{port}", data_dir=folder / "namesrv")
+        )
+        await nursery.start(instance.run)
+        yield instance
         nursery.cancel_scope.cancel()
 
 
@@ -268,6 +270,6 @@ async def test_all_members_of_a_group_register_the_same_data_directories(tmp_pat
         folders = {members.folders() for members in known.values()}
 
     directory_ids = tuple(sorted(members.own.directory_id for members in known.values()))
-    assert {directory_ids} == {told[: len(directory_ids)] for told in folders}
+    assert {directory_ids} == {registered[: len(directory_ids)] for registered in folders}
     assert 1 == len(folders)
     assert leader.broker.context.ledger.members.folders() in folders

@@ -57,10 +57,10 @@ def directly(msg_id: str, **fields: Any) -> ConsumeDirectly:
 
 
 @asynccontextmanager
-async def asked(
+async def relaying(
     harness: BrokerHarness, *arguments: Any
 ) -> AsyncIterator[Callable[[], Answer[Any]]]:
-    """Relay a request to the consumer, and yield a function that returns the response afterwards."""
+    """Relay a request to the consumer, and yield a function that later returns the response."""
     answers: list[Answer[Any]] = []
 
     async def ask() -> None:
@@ -73,7 +73,7 @@ async def asked(
 
 
 async def test_the_request_and_the_response_are_relayed_unchanged(harness, consumer) -> None:
-    async with asked(harness, RUNNING) as answer:
+    async with relaying(harness, RUNNING) as answer:
         consumer.say(17, b'{"any":1}', "odd", field="value")
 
     assert [RUNNING] == consumer.told
@@ -89,7 +89,7 @@ async def test_consume_directly_sends_the_message_to_the_consumer(
     harness, consumer, stored
 ) -> None:
     request = directly(stored, topic="orders", group_sys_flag=3)
-    async with asked(harness, request) as answer:
+    async with relaying(harness, request) as answer:
         consumer.say(0, b'{"consumeResult":"CR_SUCCESS"}')
     record = decode_record(consumer.told_bodies[-1])
 
@@ -103,13 +103,13 @@ async def test_consume_directly_sends_the_message_to_the_consumer(
     assert (0, b'{"consumeResult":"CR_SUCCESS"}') == (answer().code, answer().body)
 
 
-@pytest.mark.parametrize("question", ["running", "directly"])
+@pytest.mark.parametrize("request_", ["running", "directly"])
 async def test_a_request_to_an_unresponsive_consumer_times_out(
-    harness, consumer, stored, question, autojump_clock
+    harness, consumer, stored, request_, autojump_clock
 ) -> None:
     began = trio.current_time()
     with pytest.raises(Refused, match="c1") as raised:
-        await harness.ask_async(RUNNING if question == "running" else directly(stored))
+        await harness.ask_async(RUNNING if request_ == "running" else directly(stored))
 
     assert (207, ANSWER_S) == (raised.value.code, trio.current_time() - began)
     assert {} == consumer.awaited
@@ -121,14 +121,14 @@ async def test_a_request_to_an_unresponsive_consumer_times_out(
 async def test_an_unknown_consumer_is_reported_as_offline(
     harness, consumer, stored, group, client_id
 ) -> None:
-    question: Any = directly(stored, consumer_group=group, client_id=client_id)
+    request: Any = directly(stored, consumer_group=group, client_id=client_id)
     if client_id:
         with pytest.raises(Refused, match="not online"):
             await harness.ask_async(
                 GetConsumerRunningInfo(consumer_group=group, client_id=client_id)
             )
     with pytest.raises(Refused, match="not online") as raised:
-        await harness.ask_async(question)
+        await harness.ask_async(request)
 
     assert (1, True) == (raised.value.code, CLIENT_UNKNOWN in raised.value.fields)
     assert [] == consumer.told
@@ -164,7 +164,7 @@ async def test_a_missing_message_cannot_be_consumed_directly(
 # --- consumer status ---
 
 
-def where(offset: int) -> bytes:
+def offset_table(offset: int) -> bytes:
     """Encode an offset table as fastjson does."""
     return (
         b'{"consumerTable":{},"messageQueueTable":'
@@ -181,10 +181,10 @@ async def test_every_consumer_in_the_group_is_queried_for_its_offsets(harness, c
     harness.beat("shop", "orders", client_id="c2", by=second)
     harness.beat("shop", "orders", client_id="c3", by=broken)
     harness.beat("shop", "orders", client_id="c4", by=gone)
-    async with asked(harness, STATUS) as answer:
+    async with relaying(harness, STATUS) as answer:
         assert GetStatusFromClient(topic="orders", group="shop") == consumer.told[-1]
-        consumer.say(0, where(5))
-        second.say(0, where(6))
+        consumer.say(0, offset_table(5))
+        second.say(0, offset_table(6))
         broken.say(0, b"rubbish")
         gone.close()
 
@@ -197,10 +197,10 @@ async def test_a_single_consumer_can_be_queried(harness, consumer) -> None:
     harness.beat("shop", "orders", client_id="c2", by=second)
     second.told.clear()
     consumer.told.clear()
-    async with asked(
+    async with relaying(
         harness, GetConsumerStatus(topic="o", group="shop", client_addr="c2")
     ) as answer:
-        second.say(0, where(6))
+        second.say(0, offset_table(6))
 
     assert ([], 1) == (consumer.told, len(second.told))
     assert ["c2"] == list(parse(answer().body)["consumerTable"])
@@ -211,16 +211,16 @@ async def test_a_consumer_that_fails_or_does_not_respond_is_omitted(
 ) -> None:
     second = harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
-    async with asked(harness, STATUS) as answer:
-        second.say(1, where(6))
+    async with relaying(harness, STATUS) as answer:
+        second.say(1, offset_table(6))
 
     assert {} == parse(answer().body)["consumerTable"]
 
 
 async def test_the_status_table_is_bounded(harness, consumer, monkeypatch) -> None:
-    monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(where(5)) - 1)
-    async with asked(harness, STATUS) as answer:
-        consumer.say(0, where(5))
+    monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(offset_table(5)) - 1)
+    async with relaying(harness, STATUS) as answer:
+        consumer.say(0, offset_table(5))
     monkeypatch.setattr(relays, "ASKED_MAX", 0)
     with pytest.raises(Refused, match="1 consumers") as raised:
         await harness.ask_async(STATUS)

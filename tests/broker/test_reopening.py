@@ -79,10 +79,10 @@ class Nodes:
         small = evolve(config.ledger, segment_size_bytes=3000)
         config = evolve(config, ledger=small)
         config.data_dir.mkdir(exist_ok=True)
-        made = Node(config, on_ready=lambda: self._one_ready(name))
-        made.brokers[0].context.ledger.on_role_change(lambda view: self._notify())
-        self.made[name].append(made)
-        return made
+        node = Node(config, on_ready=lambda: self._one_ready(name))
+        node.brokers[0].context.ledger.on_role_change(lambda view: self._notify())
+        self.made[name].append(node)
+        return node
 
     def _one_ready(self, name: str) -> None:
         self.ready.append(name)
@@ -162,7 +162,7 @@ def _corrupt(folder, wanted: bytes) -> None:
         file.write(b"M")
 
 
-class Ending:
+class FailingNode:
     """A node that exits with the given error."""
 
     def __init__(self, error: Exception | None) -> None:
@@ -175,40 +175,40 @@ class Ending:
 
 
 async def test_a_fatal_error_is_not_retried() -> None:
-    made = []
+    created = []
 
     def make():
-        made.append(Ending(FailStop("the disk is full")))
-        return made[-1]
+        created.append(FailingNode(FailStop("the disk is full")))
+        return created[-1]
 
     with pytest.raises(FailStop, match="disk is full"):
         await live(make)
-    assert 1 == len(made)
+    assert 1 == len(created)
 
 
 async def test_corruption_that_reopening_does_not_repair_stops_the_process(autojump_clock) -> None:
-    made = []
+    created = []
 
     def make():
-        made.append(Ending(Reopen("again")))
-        return made[-1]
+        created.append(FailingNode(Reopen("again")))
+        return created[-1]
 
     with pytest.raises(Reopen):
         await live(make)
-    assert node.REOPENINGS_MAX + 1 == len(made)
+    assert node.REOPENINGS_MAX + 1 == len(created)
 
 
 async def test_infrequent_repairs_do_not_stop_the_process(autojump_clock) -> None:
-    made = []
+    created = []
 
-    class Slow(Ending):
+    class Slow(FailingNode):
         async def run(self, task_status) -> None:
             await trio.sleep(node.REOPENINGS_S / node.REOPENINGS_MAX + 1)
             await super().run(task_status)
 
     def make():
-        made.append(Slow(Reopen("again") if len(made) < 20 else None))
-        return made[-1]
+        created.append(Slow(Reopen("again") if len(created) < 20 else None))
+        return created[-1]
 
     await live(make)
-    assert 21 == len(made)
+    assert 21 == len(created)

@@ -27,9 +27,9 @@ async def test_members_report_their_replication_progress_and_term_boundaries(tmp
             await group.wait_applied_alike()
             while True:  # The followers' last responses may still be in flight.
                 body = (await client.call(GetReplicationStatus())).body
-                told = decode_body(ReplicationStatus, body)
-                if told.in_sync_slave_nums == 2 and not any(
-                    follower.diff for follower in told.ha_connection_info
+                status = decode_body(ReplicationStatus, body)
+                if status.in_sync_slave_nums == 2 and not any(
+                    follower.diff for follower in status.ha_connection_info
                 ):
                     break
             epochs = decode_body(Epochs, (await client.call(GetEpochs())).body)
@@ -42,10 +42,10 @@ async def test_members_report_their_replication_progress_and_term_boundaries(tmp
         addresses = {member.broker.context.config.advertised for member in followers}
         leader_address = leader.broker.context.config.advertised
 
-    assert told.master
-    assert told.master_commit_log_max_offset == end
-    assert {follower.addr for follower in told.ha_connection_info} == addresses
-    assert {follower.slave_ack_offset for follower in told.ha_connection_info} == {end}
+    assert status.master
+    assert status.master_commit_log_max_offset == end
+    assert {follower.addr for follower in status.ha_connection_info} == addresses
+    assert {follower.slave_ack_offset for follower in status.ha_connection_info} == {end}
     assert not own.master
     assert own.ha_client_runtime_info.master_addr == leader_address
     assert own.ha_client_runtime_info.max_offset == end

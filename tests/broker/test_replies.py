@@ -38,13 +38,13 @@ def requester(harness) -> Connection:
 
 
 def reply(**fields: Any) -> SendReplyMessage:
-    given = {"producer_group": "repliers", "topic": TOPIC, "queue_id": 0}
+    defaults = {"producer_group": "repliers", "topic": TOPIC, "queue_id": 0}
     text = properties_text(FOR_C1)
-    return SendReplyMessage(**(given | {"properties": text} | fields))
+    return SendReplyMessage(**(defaults | {"properties": text} | fields))
 
 
 @asynccontextmanager
-async def asked(
+async def replying(
     harness: BrokerHarness, *arguments: Any, **how: Any
 ) -> AsyncIterator[Callable[[], Awaitable[Answer[Any]]]]:
     """Start sending a reply to the requester, and yield a function that awaits the response."""
@@ -67,10 +67,10 @@ async def asked(
 async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> None:
     request = reply(sys_flag=1, flag=9, born_timestamp=7, reconsume_times=2)
     entries = harness.ledger.entries
-    async with asked(harness, request, b"pong", code=code) as heard:
+    async with replying(harness, request, b"pong", code=code) as response:
         (push,) = requester.told
         requester.say()
-        answer = await heard()
+        answer = await response()
 
     assert isinstance(push, PushReply)
     assert b"pong" == requester.told_bodies[-1]
@@ -99,17 +99,17 @@ async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> N
 
 
 async def test_a_reply_without_a_queue_id_is_assigned_a_queue(harness, requester) -> None:
-    async with asked(harness, reply(queue_id=-1)) as heard:
+    async with replying(harness, reply(queue_id=-1)) as response:
         requester.say()
-        answer = await heard()
+        answer = await response()
 
     assert (0, 0) == (requester.told[-1].queue_id, answer.header.queue_id)
 
 
 async def test_a_reply_succeeds_once_the_requester_has_accepted_it(harness, requester) -> None:
-    async with asked(harness, reply()) as heard:
+    async with replying(harness, reply()) as response:
         requester.say(code=1, remark="not mine")
-        error = await heard()
+        error = await response()
 
     assert (1, True) == (error.code, "not mine" in error.remark)
 
@@ -127,9 +127,9 @@ async def test_a_reply_to_an_unresponsive_requester_times_out_after_ten_seconds(
 
 
 async def test_a_reply_stops_waiting_when_the_requester_disconnects(harness, requester) -> None:
-    async with asked(harness, reply()) as heard:
+    async with replying(harness, reply()) as response:
         requester.close()
-        error = await heard()
+        error = await response()
 
     assert (1, True) == (error.code, "c1" in error.remark)
 
@@ -171,10 +171,10 @@ async def test_a_requester_is_found_by_its_id_in_any_group(harness) -> None:
     harness.produce("early", by=old)
     harness.ticks_ms += 1
     harness.produce("late", by=new)
-    async with asked(harness, reply()):
+    async with replying(harness, reply()):
         assert ([], 1) == (old.told, len(new.told))
     harness.ask(UnregisterClient(client_id="c1", producer_group="late"))
-    async with asked(harness, reply()):
+    async with replying(harness, reply()):
         assert (1, 1) == (len(old.told), len(new.told))
     old.close()
     with pytest.raises(Refused, match="not found"):
@@ -219,7 +219,7 @@ async def test_a_forwarded_reply_for_an_unknown_requester_is_not_forwarded_again
 
 
 async def test_a_forwarded_reply_keeps_the_address_of_its_sender(harness, requester) -> None:
-    async with asked(harness, reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"}):
+    async with replying(harness, reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"}):
         assert "1.2.3.4:5" == requester.told[-1].born_host
 
 
@@ -229,12 +229,12 @@ async def test_a_forwarded_reply_keeps_the_address_of_its_sender(harness, reques
 @pytest.mark.parametrize("bound, limit", [("IN_FLIGHT_MAX", 2), ("IN_FLIGHT_BYTES_MAX", 20_000)])
 async def test_replies_in_flight_are_bounded(harness, requester, monkeypatch, bound, limit) -> None:
     monkeypatch.setattr(client_calls, bound, limit)
-    async with asked(harness, reply(), bytes(8_000)), asked(harness, reply(), bytes(8_000)):
+    async with replying(harness, reply(), bytes(8_000)), replying(harness, reply(), bytes(8_000)):
         with pytest.raises(Refused, match="too many") as raised:
             await harness.ask_async(reply(), bytes(8_000))
-    async with asked(harness, reply(), bytes(8_000)) as heard:  # There is capacity again.
+    async with replying(harness, reply(), bytes(8_000)) as response:  # There is capacity again.
         requester.say()
-        answer = await heard()
+        answer = await response()
 
     assert (14, 0) == (raised.value.code, answer.code)
     assert 3 == len(requester.told)

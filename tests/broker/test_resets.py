@@ -29,15 +29,15 @@ START_MS = 1_700_000_000_000
 
 @pytest.fixture
 def harness(tmp_path) -> BrokerHarness:
-    return furnished(BrokerHarness(tmp_path))
+    return with_messages(BrokerHarness(tmp_path))
 
 
 @pytest.fixture
 def classic(tmp_path) -> BrokerHarness:
-    return furnished(BrokerHarness(tmp_path, server_side_reset=False))
+    return with_messages(BrokerHarness(tmp_path, server_side_reset=False))
 
 
-def furnished(harness: BrokerHarness) -> BrokerHarness:
+def with_messages(harness: BrokerHarness) -> BrokerHarness:
     """Store ten messages 10 ms apart in queue 0, and one message in queue 1."""
     for topic in ("orders", "bills"):
         harness.ask(CreateTopic(topic=topic, read_queue_nums=2, write_queue_nums=2, perm=6))
@@ -62,13 +62,13 @@ def commit(offset: int, queue_id: int = 0, group: str = GROUP) -> UpdateConsumer
 
 
 def pull(offset: int, queue_id: int = 0, flags: int = 0, **fields) -> PullMessage:
-    given = {"subscription": "*", "max_msg_nums": 32, "consumer_group": GROUP} | fields
+    defaults = {"subscription": "*", "max_msg_nums": 32, "consumer_group": GROUP} | fields
     return PullMessage(
         topic="orders",
         queue_id=queue_id,
         queue_offset=offset,
         sys_flag=CARRIES_SUBSCRIPTION | flags,
-        **given,
+        **defaults,
     )
 
 
@@ -142,12 +142,12 @@ def test_a_topic_without_read_queues_has_nothing_to_reset(harness) -> None:
     assert 1 == harness.ask(reset(-1)).code
 
 
-@pytest.mark.parametrize("gone, code", [("topic", 17), ("group", 26)])
+@pytest.mark.parametrize("deletion, code", [("topic", 17), ("group", 26)])
 def test_a_reset_is_rejected_if_its_topic_or_group_is_deleted_concurrently(
-    harness, gone, code
+    harness, deletion, code
 ) -> None:
     """Both are proposed in one iteration, so the deletion is applied first."""
-    if gone == "topic":
+    if deletion == "topic":
         harness.put(DeleteTopic(topic="orders"))
     else:
         harness.put(DeleteGroup(group_name=GROUP))
@@ -389,7 +389,7 @@ def test_a_classic_reset_requires_consumers_that_support_it(classic) -> None:
     answer = classic.ask(reset(45))
 
     assert (1, "version=27") == (answer.code, answer.remark.split()[-1])
-    assert not [told for told in classic.client.told if isinstance(told, ResetClientOffsets)]
+    assert not [sent for sent in classic.client.told if isinstance(sent, ResetClientOffsets)]
 
 
 def test_a_classic_reset_requires_existing_offsets(classic) -> None:

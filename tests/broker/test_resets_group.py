@@ -14,7 +14,7 @@ def commit(offset: int) -> UpdateConsumerOffset:
     )
 
 
-def question() -> QueryConsumerOffset:
+def offset_query() -> QueryConsumerOffset:
     return QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
 
 
@@ -30,7 +30,7 @@ async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, ta
             await client.call(commit(4))
             reset = ResetOffsets(group=GROUP, topic="orders", timestamp=0)
             answer = await operator.call(reset)
-            told = (await pull(client, "orders", 4)).code
+            redirect_code = (await pull(client, "orders", 4)).code
             if taken_up:
                 await pull(client, "orders", 0)
                 await client.call(commit(3))
@@ -38,7 +38,7 @@ async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, ta
         second = await group.wait_leader()
         async with dial(second) as client:
             await client.call(commit(4))
-            stands = (await client.call(question())).header.offset
+            committed = (await client.call(offset_query())).header.offset
             codes = [(await pull(client, "orders", offset)).code for offset in (2, 0, 2)]
         await group.start(first.node)
         await group.wait_applied_alike()
@@ -49,8 +49,8 @@ async def test_the_next_leader_knows_which_resets_are_still_pending(tmp_path, ta
         for queue, offset in decode_body(OffsetsByQueue, answer.body).offset_table.items()
         if queue.queue_id == 0
     }
-    assert 21 == told
-    assert (4 if taken_up else 0) == stands
+    assert 21 == redirect_code
+    assert (4 if taken_up else 0) == committed
     assert ([0, 0, 0] if taken_up else [21, 0, 0]) == codes
     queues = len(decode_body(OffsetsByQueue, answer.body).offset_table)
     assert [queues - 1] * 3 == pending

@@ -14,30 +14,30 @@ from tests.broker.transaction_requests import prepared, stored, verdict
 
 
 @pytest.fixture
-def asking(tmp_path) -> Asking:
+def checker(tmp_path) -> Asking:
     return Asking(BrokerHarness(tmp_path), CheckTimes(checks_max=1))
 
 
-async def expired(asking: Asking) -> Record:
+async def expired(checker: Asking) -> Record:
     """Let a half message expire, and return the copy that is kept for operators."""
-    prepared(asking.harness)
+    prepared(checker.harness)
     for _ in range(3):
-        await asking.after(73 * 3600)
-    (kept,) = stored(asking.harness, CHECKS_EXHAUSTED_TOPIC, 0)
+        await checker.after(73 * 3600)
+    (kept,) = stored(checker.harness, CHECKS_EXHAUSTED_TOPIC, 0)
     return kept
 
 
-def resume(asking: Asking, message_id: str):
-    return asking.harness.ask(ResumeCheck(msg_id=message_id))
+def resume(checker: Asking, message_id: str):
+    return checker.harness.ask(ResumeCheck(msg_id=message_id))
 
 
-async def test_a_resumed_half_message_is_checked_and_can_be_committed(asking) -> None:
-    harness = asking.harness
-    kept = await expired(asking)
-    answer = resume(asking, kept.offset_message_id)
-    producer = asking.producer()
+async def test_a_resumed_half_message_is_checked_and_can_be_committed(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
+    answer = resume(checker, kept.offset_message_id)
+    producer = checker.producer()
     pending = len(harness.machine.transactions)
-    asked = await asking.after(6)
+    checks = await checker.after(6)
     check = producer.told[0]
     commit = verdict(
         prepared(harness, b"another"),
@@ -46,16 +46,16 @@ async def test_a_resumed_half_message_is_checked_and_can_be_committed(asking) ->
         from_transaction_check=True,
     )
 
-    assert (0, 1, 1) == (answer.code, pending, asked)
+    assert (0, 1, 1) == (answer.code, pending, checks)
     assert 0 == harness.ask(commit).code
     (record,) = stored(harness)
     assert (b"pay", "U1") == (record.body, properties_of(record.properties)["UNIQ_KEY"])
-    assert 1 == len(stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)), "the copy stays"
+    assert 1 == len(stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)), "the copy is kept"
 
 
-async def test_only_expired_half_messages_can_be_resumed(asking) -> None:
-    harness = asking.harness
-    kept = await expired(asking)
+async def test_only_expired_half_messages_can_be_resumed(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
     reply = prepared(harness, b"still half")
     (half, *_) = stored(harness, HALF_TOPIC, 0)
     ids = {
@@ -67,23 +67,23 @@ async def test_only_expired_half_messages_can_be_resumed(asking) -> None:
     }
     pending = len(harness.machine.transactions)
 
-    assert list(ids.values()) == [resume(asking, message_id).code for message_id in ids]
+    assert list(ids.values()) == [resume(checker, message_id).code for message_id in ids]
     assert pending == len(harness.machine.transactions)
 
 
-async def test_a_follower_forwards_a_resume_request(asking) -> None:
-    asking.harness.leadership.leads = False
+async def test_a_follower_forwards_a_resume_request(checker) -> None:
+    checker.harness.leadership.leads = False
 
-    assert resume(asking, "x") is None
-    assert [323] == [frame.code for frame in asking.harness.leadership.relayed]
+    assert resume(checker, "x") is None
+    assert [323] == [frame.code for frame in checker.harness.leadership.relayed]
 
 
-async def test_resuming_is_refused_like_any_send(asking) -> None:
-    harness = asking.harness
-    kept = await expired(asking)
+async def test_resuming_is_rejected_like_any_send(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
     harness.free_bytes = 1
     harness.disk.look()
-    full = resume(asking, kept.offset_message_id)
+    full = resume(checker, kept.offset_message_id)
     harness.free_bytes = 1000
     harness.disk.look()
     harness.put(ResumeCheck(msg_id=kept.offset_message_id))
@@ -94,9 +94,9 @@ async def test_resuming_is_refused_like_any_send(asking) -> None:
     assert 0 == len(harness.machine.transactions)
 
 
-async def test_resumed_half_messages_in_flight_count_as_pending(asking) -> None:
-    harness = asking.harness
-    kept = await expired(asking)
+async def test_resumed_half_messages_in_flight_count_as_pending(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
     harness.halves.halves_max = 1
     harness.put(ResumeCheck(msg_id=kept.offset_message_id))
     harness.put(ResumeCheck(msg_id=kept.offset_message_id))
@@ -105,11 +105,11 @@ async def test_resumed_half_messages_in_flight_count_as_pending(asking) -> None:
     assert [14, 0] == [answer.code for answer in harness.client.answers[-2:]]
 
 
-async def test_a_half_message_to_resume_is_read_by_a_thread(asking) -> None:
-    harness = asking.harness
-    kept = await expired(asking)
+async def test_a_half_message_to_resume_is_read_by_a_thread(checker) -> None:
+    harness = checker.harness
+    kept = await expired(checker)
     harness.ledger.cached = False
-    assert resume(asking, kept.offset_message_id) is None
+    assert resume(checker, kept.offset_message_id) is None
     harness.cold_reads.run()
     harness.end_iteration()
 

@@ -93,7 +93,7 @@ class FakeLog:
 
 
 @define(eq=False)
-class Around:
+class FakeDependencies:
     """Fakes for the dependencies of `Retention`."""
 
     proposed: list[TrimLog] = field(factory=list)
@@ -138,50 +138,50 @@ class Around:
 
 
 async def test_the_trim_command_lists_the_queues_whose_first_offset_changes():
-    around = Around(log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000))
-    await around.make(RetentionLimits(age_ms=0, bytes=1000)).look()
+    fakes = FakeDependencies(log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000))
+    await fakes.make(RetentionLimits(age_ms=0, bytes=1000)).look()
 
-    assert around.proposed == [
+    assert fakes.proposed == [
         TrimLog(stamped_ms=1, index=10, position=7000, queues=(("a", 0, 7), ("a", 1, 7)))
     ]
 
 
 async def test_many_queues_need_several_commands_and_only_the_last_trims_entries(monkeypatch):
     monkeypatch.setattr(retention, "QUEUES_MAX", 2)
-    around = Around(
+    fakes = FakeDependencies(
         log=FakeLog(boundaries=(End(10, 1, 7000, 0),), end_position=9000),
         queues=tuple(("a", number) for number in range(5)),
     )
-    await around.make(RetentionLimits(age_ms=0, bytes=1000)).look()
+    await fakes.make(RetentionLimits(age_ms=0, bytes=1000)).look()
 
     assert [(0, 2), (0, 2), (10, 1)] == [
-        (command.index, len(command.queues)) for command in around.proposed
+        (command.index, len(command.queues)) for command in fakes.proposed
     ]
 
 
 async def test_a_lagging_member_is_waited_for_and_eventually_ignored(monkeypatch, capsys):
-    around = Around(behind=("n2", 12))
-    await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
-    assert [10] == [command.index for command in around.proposed]
+    fakes = FakeDependencies(behind=("n2", 12))
+    await fakes.make(RetentionLimits(age_ms=0, bytes=100)).look()
+    assert [10] == [command.index for command in fakes.proposed]
     assert "retention.waits_for_a_member" in capsys.readouterr().out
 
     monkeypatch.setattr(retention, "HELD_BYTES_MAX", 2999)
-    await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
-    assert [10, 30] == [command.index for command in around.proposed]
+    await fakes.make(RetentionLimits(age_ms=0, bytes=100)).look()
+    assert [10, 30] == [command.index for command in fakes.proposed]
     assert "retention.passed_a_member" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("held, trimmed", [(999, []), (1000, [10]), (2500, [20]), (3500, [30])])
 async def test_messages_that_are_not_yet_due_are_retained(held, trimmed, capsys):
-    around = Around(held=held)
-    await around.make(RetentionLimits(age_ms=0, bytes=100)).look()
+    fakes = FakeDependencies(held=held)
+    await fakes.make(RetentionLimits(age_ms=0, bytes=100)).look()
 
-    assert trimmed == [command.index for command in around.proposed]
+    assert trimmed == [command.index for command in fakes.proposed]
     assert (trimmed != [30]) == ("retention.waits_for_messages" in capsys.readouterr().out)
 
 
 async def test_a_deposed_leader_postpones_trimming(capsys):
-    await Around(refuse=True).make(RetentionLimits(age_ms=0, bytes=100)).look()
+    await FakeDependencies(refuse=True).make(RetentionLimits(age_ms=0, bytes=100)).look()
 
     assert "retention.put_off" in capsys.readouterr().out
 
@@ -195,13 +195,13 @@ async def test_an_unreadable_log_stops_the_member(error, kind):
         def read(self, first_index, max_bytes):
             raise error
 
-    around = Around(log=Broken())
-    with pytest.raises(FailStop, match="the log cannot be read") as looking:
-        await around.make(RetentionLimits(age_ms=1, bytes=0)).look()
+    fakes = FakeDependencies(log=Broken())
+    with pytest.raises(FailStop, match="the log cannot be read") as raised:
+        await fakes.make(RetentionLimits(age_ms=1, bytes=0)).look()
     with pytest.raises(FailStop, match="the log cannot be read") as asking:
-        first_message(around.log, 1)
+        first_message(fakes.log, 1)
 
-    assert [kind, kind] == [looking.type, asking.type]
+    assert [kind, kind] == [raised.type, asking.type]
 
 
 def test_a_log_without_entries_has_no_first_message():
@@ -209,7 +209,7 @@ def test_a_log_without_entries_has_no_first_message():
 
 
 @pytest.fixture
-def often(monkeypatch):
+def frequent_checks(monkeypatch):
     monkeypatch.setattr(retention, "LOOK_S", 0.01)
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.01)
 
@@ -220,12 +220,12 @@ def first_position(folder):
     )
 
 
-def short_enough(log, wanted_bytes):
+def is_within_limit(log, wanted_bytes):
     """Check whether retention has finished, so that the log is within its size limit."""
     return log.end_position - log.boundaries[0].position < wanted_bytes
 
 
-async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path, often):
+async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path, frequent_checks):
     async with brokers(tmp_path, 3, retention_bytes=40_000, retention_hours=0) as group:
         small = evolve(group.config("n0").ledger, segment_size_bytes=10_000)
         assert isinstance(small, LedgerSettings)
@@ -235,7 +235,7 @@ async def test_a_group_deletes_the_oldest_messages_and_serves_the_rest(tmp_path,
             for number in range(200):
                 await send(client, "orders", b"%0500d" % number)
             members = list(group.members.values())
-            while not all(short_enough(m.broker.context.ledger.log, 40_000) for m in members):
+            while not all(is_within_limit(m.broker.context.ledger.log, 40_000) for m in members):
                 await wait_next_poll()
             await group.wait_applied_alike()
             first = (await client.call(GetMinOffset(topic="orders", queue_id=0))).header.offset

@@ -39,8 +39,8 @@ def topic(name: str, read: int = 4, write: int = 4, **settings) -> CreateTopic:
 
 
 def send(name: str = "orders", queue_id: int = 0, **fields) -> SendMessage:
-    given = {"producer_group": "pg", "default_topic": "TBW102", "default_topic_queue_nums": 4}
-    return SendMessage(topic=name, queue_id=queue_id, **(given | fields))
+    defaults = {"producer_group": "pg", "default_topic": "TBW102", "default_topic_queue_nums": 4}
+    return SendMessage(topic=name, queue_id=queue_id, **(defaults | fields))
 
 
 def stored(harness: BrokerHarness, name: str = "orders", queue_id: int = 0) -> list:
@@ -174,7 +174,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_refused_send_stores_nothing(harness, case) -> None:
+def test_a_rejected_send_stores_nothing(harness, case) -> None:
     request, body, code, remark = REFUSED[case]
     topics, entries = set(harness.machine.topics.names()), harness.ledger.entries
     answer = harness.ask(request, body)
@@ -246,25 +246,29 @@ def test_the_broker_chooses_a_writable_queue_for_a_negative_queue_id(harness) ->
     assert 29 == harness.ask(send("wide", 8), b"x").code
 
 
-def test_a_topic_without_write_queues_refuses_sends_without_a_queue_id(harness) -> None:
+def test_a_topic_without_write_queues_rejects_sends_without_a_queue_id(harness) -> None:
     harness.ask(topic("drained", read=4, write=0))
 
     assert 16 == harness.ask(send("drained", -1), b"x").code
 
 
-def test_a_read_only_topic_refuses_sends(harness) -> None:
+def test_a_read_only_topic_rejects_sends(harness) -> None:
     harness.ask(topic("orders", perm=4))
 
     assert 16 == harness.ask(send(), b"x").code
 
 
-@pytest.mark.parametrize("asked, given", [(4, 4), (100, 8), (0, 1), (-3, 1)])
-def test_a_missing_topic_is_created_from_the_template(harness, asked, given) -> None:
-    answer = harness.ask(send("new", default_topic_queue_nums=asked), b"x")
-    made = harness.machine.topics.get("new")
+@pytest.mark.parametrize("requested, created_queues", [(4, 4), (100, 8), (0, 1), (-3, 1)])
+def test_a_missing_topic_is_created_from_the_template(harness, requested, created_queues) -> None:
+    answer = harness.ask(send("new", default_topic_queue_nums=requested), b"x")
+    created = harness.machine.topics.get("new")
 
     assert 0 == answer.code
-    assert (given, given, 6) == (made.read_queues, made.write_queues, made.perm)
+    assert (created_queues, created_queues, 6) == (
+        created.read_queues,
+        created.write_queues,
+        created.perm,
+    )
 
 
 def test_simultaneous_first_messages_create_the_topic_once_and_share_an_entry(harness) -> None:
@@ -277,13 +281,13 @@ def test_simultaneous_first_messages_create_the_topic_once_and_share_an_entry(ha
     assert [b"%d" % number for number in range(10)] == [r.body for r in stored(harness, "new")]
 
 
-def test_a_send_to_a_missing_topic_is_refused_if_auto_creation_is_off(tmp_path) -> None:
+def test_a_send_to_a_missing_topic_is_rejected_if_auto_creation_is_off(tmp_path) -> None:
     harness = BrokerHarness(tmp_path, auto_create=False)
 
     assert 17 == harness.ask(send("new"), b"x").code
 
 
-def test_a_message_in_flight_to_a_deleted_topic_is_refused(harness) -> None:
+def test_a_message_in_flight_to_a_deleted_topic_is_rejected(harness) -> None:
     harness.put(send(), b"x")
     harness.put(DeleteTopic(topic="orders"))
     harness.put(send(), b"y")
@@ -360,13 +364,13 @@ def test_sends_are_batched_into_the_next_entry_while_the_pipeline_is_full(harnes
     for _ in range(ENTRIES_IN_FLIGHT_MAX + 3):
         harness.put(send(), b"x")
         harness.batch.propose_if_due()
-    under_way = len(harness.ledger.proposed)
+    in_flight = len(harness.ledger.proposed)
     payload, complete = harness.ledger.proposed.pop(0)
     complete(harness.ledger.apply(payload))
     harness.batch.propose_if_due()
 
     assert (ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX) == (
-        under_way,
+        in_flight,
         len(harness.ledger.proposed),
     )
     harness.end_iteration()
@@ -401,7 +405,7 @@ def test_a_forwarded_send_names_the_client_it_came_from(harness, host) -> None:
 @pytest.mark.parametrize(
     "host", ["nonsense", "10.1.2.3:-1", "example.org:1", "1.2.3.4:65536", "1.2.3.4:99999999999"]
 )
-def test_a_malformed_born_host_is_refused(harness, host) -> None:
+def test_a_malformed_born_host_is_rejected(harness, host) -> None:
     assert 29 == harness.ask(send(), b"x", fields={"__bornHost": host}).code
 
 

@@ -35,8 +35,8 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def group(harness: BrokerHarness, **settings) -> None:
-    given = {"retryMaxTimes": 16, "retryQueueNums": 1} | settings
-    text = ",".join(f'"{key}":{value}' for key, value in given.items())
+    defaults = {"retryMaxTimes": 16, "retryQueueNums": 1} | settings
+    text = ",".join(f'"{key}":{value}' for key, value in defaults.items())
     answer = harness.ask(CreateGroup(), b'{"groupName":"shop",%s}' % text.encode())
     assert 0 == answer.code
 
@@ -256,7 +256,7 @@ def test_a_send_back_fails_if_the_dead_letter_topic_is_deleted_concurrently(harn
     assert 17 == harness.client.answers[-1].code
 
 
-def test_a_nearly_full_disk_refuses_retries(harness) -> None:
+def test_a_nearly_full_disk_rejects_retries(harness) -> None:
     record = consumed(harness)
     harness.free_bytes = 1
     harness.disk.look()
@@ -300,7 +300,7 @@ def test_a_missing_group_cannot_send_messages_back(harness) -> None:
 
 
 @pytest.mark.parametrize("queues, perm", [(1, 4), (0, 6)])
-def test_a_read_only_retry_topic_refuses_retries(harness, queues, perm) -> None:
+def test_a_read_only_retry_topic_rejects_retries(harness, queues, perm) -> None:
     record = consumed(harness)
     harness.ask(CreateTopic(topic=RETRY, read_queue_nums=1, write_queue_nums=queues, perm=perm))
 
@@ -413,7 +413,7 @@ def test_a_consumer_can_request_a_specific_delay_level(harness) -> None:
         ),
     ],
 )
-def test_an_invalid_retry_policy_is_refused(harness, policy: str, remark: str) -> None:
+def test_an_invalid_retry_policy_is_rejected(harness, policy: str, remark: str) -> None:
     body = f'{{"groupName":"shop","groupRetryPolicy":{policy}}}'
     answer = harness.ask(CreateGroup(), body.encode())
     several = harness.ask(CreateGroups(), f'{{"groupConfigList":[{body}]}}'.encode())

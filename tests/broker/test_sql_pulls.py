@@ -23,7 +23,7 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def pull(offset: int = 0, expression: str | None = "*", **fields) -> PullMessage:
-    given = {
+    defaults = {
         "consumer_group": GROUP,
         "topic": "orders",
         "queue_id": 0,
@@ -33,10 +33,10 @@ def pull(offset: int = 0, expression: str | None = "*", **fields) -> PullMessage
         "subscription": expression,
         "suspend_timeout_millis": 15_000,
     }
-    return PullMessage(**(given | fields))
+    return PullMessage(**(defaults | fields))
 
 
-def places(answer) -> tuple[int, int, int]:
+def offset_fields(answer) -> tuple[int, int, int]:
     found = header(PullMessage, answer)
     return found.next_begin_offset, found.min_offset, found.max_offset
 
@@ -85,7 +85,7 @@ def test_an_expression_selects_messages_by_their_properties(harness, expression,
 
     assert (0 if found else 20) == answer.code
     assert found == offsets(answer)
-    assert (4, 0, 4) == places(answer)
+    assert (4, 0, 4) == offset_fields(answer)
 
 
 def test_messages_selected_by_an_expression_are_complete(harness) -> None:
@@ -160,11 +160,11 @@ def test_a_filtered_pull_reads_the_disk_in_a_thread(harness) -> None:
     assert harness.ask(sql("n = 3"), by=(other := harness.connect())) is None
     harness.cold_reads.run()
     assert [1] == offsets(harness.client.answers[-1])
-    assert (20, (2, 0, 2)) == (other.answers[-1].code, places(other.answers[-1]))
+    assert (20, (2, 0, 2)) == (other.answers[-1].code, offset_fields(other.answers[-1]))
 
 
 @pytest.mark.parametrize("expression", ["a =", "", None, "a > 'x'", "5", "("])
-def test_a_malformed_expression_is_refused_with_line_and_column(harness, expression) -> None:
+def test_a_malformed_expression_is_rejected_with_line_and_column(harness, expression) -> None:
     answer = harness.ask(sql(expression))
 
     assert 23 == answer.code
@@ -212,24 +212,24 @@ def test_a_held_pull_waits_for_a_message_that_matches(harness) -> None:
 
     assert (1, 0) == (before.held, before.woken)
     assert (0, [4, 5]) == (answer.code, offsets(answer))
-    assert (6, 0, 6) == places(answer)
+    assert (6, 0, 6) == offset_fields(answer)
     assert 0 == harness.polls.statistics().held
 
 
 def test_a_held_pull_filters_each_message_once(harness, monkeypatch) -> None:
     harness.ask(waiting_sql("n = 2"), by=harness.connect())
-    looked = []
+    evaluated = []
     matches = SqlFilter.matches
 
     def noting(self, properties):
-        looked.append(properties["n"])
+        evaluated.append(properties["n"])
         return matches(self, properties)
 
     monkeypatch.setattr(SqlFilter, "matches", noting)
     for n in range(10, 20):
         send_with(harness, f"n={n}")
 
-    assert [str(n) for n in range(10, 20)] == looked
+    assert [str(n) for n in range(10, 20)] == evaluated
 
 
 def test_a_held_pull_that_times_out_returns_the_offset_it_has_reached(harness) -> None:
@@ -239,8 +239,8 @@ def test_a_held_pull_that_times_out_returns_the_offset_it_has_reached(harness) -
     send_with(harness, "n=1", "n=1")
     harness.polls.expire(15_000)
 
-    assert (20, (2, 0, 2)) == (consumer.answers[-1].code, places(consumer.answers[-1]))
-    assert (19, (0, 0, 0)) == (idle.answers[-1].code, places(idle.answers[-1]))
+    assert (20, (2, 0, 2)) == (consumer.answers[-1].code, offset_fields(consumer.answers[-1]))
+    assert (19, (0, 0, 0)) == (idle.answers[-1].code, offset_fields(idle.answers[-1]))
 
 
 def test_a_held_pull_returns_when_more_arrives_than_it_can_filter_in_one_step(harness) -> None:

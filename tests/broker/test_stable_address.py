@@ -105,7 +105,7 @@ class RawClient:
     async def receive(self) -> Frame:
         while not self._frames:
             received = await self.stream.receive_some()
-            assert received, "the connection has ended without a reset"
+            assert received, "the connection was closed without a reset"
             self._frames += self._framer.feed(received)
         return self._frames.pop(0)
 
@@ -135,7 +135,7 @@ async def raw_client(member: Member, language: str, version: int = 317) -> Async
         (MEMBERS["n1"], "is the address of a member"),
     ],
 )
-def test_an_unusable_stable_address_is_refused(address, reason) -> None:
+def test_an_unusable_stable_address_is_rejected(address, reason) -> None:
     with pytest.raises(ValueError, match=reason):
         BrokerConfig(members=MEMBERS, stable_address=address)
 
@@ -220,15 +220,15 @@ async def test_consumers_on_different_members_see_each_other_join_and_leave(tmp_
 
     async with stable_group(tmp_path) as group:
         first, second, third = members = group.members.values()
-        async with dial(first, on_request=on_request) as stays, dial(third) as puller:
-            await stays.call(Heartbeat(), heartbeat_of("c1"))
+        async with dial(first, on_request=on_request) as staying, dial(third) as puller:
+            await staying.call(Heartbeat(), heartbeat_of("c1"))
             async with dial(second) as leaves:
                 await leaves.call(Heartbeat(), heartbeat_of("c2"))
                 await group.wait_until(lambda: all(listed(m) == ["c1", "c2"] for m in members))
-                await stays.call(CONSUMER_IDS)  # This waits for all earlier notifications.
+                await staying.call(CONSUMER_IDS)  # This waits for all earlier notifications.
                 notified = trio.Event()
             await notified.wait()
-            ids = decode_body(ConsumerIds, (await stays.call(CONSUMER_IDS)).body)
+            ids = decode_body(ConsumerIds, (await staying.call(CONSUMER_IDS)).body)
             pulled = await puller.call(PULL)
 
     assert ("c1",) == ids.consumer_id_list
@@ -312,13 +312,13 @@ async def test_a_consumer_that_may_have_lost_pulls_is_made_to_rebalance(
             while restarts and lists[-1].consumer_id_list != (OTHER_CONSUMER,):
                 await client.receive()  # On a slow machine, a later attempt is needed.
                 lists.append(decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body))
-            of_other = decode_body(ConsumerIds, (await other.call(CONSUMER_IDS)).body)
+            other_ids = decode_body(ConsumerIds, (await other.call(CONSUMER_IDS)).body)
             await client.call(QueryConsumerOffset(**QUEUE))
             while lists[-1].consumer_id_list != ("c1",):
                 lists.append(decode_body(ConsumerIds, (await client.call(CONSUMER_IDS)).body))
 
     assert restarts == (len(lists) > 1)
-    assert ("c1",) == of_other.consumer_id_list
+    assert ("c1",) == other_ids.consumer_id_list
 
 
 async def test_a_go_consumer_is_not_notified_after_a_planned_shutdown(tmp_path) -> None:

@@ -138,11 +138,11 @@ def test_a_group_of_two_logs_a_warning(tmp_path: Path, free: int) -> None:
 def test_registering_a_loopback_address_with_a_remote_name_server_logs_a_warning(
     tmp_path: Path, free: int
 ) -> None:
-    told = (f"{NOT_HERE}:9876",)
+    name_servers = (f"{NOT_HERE}:9876",)
     common = {"listen": f"127.0.0.1:{free}", "vip": False, "data_dir": tmp_path}
     with structlog.testing.capture_logs() as logs:
         check_start(BrokerConfig(**common))
-        check_start(BrokerConfig(**common, namesrv=told))
+        check_start(BrokerConfig(**common, namesrv=name_servers))
 
     assert ["broker.reached_from_here_only"] == [line["event"] for line in logs]
-    assert list(told) == logs[0]["told"]
+    assert list(name_servers) == logs[0]["told"]

@@ -40,11 +40,11 @@ async def commit_offset(client, offset):
     )
 
 
-async def what_clients_see(client, begin=0):
+async def client_view(client, begin=0):
     """Return both queues' messages, the group's offset, the oldest store time and the topic."""
     pulled = [bodies(await pull(client, "orders", begin, queue_id=queue_id)) for queue_id in (0, 1)]
-    question = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
-    offset = await client.call(question)
+    query = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
+    offset = await client.call(query)
     earliest = await client.call(GetEarliestTime(topic="orders", queue_id=0))
     topic = await client.call(GetTopic(topic="orders"))
     return pulled, offset.header.offset, earliest.header.timestamp, topic.body
@@ -76,11 +76,11 @@ async def test_a_snapshot_and_later_entries_restore_the_complete_state(tmp_path)
         async with dial(member) as client:
             await send_all(client, 20, 30)
             await commit_offset(client, 7)
-            before = await what_clients_see(client)
+            before = await client_view(client)
         with capture_logs() as logs:
             member = await restarted_after_a_kill(group, tmp_path)
         async with dial(member) as client:
-            after = await what_clients_see(client)
+            after = await client_view(client)
             last = await send(client, "orders", b"new", queue_id=0)
 
     assert 1 == len(started_from(logs))
@@ -108,11 +108,11 @@ async def test_a_topic_recreated_after_the_snapshot_is_restored(tmp_path) -> Non
                 CreateTopic(topic="orders", read_queue_nums=2, write_queue_nums=2, perm=6)
             )
             await send_all(client, 40, 44)
-            before = await what_clients_see(client, 10)
+            before = await client_view(client, 10)
         with capture_logs() as logs:
             member = await restarted_after_a_kill(group, tmp_path)
         async with dial(member) as client:
-            after = await what_clients_see(client, 10)
+            after = await client_view(client, 10)
             end = await client.call(GetMaxOffset(topic="orders", queue_id=0))
         others = member.broker.context.state.topics.get("others")
 
@@ -130,20 +130,20 @@ async def test_the_whole_log_is_replayed_if_the_index_files_are_missing(tmp_path
         async with dial(member) as client:
             await send_all(client, 0, 20)
             await commit_offset(client, 3)
-            before = await what_clients_see(client)
+            before = await client_view(client)
         await group.stop("n0")
         shutil.rmtree(tmp_path / "n0/consumequeue/orders")
         with capture_logs() as logs:
             await group.start()
             member = await group.wait_leader()
         async with dial(member) as client:
-            after = await what_clients_see(client)
+            after = await client_view(client)
         await group.stop("n0")
         with capture_logs() as later_logs:  # The next shutdown saved the index again.
             await group.start()
             member = await group.wait_leader()
         async with dial(member) as client:
-            deferred = await what_clients_see(client)
+            deferred = await client_view(client)
 
     (warning,) = [entry for entry in logs if entry["event"] == "snapshot.not_used"]
     assert "orders" in warning["reason"]
@@ -174,8 +174,10 @@ def test_a_large_state_is_encoded_in_slices_as_it_was_captured(tmp_path) -> None
     machine = ReplicatedState()
     machine.topics.put([TopicConfig(name=f"t{number}") for number in range(3000)], 0)
     expected = encode_snapshot(machine, Place(index=1, term=1, position=40))
-    of = BrokerStateMachine(machine, ConsumeQueues(QueueFiles(tmp_path / "consumequeue")))
-    written = of.capture(StatePlace(index=1, term=1, position=40))
+    state_machine = BrokerStateMachine(
+        machine, ConsumeQueues(QueueFiles(tmp_path / "consumequeue"))
+    )
+    written = state_machine.capture(StatePlace(index=1, term=1, position=40))
     slices = 0
     while written.prepare():
         slices += 1

@@ -113,7 +113,7 @@ class Saved:
 
 
 @define
-class Life:
+class ModelledQueues:
     """Consume queues, the lists that they should equal, and a log of their changes."""
 
     queues: ConsumeQueues
@@ -142,10 +142,10 @@ class Life:
             len(self.log),
         )
 
-    def reborn(self, queues: ConsumeQueues, saved: Saved) -> "Life":
+    def reborn(self, queues: ConsumeQueues, saved: Saved) -> "ModelledQueues":
         """Return queues resumed from the saved data, before the rest of the log is applied."""
         model = {key: list(positions) for key, positions in saved.model.items()}
-        return Life(queues, model, self.position, self.log[:])
+        return ModelledQueues(queues, model, self.position, self.log[:])
 
     def replay(self, saved: Saved) -> None:
         for entry in self.log[saved.log :]:
@@ -160,9 +160,9 @@ class Life:
             assert len(positions) == self.queues.next_offset(topic, queue_id)
 
     def _index(self, topic: str, queue_id: int, positions: list[int]) -> None:
-        of_queue = self.model.setdefault((topic, queue_id), [])
-        self.queues.index(topic, queue_id, len(of_queue), units(positions))
-        of_queue += positions
+        expected = self.model.setdefault((topic, queue_id), [])
+        self.queues.index(topic, queue_id, len(expected), units(positions))
+        expected += positions
 
     def _drop(self, topic: str) -> None:
         for key in [key for key in self.model if key[0] == topic]:
@@ -174,7 +174,7 @@ def units(positions: list[int]) -> bytes:
     return b"".join(UNIT.pack(position, 5, 0) for position in positions)
 
 
-def small(directory: Path) -> ConsumeQueues:
+def small_queues(directory: Path) -> ConsumeQueues:
     return ConsumeQueues(
         QueueFiles(directory, open_files_max=2), tail_units_max=4, tails_bytes_max=10_000
     )
@@ -188,9 +188,9 @@ def finish(queues: ConsumeQueues, work: QueueCheckpoint) -> None:
 
 
 @pytest.fixture
-def life(tmp_path: Path, disk: Disk) -> Life:
+def life(tmp_path: Path, disk: Disk) -> ModelledQueues:
     (tmp_path / "life").mkdir()
-    return Life(small(tmp_path / "life" / "q"))
+    return ModelledQueues(small_queues(tmp_path / "life" / "q"))
 
 
 def after_a_power_cut(tmp_path: Path, disk: Disk) -> Path:
@@ -198,7 +198,9 @@ def after_a_power_cut(tmp_path: Path, disk: Disk) -> Path:
     return tmp_path / "again" / "q"
 
 
-def test_startup_resumes_from_a_checkpoint(tmp_path: Path, disk: Disk, life: Life) -> None:
+def test_startup_resumes_from_a_checkpoint(
+    tmp_path: Path, disk: Disk, life: ModelledQueues
+) -> None:
     for queue_id in range(3):
         life.index("orders", queue_id, 9)
     life.index("bills", 0, 1)
@@ -217,7 +219,7 @@ def test_startup_resumes_from_a_checkpoint(tmp_path: Path, disk: Disk, life: Lif
     assert life.model == after.model
 
 
-def test_a_checkpoint_costs_nothing_before_its_first_step(disk: Disk, life: Life) -> None:
+def test_a_checkpoint_costs_nothing_before_its_first_step(disk: Disk, life: ModelledQueues) -> None:
     life.index("orders", 0, 3)
     work = life.queues.checkpoint()
 
@@ -228,7 +230,7 @@ def test_a_checkpoint_costs_nothing_before_its_first_step(disk: Disk, life: Life
     assert 1 == disk.syncs
 
 
-def test_tails_are_written_in_slices(life: Life) -> None:
+def test_tails_are_written_in_slices(life: ModelledQueues) -> None:
     for queue_id in range(5):
         life.index("orders", queue_id, 1)
     work = life.queues.checkpoint()
@@ -241,7 +243,7 @@ def test_tails_are_written_in_slices(life: Life) -> None:
 
 
 def test_a_tail_that_was_written_early_is_also_synced(
-    tmp_path: Path, disk: Disk, life: Life
+    tmp_path: Path, disk: Disk, life: ModelledQueues
 ) -> None:
     life.index("orders", 0, 3)
     saved = life.save()
@@ -254,7 +256,7 @@ def test_a_tail_that_was_written_early_is_also_synced(
     life.reborn(again, saved).check()
 
 
-def test_only_changed_files_are_synced_again(disk: Disk, life: Life) -> None:
+def test_only_changed_files_are_synced_again(disk: Disk, life: ModelledQueues) -> None:
     for queue_id in range(5):
         life.index("orders", queue_id, 1)
     finish(life.queues, life.queues.checkpoint())
@@ -266,7 +268,7 @@ def test_only_changed_files_are_synced_again(disk: Disk, life: Life) -> None:
 
 
 def test_the_next_checkpoint_syncs_the_files_of_an_aborted_one(
-    tmp_path: Path, disk: Disk, life: Life
+    tmp_path: Path, disk: Disk, life: ModelledQueues
 ) -> None:
     life.index("orders", 0, 5)
     life.index("bills", 0, 5)
@@ -284,7 +286,7 @@ def test_the_next_checkpoint_syncs_the_files_of_an_aborted_one(
     life.reborn(again, saved).check()
 
 
-def test_only_one_checkpoint_runs_at_a_time(life: Life) -> None:
+def test_only_one_checkpoint_runs_at_a_time(life: ModelledQueues) -> None:
     work = life.queues.checkpoint()
 
     with pytest.raises(AssertionError, match="in progress"):
@@ -295,7 +297,9 @@ def test_only_one_checkpoint_runs_at_a_time(life: Life) -> None:
     life.queues.checkpoint()
 
 
-def test_units_after_the_checkpoint_are_overwritten_in_place(tmp_path: Path, life: Life) -> None:
+def test_units_after_the_checkpoint_are_overwritten_in_place(
+    tmp_path: Path, life: ModelledQueues
+) -> None:
     """A crash can leave arbitrary bytes there, which the replayed entries overwrite."""
     life.index("orders", 0, 6)
     saved = life.save()
@@ -315,7 +319,7 @@ def test_units_after_the_checkpoint_are_overwritten_in_place(tmp_path: Path, lif
 
 
 def test_files_created_after_the_checkpoint_are_removed(
-    tmp_path: Path, life: Life, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, life: ModelledQueues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a result, every existing file has a durable name, and any other file is new."""
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
@@ -342,7 +346,7 @@ def test_files_created_after_the_checkpoint_are_removed(
 def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
     monkeypatch.setattr("dledger_py.broker.store.queue_files.UNITS_PER_FILE", 3)
-    queues = small(tmp_path / "q")
+    queues = small_queues(tmp_path / "q")
     queues.index("orders", 0, 7, units([70, 80, 90, 100]))
     finish(queues, queues.checkpoint())
     reached = {("orders", 0): Reached(min_offset=7, next_offset=11)}
@@ -387,8 +391,8 @@ def overwritten(path: Path) -> None:
         (Path.unlink, "is missing, but the checkpoint requires it"),
     ],
 )
-def test_files_that_are_too_short_are_refused_and_left_unchanged(
-    tmp_path: Path, life: Life, damage: object, reason: str
+def test_files_that_are_too_short_are_rejected_and_left_unchanged(
+    tmp_path: Path, life: ModelledQueues, damage: object, reason: str
 ) -> None:
     life.index("orders", 0, 5)
     life.index("bills", 0, 5)
@@ -407,8 +411,8 @@ def test_files_that_are_too_short_are_refused_and_left_unchanged(
     assert b"" == ConsumeQueues.create(directory).range("orders", 0, 0, 1)
 
 
-def test_an_earlier_file_that_is_too_short_is_refused(
-    tmp_path: Path, life: Life, monkeypatch: pytest.MonkeyPatch
+def test_an_earlier_file_that_is_too_short_is_rejected(
+    tmp_path: Path, life: ModelledQueues, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
     monkeypatch.setattr("dledger_py.broker.store.queue_files.UNITS_PER_FILE", 3)
@@ -422,7 +426,9 @@ def test_an_earlier_file_that_is_too_short_is_refused(
         ConsumeQueues.open(tmp_path / "life" / "q", saved.reached, below=saved.below)
 
 
-def test_a_topic_deleted_after_the_checkpoint_is_restored(tmp_path: Path, life: Life) -> None:
+def test_a_topic_deleted_after_the_checkpoint_is_restored(
+    tmp_path: Path, life: ModelledQueues
+) -> None:
     """This holds even if topics with the same name were created and deleted afterwards."""
     life.index("orders", 0, 6)
     life.index("bills", 0, 6)
@@ -445,7 +451,7 @@ def test_a_topic_deleted_after_the_checkpoint_is_restored(tmp_path: Path, life: 
 
 
 def test_a_snapshot_restores_the_latest_earlier_incarnation_of_a_topic(
-    tmp_path: Path, life: Life
+    tmp_path: Path, life: ModelledQueues
 ) -> None:
     finish(life.queues, life.queues.checkpoint())
     life.index("orders", 0, 6)
@@ -461,7 +467,7 @@ def test_a_snapshot_restores_the_latest_earlier_incarnation_of_a_topic(
 
 
 def test_topics_set_aside_are_removed_when_no_snapshot_needs_them(
-    tmp_path: Path, life: Life
+    tmp_path: Path, life: ModelledQueues
 ) -> None:
     aside = tmp_path / "life" / "q" / ASIDE
     life.index("orders", 0, 6)
@@ -477,7 +483,9 @@ def test_topics_set_aside_are_removed_when_no_snapshot_needs_them(
     assert ["bills"] == [path.name for path in aside.glob("*/*")]
 
 
-def test_without_checkpoints_deleted_topics_are_not_set_aside(tmp_path: Path, life: Life) -> None:
+def test_without_checkpoints_deleted_topics_are_not_set_aside(
+    tmp_path: Path, life: ModelledQueues
+) -> None:
     life.index("orders", 0, 6)
     life.drop("orders")
 
@@ -491,13 +499,13 @@ MOMENTS = 26
 
 
 @pytest.mark.parametrize("when", ["before writing", "while writing", *range(MOMENTS)])
-@pytest.mark.parametrize("anew", [0, 1, 9])
+@pytest.mark.parametrize("recreated", [0, 1, 9])
 def test_topics_may_be_deleted_at_any_moment_of_a_checkpoint(
     tmp_path: Path,
     disk: Disk,
-    life: Life,
+    life: ModelledQueues,
     when: str | int,
-    anew: int,
+    recreated: int,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for topic in ("orders", "bills"):
@@ -512,8 +520,8 @@ def test_topics_may_be_deleted_at_any_moment_of_a_checkpoint(
             deleted.append(now)
             for topic in ("orders", "bills"):
                 life.drop(topic)
-                if anew:
-                    life.index(topic, 0, anew)
+                if recreated:
+                    life.index(topic, 0, recreated)
 
     delete("before writing")
     work.write_some(1)
@@ -552,7 +560,9 @@ def test_topics_may_be_deleted_at_any_moment_of_a_checkpoint(
     after.check()
 
 
-def test_a_failed_sync_stops_the_process(life: Life, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_sync_stops_the_process(
+    life: ModelledQueues, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def failing(_descriptor: int) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -584,7 +594,7 @@ def test_preallocated_files_get_durable_names(tmp_path, disk, life) -> None:
     life.reborn(again, saved).check()
 
 
-def test_a_missing_file_stops_the_process(tmp_path: Path, life: Life) -> None:
+def test_a_missing_file_stops_the_process(tmp_path: Path, life: ModelledQueues) -> None:
     life.index("orders", 0, 1)
     work = life.queues.checkpoint()
     work.write_some()
@@ -594,7 +604,7 @@ def test_a_missing_file_stops_the_process(tmp_path: Path, life: Life) -> None:
         work.sync()
 
 
-def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Life) -> None:
+def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: ModelledQueues) -> None:
     """The same object is rebuilt, because handlers already refer to it."""
     life.index("orders", 0, 5)
     life.index("bills", 0, 1)
@@ -602,7 +612,7 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Life) ->
     finish(life.queues, life.queues.checkpoint())
     directory = tmp_path / "life" / "q"
     (directory / "bills" / "0" / queue_file_name(0)).unlink()
-    queues = small(directory)
+    queues = small_queues(directory)
 
     with pytest.raises(CannotResume):
         queues.resume(saved.reached, below=saved.below)
@@ -619,7 +629,9 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Life) ->
     assert not (directory / ASIDE).exists()
 
 
-def test_the_open_file_limit_also_applies_after_a_restart(tmp_path: Path, life: Life) -> None:
+def test_the_open_file_limit_also_applies_after_a_restart(
+    tmp_path: Path, life: ModelledQueues
+) -> None:
     for queue_id in range(20):
         life.index("orders", queue_id, 5)
     saved = life.save()
@@ -665,7 +677,7 @@ def test_after_any_crash_the_last_finished_checkpoint_can_be_resumed(
     root = tmp_path_factory.mktemp("lives")
     lives = 0
     (root / "0").mkdir()
-    life = Life(small(root / "0" / "q"))
+    life = ModelledQueues(small_queues(root / "0" / "q"))
     work: QueueCheckpoint | None = None
     pending: Saved | None = None
     saved: Saved | None = None

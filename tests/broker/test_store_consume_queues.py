@@ -29,7 +29,7 @@ def dense(first: int, count: int) -> bytes:
     return units(*(10 * offset for offset in range(first, first + count)))
 
 
-def small(
+def small_queues(
     directory: Path, *, tail_units: int = 4, tails_bytes: int = 10_000, open_files: int = 3
 ) -> ConsumeQueues:
     return ConsumeQueues(
@@ -40,7 +40,7 @@ def small(
 
 
 def test_units_are_readable_immediately(tmp_path: Path) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 2, 0, units(0, 10))
 
     assert units(0, 10) == queues.range("orders", 2, 0, 32)
@@ -53,7 +53,7 @@ def test_units_are_readable_immediately(tmp_path: Path) -> None:
 def test_a_range_may_begin_in_the_file_and_end_in_the_tail(
     tmp_path: Path, offset: int, limit: int
 ) -> None:
-    queues = small(tmp_path, tail_units=4)
+    queues = small_queues(tmp_path, tail_units=4)
     queues.index("orders", 0, 0, dense(0, 5))  # These five are written to the file.
     queues.index("orders", 0, 5, dense(5, 3))  # These three stay in memory.
 
@@ -63,7 +63,7 @@ def test_a_range_may_begin_in_the_file_and_end_in_the_tail(
 
 
 def test_reads_outside_a_queue_return_nothing(tmp_path: Path) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
 
     assert b"" == queues.range("orders", 0, 6, 1)
@@ -74,7 +74,7 @@ def test_reads_outside_a_queue_return_nothing(tmp_path: Path) -> None:
 
 
 def test_indexing_twice_changes_nothing(tmp_path: Path) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     for _ in range(2):
         queues.index("orders", 0, 0, dense(0, 3))
         queues.index("orders", 0, 0, dense(0, 7))
@@ -84,7 +84,7 @@ def test_indexing_twice_changes_nothing(tmp_path: Path) -> None:
 
 
 def test_a_gap_between_units_is_an_assertion_error(tmp_path: Path) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 3))
 
     with pytest.raises(AssertionError, match="a gap of 1 offsets"):
@@ -93,7 +93,7 @@ def test_a_gap_between_units_is_an_assertion_error(tmp_path: Path) -> None:
 
 def test_a_queue_may_start_at_any_offset(tmp_path: Path) -> None:
     """After retention, the first unit of a queue that is in the log is not at offset 0."""
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 0, 1000, dense(1000, 6))
 
     assert (1000, 1006) == (queues.min_offset("orders", 0), queues.next_offset("orders", 0))
@@ -102,7 +102,7 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path) -> None:
 
 
 def test_files_are_where_rocketmqs_tools_expect_them(tmp_path: Path) -> None:
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
     queues.index("orders", 3, 300_001, dense(300_001, 1))
 
     path = tmp_path / "orders" / "3" / "00000000000006000000"
@@ -114,7 +114,7 @@ def test_units_can_span_a_file_boundary(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(formats, "UNITS_PER_FILE", 3)
     monkeypatch.setattr(formats, "FILE_BYTES", 60)
     monkeypatch.setattr("dledger_py.broker.store.queue_files.UNITS_PER_FILE", 3)
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
     queues.index("orders", 0, 0, dense(0, 2))
     queues.index("orders", 0, 2, dense(2, 8))
 
@@ -125,7 +125,7 @@ def test_units_can_span_a_file_boundary(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_open_files_are_limited_regardless_of_the_number_of_queues(tmp_path: Path) -> None:
-    queues = small(tmp_path, tail_units=1, open_files=3)
+    queues = small_queues(tmp_path, tail_units=1, open_files=3)
     for offset in range(2):
         for queue_id in range(10):
             queues.index("orders", queue_id, offset, dense(offset, 1))
@@ -158,7 +158,7 @@ def test_the_most_recently_used_files_stay_open(
 
 def test_tails_of_many_idle_queues_use_bounded_memory(tmp_path: Path) -> None:
     """The oldest tails are written first."""
-    queues = small(tmp_path, tail_units=100, tails_bytes=100)
+    queues = small_queues(tmp_path, tail_units=100, tails_bytes=100)
     for queue_id in range(8):
         queues.index("orders", queue_id, 0, dense(0, 1))
 
@@ -169,7 +169,7 @@ def test_tails_of_many_idle_queues_use_bounded_memory(tmp_path: Path) -> None:
 
 
 def test_a_deleted_topic_can_be_recreated(tmp_path: Path) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
     queues.index("orders", 1, 0, dense(0, 2))
     queues.index("bills", 0, 0, dense(0, 2))
@@ -178,7 +178,7 @@ def test_a_deleted_topic_can_be_recreated(tmp_path: Path) -> None:
 
     assert b"" == queues.range("orders", 0, 0, 9)
     assert not (tmp_path / "orders").exists()
-    assert 0 == queues.statistics().open_files, "a file that is gone must not be written any more"
+    assert 0 == queues.statistics().open_files, "a deleted file must not be written to"
     queues.index("orders", 0, 0, units(7))
     assert units(7) == queues.range("orders", 0, 0, 9)
     assert dense(0, 2) == queues.range("bills", 0, 0, 9)
@@ -200,7 +200,7 @@ def test_creating_queues_removes_old_files(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("topic", ["%RETRY%g", "a|b", "%RETRY%" + "x" * 248, "-"])
 def test_every_legal_topic_name_maps_to_a_directory(tmp_path: Path, topic: str) -> None:
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
     queues.index(topic, 0, 0, dense(0, 1))
 
     assert dense(0, 1) == queues.range(topic, 0, 0, 1)
@@ -210,7 +210,7 @@ def test_every_legal_topic_name_maps_to_a_directory(tmp_path: Path, topic: str) 
 
 @pytest.mark.parametrize("topic", ["..", "a/b", "", "a\0"])
 def test_a_topic_name_cannot_escape_the_directory(tmp_path: Path, topic: str) -> None:
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
 
     with pytest.raises(AssertionError, match="cannot be used as a file name"):
         queues.index(topic, 0, 0, dense(0, 1))
@@ -220,7 +220,7 @@ def test_a_full_disk_stops_the_process(tmp_path: Path, monkeypatch: pytest.Monke
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
     monkeypatch.setattr(os, "pwrite", full)
 
     with pytest.raises(FailStop, match="No space left"):
@@ -230,14 +230,14 @@ def test_a_full_disk_stops_the_process(tmp_path: Path, monkeypatch: pytest.Monke
 def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pwrite = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:7], at))
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
     queues.index("orders", 0, 0, dense(0, 5))
 
     assert dense(0, 5) == queues.range("orders", 0, 0, 5)
 
 
 def test_a_truncated_file_stops_the_process(tmp_path: Path) -> None:
-    queues = small(tmp_path, tail_units=1)
+    queues = small_queues(tmp_path, tail_units=1)
     queues.index("orders", 0, 0, dense(0, 5))
     os.truncate(tmp_path / "orders" / "0" / queue_file_name(0), 50)
 
@@ -246,7 +246,7 @@ def test_a_truncated_file_stops_the_process(tmp_path: Path) -> None:
 
 
 def test_a_position_maps_to_the_offset_of_its_message(tmp_path: Path) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 7))
 
     assert [0, 3, 6] == [queues.offset_of("orders", 0, position) for position in (0, 30, 60)]
@@ -273,7 +273,7 @@ TIMES = [100, 200, 200, 200, 300, 400]
 def test_a_timestamp_maps_to_an_offset(
     tmp_path: Path, time_ms: int, lower: int, upper: int
 ) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
 
     def search(boundary: Boundary) -> int:
@@ -286,7 +286,7 @@ def test_a_timestamp_maps_to_an_offset(
 def test_a_time_search_in_an_empty_queue_returns_its_first_offset(
     tmp_path: Path, boundary: Boundary
 ) -> None:
-    queues = small(tmp_path)
+    queues = small_queues(tmp_path)
 
     assert 0 == queues.offset_by_time(lambda _: 0, "orders", 0, 5, boundary)
 
@@ -315,7 +315,7 @@ def test_queues_behave_like_lists(tmp_path: Path, steps: list[tuple[str, int, in
 
 
 def test_one_entry_flushes_only_a_few_tails_and_the_next_flushes_the_rest(tmp_path: Path) -> None:
-    queues = small(tmp_path, tail_units=4)
+    queues = small_queues(tmp_path, tail_units=4)
     ids = range(FULL_TAILS_PER_ENTRY + 3)
     queues.index_all([IndexMessages("orders", queue_id, 0, dense(0, 4)) for queue_id in ids])
     assert FULL_TAILS_PER_ENTRY == queues.statistics().flushes

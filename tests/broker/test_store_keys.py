@@ -78,17 +78,24 @@ def test_a_range_ends_at_the_given_entry_and_records_its_timestamps() -> None:
     other = encode_command(DeleteTopic(stamped_ms=1, name="t"))
     log = ListLog([put(record("a"), stamped_ms=7), other, put(record("b"), stamped_ms=5)])
 
-    two = read_range(log, 1, 2)
-    three = read_range(log, 1, 3)
+    two_entries = read_range(log, 1, 2)
+    three_entries = read_range(log, 1, 3)
     none = read_range(log, 2, 2)
 
-    assert two is not None
-    assert three is not None
+    assert two_entries is not None
+    assert three_entries is not None
     assert none is not None
-    assert (1, 2, 7, 7) == (two.first_index, two.last_index, two.first_ms, two.last_ms)
-    assert (3, 5, 7) == (three.last_index, three.first_ms, three.last_ms)
-    assert log.end.position == three.end_position
-    assert sorted(map(hash_of, "ab")) == sorted([three.hashes[:4], three.hashes[4:]])
+    assert (1, 2, 7, 7) == (
+        two_entries.first_index,
+        two_entries.last_index,
+        two_entries.first_ms,
+        two_entries.last_ms,
+    )
+    assert (3, 5, 7) == (three_entries.last_index, three_entries.first_ms, three_entries.last_ms)
+    assert log.end.position == three_entries.end_position
+    assert sorted(map(hash_of, "ab")) == sorted(
+        [three_entries.hashes[:4], three_entries.hashes[4:]]
+    )
     assert (b"", True) == (none.hashes, none.first_ms > none.last_ms)
 
 
@@ -201,10 +208,10 @@ def test_a_changed_byte_is_detected(tmp_path, at) -> None:
     file.path.write_bytes(raw)
 
     with pytest.raises(DamagedFile):
-        likely(file if at in (64, -1) else headed(tmp_path, file), hash_of("a"), *FOR_EVER)
+        likely(file if at in (64, -1) else reopened(tmp_path, file), hash_of("a"), *FOR_EVER)
 
 
-def headed(folder, file: KeyFile) -> KeyFile:
+def reopened(folder, file: KeyFile) -> KeyFile:
     """Open the file as startup does. Raise `DamagedFile` if startup would remove it."""
     found = key_files.key_files(folder)
     if not found:

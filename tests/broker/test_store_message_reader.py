@@ -287,12 +287,12 @@ def numbered(log: FakeLog, count: int, gap: int = 0) -> bytes:
 def test_select_reads_every_record_once(gap, count) -> None:
     log = FakeLog()
     units = numbered(log, count, gap)
-    looked = []
+    examined = []
     fetched = MessageReader(log).select(
-        units, 7, lambda found: looked.append(found["n"]) or int(found["n"]) % 3 == 0
+        units, 7, lambda found: examined.append(found["n"]) or int(found["n"]) % 3 == 0
     )
 
-    assert [str(n) for n in range(count)] == looked
+    assert [str(n) for n in range(count)] == examined
     assert list(range(7, 7 + count, 3)) == [r.queue_offset for r in decode_records(fetched.body)]
     assert 7 + count == fetched.next_offset
 

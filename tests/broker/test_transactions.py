@@ -36,8 +36,8 @@ def harness(tmp_path) -> BrokerHarness:
 
 
 def topic(name: str, queues: int = 4, **settings) -> CreateTopic:
-    given = {"read_queue_nums": queues, "write_queue_nums": queues, "perm": 6}
-    return CreateTopic(topic=name, **(given | settings))
+    defaults = {"read_queue_nums": queues, "write_queue_nums": queues, "perm": 6}
+    return CreateTopic(topic=name, **(defaults | settings))
 
 
 def stored_properties(harness: BrokerHarness, request: SendMessage) -> bytes:
@@ -135,7 +135,7 @@ def test_half_messages_are_recognised_by_their_properties(properties, is_retry, 
 
 
 @pytest.mark.parametrize(
-    "to, times, asked, where",
+    "to, times, requested, destination",
     [
         ("%RETRY%shop", 1, {"DELAY": "1"}, "SCHEDULE_TOPIC_XXXX"),
         ("%RETRY%shop", 1, {}, "%RETRY%shop"),
@@ -143,16 +143,16 @@ def test_half_messages_are_recognised_by_their_properties(properties, is_retry, 
         ("orders", 1, {"DELAY": "1"}, "SCHEDULE_TOPIC_XXXX"),
     ],
 )
-def test_a_retry_is_not_a_half_message(harness, to, times, asked, where) -> None:
+def test_a_retry_is_not_a_half_message(harness, to, times, requested, destination) -> None:
     """The retry still has the transaction property, although it was committed earlier."""
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name="shop")))
-    request = half_send(to, 0, **asked)
+    request = half_send(to, 0, **requested)
     request.reconsume_times = times
     answer = harness.ask(request, b"again")
 
     assert 0 == answer.code
     assert 0 == len(harness.machine.transactions)
-    assert [0] == [record.sys_flag for record in stored(harness, where, 0)]
+    assert [0] == [record.sys_flag for record in stored(harness, destination, 0)]
 
 
 # --- verdicts ------------------------------------------------------------------------------------
@@ -205,16 +205,16 @@ def test_a_commit_preserves_the_compression_and_multi_tag_flags(harness) -> None
 
 
 @pytest.mark.parametrize(
-    "asked, topic_name, queue_id, after_ms",
+    "requested, topic_name, queue_id, after_ms",
     [
         ({"DELAY": "3"}, "SCHEDULE_TOPIC_XXXX", 2, 10_000),
         ({"TIMER_DELAY_SEC": "4"}, "rmq_sys_wheel_timer", None, 4_000),
     ],
 )
 def test_a_delay_is_measured_from_the_commit(
-    harness, asked, topic_name, queue_id, after_ms
+    harness, requested, topic_name, queue_id, after_ms
 ) -> None:
-    reply = prepared(harness, **asked)
+    reply = prepared(harness, **requested)
     harness.now_ms += 60_000
     harness.ask(verdict(reply))
     due_ms = harness.now_ms + after_ms
@@ -297,8 +297,8 @@ def test_a_repeated_verdict_takes_effect_once(harness) -> None:
 def test_a_verdict_repeated_in_one_iteration_takes_effect_once(harness) -> None:
     reply = prepared(harness)
     before = len(harness.client.answers)
-    for what in (COMMIT, COMMIT, ROLLBACK):
-        harness.put(verdict(reply, what))
+    for outcome in (COMMIT, COMMIT, ROLLBACK):
+        harness.put(verdict(reply, outcome))
     harness.end_iteration()
 
     assert [1, 0, 0] == [answer.code for answer in harness.client.answers[before:]]
@@ -339,11 +339,11 @@ def test_a_failed_commit_is_not_remembered(harness) -> None:
         ({"commit_or_rollback": UNKNOWN}, 0, None),
     ],
 )
-@pytest.mark.parametrize("what", [COMMIT, ROLLBACK])
-def test_an_invalid_verdict_changes_nothing(harness, fields, code, remark, what) -> None:
+@pytest.mark.parametrize("outcome", [COMMIT, ROLLBACK])
+def test_an_invalid_verdict_changes_nothing(harness, fields, code, remark, outcome) -> None:
     reply = prepared(harness)
     entries = harness.ledger.entries
-    answer = harness.ask(verdict(reply, **({"commit_or_rollback": what} | fields)))
+    answer = harness.ask(verdict(reply, **({"commit_or_rollback": outcome} | fields)))
 
     assert code == answer.code
     assert remark is None or remark in answer.remark
@@ -393,8 +393,8 @@ def test_a_half_message_outside_the_page_cache_is_read_by_a_thread(harness) -> N
 def test_a_half_message_that_ended_during_its_read_is_not_ended_again(harness) -> None:
     reply = prepared(harness)
     harness.ledger.cached = False
-    for what in (COMMIT, COMMIT, ROLLBACK):
-        harness.put(verdict(reply, what))
+    for outcome in (COMMIT, COMMIT, ROLLBACK):
+        harness.put(verdict(reply, outcome))
     first, *late = harness.cold_reads.jobs
     harness.cold_reads.jobs = [first]
     harness.cold_reads.run()

@@ -75,22 +75,22 @@ async def test_a_half_message_survives_a_leader_change(tmp_path) -> None:
     assert 1 == len(states)
 
 
-async def asked(member: Member) -> tuple[CheckTransactionState, Frame]:
+async def receive_check(member: Member) -> tuple[CheckTransactionState, Frame]:
     """Register a producer with this member and return the check that it receives."""
-    heard, found = trio.Event(), []
+    received, found = trio.Event(), []
 
     def hear(_connection: Connection, frame: Frame) -> None:
         found.append((decode(CheckTransactionState, frame.fields), frame))
-        heard.set()
+        received.set()
 
     data = HeartbeatData(client_id="p", producer_data_set=(ProducerData(group_name=GROUP),))
     async with dial(member, on_request=hear) as client:
         await client.call(Heartbeat(), encode_heartbeat(data))
-        await heard.wait()
+        await received.wait()
     return found[0]
 
 
-def answer_to(check: CheckTransactionState) -> EndTransaction:
+def response_to(check: CheckTransactionState) -> EndTransaction:
     """Build the response from the check's header, as clients do."""
     return EndTransaction(
         producer_group=GROUP,
@@ -114,17 +114,17 @@ async def test_the_response_to_a_check_takes_effect_on_the_next_leader(
         await group.wait_followers()
         async with dial(first) as client:
             await prepare(client)
-        check, frame = await asked(first)
+        check, frame = await receive_check(first)
         counted = first.broker.context.state.transactions.state()[0][4]
         await group.stop(first.node)
         second = await group.wait_leader()
         # The next leader continues the count and checks with the clients that send it heartbeats.
-        again, _frame = await asked(second)
+        again, _frame = await receive_check(second)
         recounted = second.broker.context.state.transactions.state()[0][4]
         others = [m for m in group.members.values() if m not in (first, second)]
         async with dial(others[0]) as client:
-            await client.call(answer_to(check))
-            await client.call(answer_to(again))
+            await client.call(response_to(check))
+            await client.call(response_to(again))
         found = await bodies_everywhere(group)
         states = digests(group)
 

@@ -14,7 +14,7 @@ GROUP = "payers"
 
 def half_send(name: str = "orders", queue_id: int = 1, **properties: str) -> SendMessage:
     """Build a half message as Java's `TransactionMQProducer` sends it."""
-    given = {"TRAN_MSG": "true", "PGROUP": GROUP, "UNIQ_KEY": "U1", "TAGS": "TagA"}
+    defaults = {"TRAN_MSG": "true", "PGROUP": GROUP, "UNIQ_KEY": "U1", "TAGS": "TagA"}
     return SendMessage(
         producer_group=GROUP,
         topic=name,
@@ -23,7 +23,7 @@ def half_send(name: str = "orders", queue_id: int = 1, **properties: str) -> Sen
         default_topic_queue_nums=4,
         sys_flag=4,
         born_timestamp=1_600_000_000_000,
-        properties=properties_text(given | properties),
+        properties=properties_text(defaults | properties),
     )
 
 
@@ -40,7 +40,7 @@ def position_of(reply: Any) -> int:
 
 def verdict(reply: Any, what: int = COMMIT, **fields: Any) -> EndTransaction:
     """Build the request with which a producer commits or rolls back its half message."""
-    given = {
+    defaults = {
         "producer_group": GROUP,
         "tran_state_table_offset": reply.queue_offset,
         "commit_log_offset": position_of(reply),
@@ -48,7 +48,7 @@ def verdict(reply: Any, what: int = COMMIT, **fields: Any) -> EndTransaction:
         "msg_id": reply.transaction_id,
         "transaction_id": reply.transaction_id,
     }
-    return EndTransaction(**(given | fields))
+    return EndTransaction(**(defaults | fields))
 
 
 def stored(harness: BrokerHarness, name: str = "orders", queue_id: int = 1) -> list[Record]:

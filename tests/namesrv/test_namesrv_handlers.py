@@ -206,7 +206,7 @@ def test_the_checksum_is_verified_unless_it_is_zero(
     ],
     ids=lambda body: repr(body[:24]),
 )
-def test_a_malformed_registration_is_refused_and_changes_nothing(
+def test_a_malformed_registration_is_rejected_and_changes_nothing(
     server: NameServer, body: bytes
 ) -> None:
     answer = server.register(body=body)
@@ -216,7 +216,7 @@ def test_a_malformed_registration_is_refused_and_changes_nothing(
     assert server.table == RouteTable()
 
 
-def test_one_topic_from_an_unknown_broker_is_refused(server: NameServer) -> None:
+def test_one_topic_from_an_unknown_broker_is_rejected(server: NameServer) -> None:
     answer = server.register(body=PLAIN)
 
     assert (answer.code, answer.remark) == (1, "register broker failed")
@@ -288,7 +288,7 @@ def test_unregistering_removes_the_broker(server: NameServer) -> None:
 
 
 @pytest.mark.parametrize(
-    "asked, changed",
+    "data_version, changed",
     [
         (b'{"counter":3,"stateVersion":0,"timestamp":1700000000000}', "false"),
         (b'{"counter":4,"stateVersion":0,"timestamp":1700000000000}', "true"),
@@ -296,7 +296,7 @@ def test_unregistering_removes_the_broker(server: NameServer) -> None:
     ],
 )
 def test_a_broker_can_query_whether_its_data_version_is_known(
-    server: NameServer, asked: bytes, changed: str
+    server: NameServer, data_version: bytes, changed: str
 ) -> None:
     server.register()
     request = routing.QueryDataVersion(
@@ -306,7 +306,7 @@ def test_a_broker_can_query_whether_its_data_version_is_known(
         broker_id=0,
     )
 
-    answer = server.ask(request, asked)
+    answer = server.ask(request, data_version)
 
     assert answer.fields == {"changed": changed}
     assert answer.body == b'{"counter":3,"stateVersion":0,"timestamp":1700000000000}'
@@ -326,7 +326,7 @@ def test_the_data_version_of_an_unknown_broker_is_reported_as_changed(server: Na
 def test_a_heartbeat_postpones_expiry(server: NameServer, sign: str) -> None:
     server.register()
     server.now_ms += 100_000
-    who = {
+    identity = {
         "broker_name": "broker-a",
         "broker_addr": "10.0.0.1:10911",
         "cluster_name": "DefaultCluster",
@@ -334,9 +334,9 @@ def test_a_heartbeat_postpones_expiry(server: NameServer, sign: str) -> None:
     }
 
     if sign == "heartbeat":
-        answer = server.ask(routing.BrokerHeartbeat(**who))  # type: ignore[arg-type]
+        answer = server.ask(routing.BrokerHeartbeat(**identity))  # type: ignore[arg-type]
     else:
-        answer = server.ask(routing.QueryDataVersion(**who), b"{}")  # type: ignore[arg-type]
+        answer = server.ask(routing.QueryDataVersion(**identity), b"{}")  # type: ignore[arg-type]
 
     assert answer.code == 0
     assert server.table.expire(now_ms=server.now_ms + 100_000) == ()
@@ -365,7 +365,7 @@ def test_a_group_without_leader_is_still_in_the_route(server: NameServer) -> Non
     assert b'"brokerAddrs":{"1":"10.0.0.2:10911"}' in answer.body
 
 
-def test_an_unknown_topic_is_refused_with_its_name(server: NameServer) -> None:
+def test_an_unknown_topic_is_rejected_with_its_name(server: NameServer) -> None:
     answer = server.ask(routing.GetRoute(topic="Nobody"))
 
     assert answer.code == 17
@@ -553,12 +553,12 @@ def test_other_settings_cannot_be_changed_while_running(server: NameServer) -> N
 def test_kv_entries_are_stored_read_and_deleted(server: NameServer) -> None:
     server.ask(routing.PutSetting(namespace="ns", key="k", value="v"))
 
-    one = server.ask(routing.GetSetting(namespace="ns", key="k"))
-    all_of_it = server.ask(routing.GetSettings(namespace="ns"))
+    single = server.ask(routing.GetSetting(namespace="ns", key="k"))
+    listing = server.ask(routing.GetSettings(namespace="ns"))
     server.ask(routing.DeleteSetting(namespace="ns", key="k"))
 
-    assert one.fields == {"value": "v"}
-    assert all_of_it.body == b'{"table":{"k":"v"}}'
+    assert single.fields == {"value": "v"}
+    assert listing.body == b'{"table":{"k":"v"}}'
     assert server.ask(routing.GetSetting(namespace="ns", key="k")).code == 22
     assert server.ask(routing.GetSettings(namespace="ns")).code == 22
     assert server.saved == ['{"configTable":{"ns":{"k":"v"}}}', '{"configTable":{}}']

@@ -320,7 +320,7 @@ def test_closing_the_connection_of_a_deposed_leader_keeps_the_new_leader(
     "count, accepted",
     [(0, True), (1, False), (2, True), (3, True)],
 )
-def test_a_first_registration_with_exactly_one_topic_is_refused(
+def test_a_first_registration_with_exactly_one_topic_is_rejected(
     registry: Registry, count: int, accepted: bool
 ) -> None:
     topics = tuple(topic(f"T{n}") for n in range(count))
@@ -334,7 +334,7 @@ def test_a_first_registration_with_exactly_one_topic_is_refused(
     assert bool(registry.members()) == accepted
 
 
-def test_a_refused_registration_changes_nothing(registry: Registry) -> None:
+def test_a_rejected_registration_changes_nothing(registry: Registry) -> None:
     with pytest.raises(RegistrationRefused):
         registry.register(topics=(topic("Only"),))
 
@@ -349,7 +349,7 @@ def test_one_topic_is_an_update_once_the_id_is_registered(registry: Registry) ->
     assert set(registry.table.topics()) == {"Orders", "TBW102", "Payments"}
 
 
-def test_one_topic_from_a_new_id_of_a_known_group_is_refused(registry: Registry) -> None:
+def test_one_topic_from_a_new_id_of_a_known_group_is_rejected(registry: Registry) -> None:
     registry.register(N0, 0)
 
     with pytest.raises(RegistrationRefused):
@@ -487,9 +487,9 @@ def test_a_closed_connection_removes_all_its_brokers(registry: Registry) -> None
     registry.register(N1, 0, broker_name="broker-b", connection=5)
     registry.register(N2, 0, broker_name="broker-c", connection=6)
 
-    gone = registry.table.remove_connection(5)
+    removed = registry.table.remove_connection(5)
 
-    assert [one.broker_name for one in gone] == ["broker-a", "broker-b"]
+    assert [broker.broker_name for broker in removed] == ["broker-a", "broker-b"]
     assert [group.broker_name for group in registry.table.broker_groups()] == ["broker-c"]
 
 
@@ -512,8 +512,8 @@ def test_a_silent_member_expires(timeout_ms: int | None, expiry_ms: int) -> None
     registry.register(timeout_ms=timeout_ms, now_ms=1000)
 
     assert registry.table.expire(now_ms=1000 + expiry_ms) == ()
-    (gone,) = registry.table.expire(now_ms=1001 + expiry_ms)
-    assert (gone.address, gone.connection) == (N0, 1)
+    (removed,) = registry.table.expire(now_ms=1001 + expiry_ms)
+    assert (removed.address, removed.connection) == (N0, 1)
     assert registry.members() == {}
 
 

@@ -92,7 +92,7 @@ def test_moved_messages_round_trip() -> None:
     assert decode_command(payload[command.messages_at :]) == command.messages
 
 
-def test_a_malformed_move_is_refused() -> None:
+def test_a_malformed_move_is_rejected() -> None:
     good = encode_move(MOVE, MESSAGES)
     at = decode_command(good).messages_at
     backwards = encode_move(evolve(MOVE, first_offset=3), MESSAGES)
@@ -121,7 +121,7 @@ def test_redelivered_messages_round_trip() -> None:
     assert None is first_record_at(encode_redelivery(DUE, []))
 
 
-def test_a_malformed_redelivery_is_refused() -> None:
+def test_a_malformed_redelivery_is_rejected() -> None:
     good = encode_redelivery(DUE, MESSAGES)
     at = decode_command(good).messages_at
     for bad in (
@@ -160,10 +160,10 @@ def test_messages_round_trip(stamped_ms: int, sent: list[Message]) -> None:
 
 
 def test_a_queue_is_written_once_however_many_messages_it_gets() -> None:
-    one = encode_put_messages(0, [("orders", 0, 0, b"x")])
+    single = encode_put_messages(0, [("orders", 0, 0, b"x")])
     ten = encode_put_messages(0, [("orders", 0, 0, b"x")] * 10)
 
-    assert 9 * (MESSAGE.size + 1) == len(ten) - len(one)
+    assert 9 * (MESSAGE.size + 1) == len(ten) - len(single)
 
 
 DELETE = encode_command(DeleteTopic(stamped_ms=1, name="a"))

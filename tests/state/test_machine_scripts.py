@@ -356,7 +356,7 @@ class ScriptRunner:
         yield from map(effect_line, applied.effects)
 
     def do_redeliver(self, group: str, queue: str, *words: str) -> Iterator[str]:
-        """`redeliver group queue first@stamp=offset,… … put …`, listing the offsets seen in flight."""
+        """`redeliver group queue first@stamp=offset,… … put …`, with the offsets in flight."""
         at = words.index("put")
         key = _pop_key(group, queue)
         found = self.machine.pops.get(key)

@@ -78,8 +78,13 @@ def test_every_standard_name_is_legal() -> None:
 def test_a_topic_created_from_a_template_is_not_itself_a_template() -> None:
     template = TopicConfig(name="TBW102", read_queues=8, write_queues=8, perm=7)
 
-    made = topic_from_template("orders", template, 4)
-    assert ("orders", 4, 4, 6) == (made.name, made.read_queues, made.write_queues, made.perm)
+    created = topic_from_template("orders", template, 4)
+    assert ("orders", 4, 4, 6) == (
+        created.name,
+        created.read_queues,
+        created.write_queues,
+        created.perm,
+    )
     assert 8 == topic_from_template("orders", template, 16).write_queues
     assert 1 == topic_from_template("orders", template, 0).write_queues
 

@@ -53,9 +53,9 @@ def pop(
         next_offset=first + count,
         runs=((first, count),) if count else (),
     )
-    each = Pop(group="shop", invisible_ms=10, ordered=ordered, attempt_id="", claims=(claim,))
+    request = Pop(group="shop", invisible_ms=10, ordered=ordered, attempt_id="", claims=(claim,))
     reply = machine.apply(
-        Entry(0, encode_command(PopMessages(stamped_ms=at_ms, pops=(each,))))
+        Entry(0, encode_command(PopMessages(stamped_ms=at_ms, pops=(request,))))
     ).reply
     assert isinstance(reply, Popped)
     return reply.outcomes[0][0]
@@ -86,7 +86,7 @@ steps = st.lists(
 def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan: list) -> None:
     machine = machine_with()
     now = 10
-    with_whom: dict[int, tuple[int, int]] = {}
+    held_by: dict[int, tuple[int, int]] = {}
     outdated: list[tuple[int, tuple[int, int]]] = []
     acked: set[int] = set()
     moved: Counter[int] = Counter()
@@ -106,22 +106,24 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
                 next_offset=taken[-1] + 1,
                 runs=runs_of(taken),
             )
-            each = Pop(group="shop", invisible_ms=10, ordered=False, attempt_id="", claims=(claim,))
-            command = PopMessages(stamped_ms=now, pops=(each,))
+            request = Pop(
+                group="shop", invisible_ms=10, ordered=False, attempt_id="", claims=(claim,)
+            )
+            command = PopMessages(stamped_ms=now, pops=(request,))
             assert (
                 Popped(outcomes=(((),),)) == machine.apply(Entry(0, encode_command(command))).reply
             )
-            assert not with_whom.keys() & set(taken)
+            assert not held_by.keys() & set(taken)
             assert not acked & set(taken)
-            with_whom |= dict.fromkeys(taken, (taken[0], now))
+            held_by |= dict.fromkeys(taken, (taken[0], now))
             passed += more
-        elif verb in ("ack", "change") and with_whom:
-            offset = sorted(with_whom)[number % len(with_whom)]
-            handle = with_whom[offset]
+        elif verb in ("ack", "change") and held_by:
+            offset = sorted(held_by)[number % len(held_by)]
+            handle = held_by[offset]
             if verb == "ack":
                 if more and outdated:
-                    offset_then, then = outdated[number % len(outdated)]
-                    row = (*KEY, *then, ((offset_then, 1),))
+                    offset_then, old_handle = outdated[number % len(outdated)]
+                    row = (*KEY, *old_handle, ((offset_then, 1),))
                     assert 0 == complete(machine, at_ms=now, acks=(row,)).acked
                     continue
                 assert (
@@ -129,13 +131,13 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
                 )
                 outdated.append((offset, handle))
                 acked.add(offset)
-                del with_whom[offset]
+                del held_by[offset]
             else:
                 row = (*KEY, *handle, offset, more)
                 (stamp,) = complete(machine, at_ms=now, changes=(row,)).changed
                 assert isinstance(stamp, int)
                 outdated.append((offset, handle))
-                with_whom[offset] = (offset, stamp)
+                held_by[offset] = (offset, stamp)
         elif verb == "redeliver":
             queue = machine.pops.get(KEY)
             due = list(queue.due(now)) if queue else []
@@ -148,31 +150,31 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
                 queue_id=0,
                 checkpoints=tuple((*handle, checkpoint.pending) for handle, checkpoint in due),
             )
-            gone = [offset for _, checkpoint in due for offset in checkpoint.in_flight()]
-            payload = encode_redelivery(redelivery, [("again", 0, 0, b"x")] * len(gone))
+            moved_offsets = [offset for _, checkpoint in due for offset in checkpoint.in_flight()]
+            payload = encode_redelivery(redelivery, [("again", 0, 0, b"x")] * len(moved_offsets))
             assert Done(changed=True) == machine.apply(Entry(0, payload)).reply
-            moved.update(gone)
-            outdated += [(offset, with_whom.pop(offset)) for offset in gone]
-        follows(machine, with_whom)
+            moved.update(moved_offsets)
+            outdated += [(offset, held_by.pop(offset)) for offset in moved_offsets]
+        check_derived_fields(machine, held_by)
 
-    there = next_pop_offset(machine, KEY) or 0
-    assert there == len(acked) + len(with_whom) + moved.total() + passed
+    frontier = next_pop_offset(machine, KEY) or 0
+    assert frontier == len(acked) + len(held_by) + moved.total() + passed
     assert all(count == 1 for count in moved.values())
     assert moved.total() == machine.queues.next_offset("again", 0)
     assert not acked & moved.keys()
 
 
-def follows(machine: ReplicatedState, with_whom: dict[int, tuple[int, int]]) -> None:
+def check_derived_fields(machine: ReplicatedState, held_by: dict[int, tuple[int, int]]) -> None:
     """Check that derived fields match the checkpoints."""
     queue = machine.pops.get(KEY)
     if queue is None:
-        assert not with_whom
+        assert not held_by
         assert 0 == machine.pops.count
         return
     handles_by_offset = {
         o: h for h, checkpoint in queue.checkpoints.items() for o in checkpoint.in_flight()
     }
-    assert with_whom == handles_by_offset
+    assert held_by == handles_by_offset
     assert len(handles_by_offset) == queue.in_flight
     assert len(queue.checkpoints) == machine.pops.count
     assert min(handles_by_offset) == queue.progress == machine.offsets.get(*KEY)

@@ -386,7 +386,7 @@ def without(kind: SectionKind) -> bytes:
     raise AssertionError
 
 
-def headed(version: int, flags: int = 0) -> bytes:
+def with_header(version: int, flags: int = 0) -> bytes:
     return with_checksums(GOOD[:8] + struct.pack(">HH", version, flags) + GOOD[12:])
 
 
@@ -409,11 +409,11 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (b"x" + GOOD[1:], "not a snapshot: its magic number is"),
         (damaged(20), "header is corrupt: its CRC is"),
         (
-            headed(7),
+            with_header(7),
             "version 7 and flags 0, but this build supports only versions up to 6 with flags 0",
         ),
-        (headed(0), "version 0 and flags 0, but this build supports"),
-        (headed(1, 1), "version 1 and flags 1, but this build supports"),
+        (with_header(0), "version 0 and flags 0, but this build supports"),
+        (with_header(1, 1), "version 1 and flags 1, but this build supports"),
         (GOOD[: HEADER.size], "byte 40: the snapshot is truncated, and a section is missing"),
         (GOOD[:-1], "truncated or corrupt: .* only 3 follow"),
         (

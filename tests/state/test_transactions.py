@@ -28,18 +28,18 @@ _steps = st.lists(
 def test_only_the_first_verdict_takes_effect_and_stores_its_message(steps) -> None:
     machine, position = ReplicatedState(), 40
     machine.apply(Entry(0, encode_command(EnsureTopics(stamped_ms=1, topics=TOPICS))))
-    halves: list[int] = []
+    half_positions: list[int] = []
     ended: dict[int, Verdict] = {}
     for step in steps:
         position += 1000
         if step == "half":
             payload = encode_put_messages(1, [(HALF_TOPIC, 0, 0, b"half")])
             machine.apply(Entry(position, payload))
-            halves.append(position + len(payload) - len(b"half"))
+            half_positions.append(position + len(payload) - len(b"half"))
         elif step == "snapshot":
             machine = restore_snapshot(encode_snapshot(machine, AT))[0]
-        elif step[0] < len(halves):
-            at, verdict = halves[step[0]], step[1]
+        elif step[0] < len(half_positions):
+            at, verdict = half_positions[step[0]], step[1]
             put = b""
             if verdict is not Verdict.ROLLED_BACK:
                 put = encode_put_messages(1, [("orders", 0, 0, b"final")])
@@ -49,7 +49,7 @@ def test_only_the_first_verdict_takes_effect_and_stores_its_message(steps) -> No
             ended.setdefault(at, verdict)
 
     put = [verdict for verdict in ended.values() if verdict is not Verdict.ROLLED_BACK]
-    waiting = [at for at in halves if at not in ended]
+    waiting = [at for at in half_positions if at not in ended]
     assert len(put) == machine.queues.next_offset("orders", 0)
     assert waiting == [row[0] for row in machine.transactions.state()]
     assert min(waiting, default=None) == machine.transactions.lowest_position()
