@@ -1,7 +1,7 @@
-"""SQL92 filters a second time: a tree, its text, and what page 04 §7 says it is worth.
+"""A reference model of SQL92 filters, which evaluates expression trees and formats them as text.
 
-Written from the page and slow; it shares nothing with what it judges. A tree is a tuple: its
-operator, then its operands.
+The model is slow and shares no code with the implementation that it checks. A tree is a tuple of an
+operator followed by its operands.
 """
 
 import re
@@ -12,7 +12,7 @@ from attrs import frozen
 
 
 class Failure(Exception):
-    """The evaluation ends here, and nothing matches."""
+    """An evaluation error, after which the filter does not match."""
 
 
 @frozen
@@ -31,22 +31,22 @@ def matches(tree: Any, properties: dict[str, str]) -> bool:
 
 
 def truth(tree: Any, properties: dict[str, str]) -> bool | None:
-    """A tree as a condition: a property is one that is never true."""
-    value = worth(tree, properties)
+    """Evaluate a tree as a condition. A bare property is never true."""
+    value = evaluate(tree, properties)
     if tree[0] == "property" and value is not None:
         return False
     assert value is None or isinstance(value, bool), tree
     return value
 
 
-def worth(tree: Any, properties: dict[str, str]) -> Any:
+def evaluate(tree: Any, properties: dict[str, str]) -> Any:
     match tree:
         case ("property", name):
             return properties.get(name)
         case ("literal", value):
             return value
         case ("minus", inner):
-            value = worth(inner, properties)
+            value = evaluate(inner, properties)
             return Number(value.kind, -value.value) if isinstance(value, Number) else None
         case ("not", inner):
             return inverted(truth(inner, properties))
@@ -67,28 +67,28 @@ def worth(tree: Any, properties: dict[str, str]) -> Any:
                 return True
             return None if first is None or second is None else False
         case ("=", left, right):
-            return equal(worth(left, properties), worth(right, properties))
+            return equal(evaluate(left, properties), evaluate(right, properties))
         case ("<>", left, right):
-            return inverted(equal(worth(left, properties), worth(right, properties)))
+            return inverted(equal(evaluate(left, properties), evaluate(right, properties)))
         case (">" | ">=" | "<" | "<=", left, right):
-            first = worth(left, properties)
+            first = evaluate(left, properties)
             if first is None:
                 return None
-            second = worth(right, properties)
+            second = evaluate(right, properties)
             return None if second is None else ordered(tree[0], first, second)
         case ("between", value, low, high):
-            return worth(("and", (">=", value, low), ("<=", value, high)), properties)
+            return evaluate(("and", (">=", value, low), ("<=", value, high)), properties)
         case ("not between", value, low, high):
-            return worth(("or", ("<", value, low), (">", value, high)), properties)
+            return evaluate(("or", ("<", value, low), (">", value, high)), properties)
         case ("in" | "not in", inner, texts):
-            value = worth(inner, properties)
+            value = evaluate(inner, properties)
             return None if value is None else (value in texts) == (tree[0] == "in")
         case ("is null", inner):
-            return worth(inner, properties) is None
+            return evaluate(inner, properties) is None
         case ("is not null", inner):
-            return worth(inner, properties) is not None
+            return evaluate(inner, properties) is not None
         case (kind, inner, text):
-            value = worth(inner, properties) if text else None
+            value = evaluate(inner, properties) if text else None
             if not isinstance(value, str):
                 return False
             found = {
@@ -159,7 +159,7 @@ def read(text: str, kind: str) -> Any:
 
 
 def sort_key(number: Any) -> int:
-    """Doubles in Java's order, by their bits; it puts NaN last and -0.0 in front of 0.0."""
+    """Return a key that sorts doubles as Java does: NaN is last, and -0.0 is before 0.0."""
     if number != number:
         return 2**63
     (bits,) = struct.unpack(">q", struct.pack(">d", float(number)))
@@ -174,7 +174,7 @@ def quoted(text: str) -> str:
 
 
 def text_of(tree: Any) -> str:
-    """With every pair of parentheses that could matter."""
+    """Format a tree as an expression, with parentheses wherever precedence could matter."""
     match tree:
         case ("property", name):
             return str(name)

@@ -1,4 +1,4 @@
-"""Popped messages are available again when their consumer leaves."""
+"""Tests that popped messages become available again when their consumer leaves."""
 
 import pytest
 
@@ -17,19 +17,19 @@ def leave(harness: PopHarness) -> None:
     harness.ask(UnregisterClient(client_id="c1", consumer_group=GROUP))
 
 
-def goes_by(harness: PopHarness, ms: int) -> None:
+def advance_clock(harness: PopHarness, ms: int) -> None:
     harness.passes(ms)
     harness.heartbeats.expire()
     harness.end_iteration()
     harness.passes(0)
 
 
-def test_messages_of_an_unregistered_consumer_are_available_at_once(harness) -> None:
+def test_messages_of_an_unregistered_consumer_are_available_immediately(harness) -> None:
     harness.send(b"done", b"not done")
     got = harness.pop()
     harness.ack(got.handles[0])
     leave(harness)
-    goes_by(harness, 0)
+    advance_clock(harness, 0)
     other = harness.connect()
     harness.beat(GROUP, "orders", client_id="c2", by=other)
     again = harness.pop(by=other)
@@ -58,29 +58,29 @@ def test_messages_of_a_lost_connection_return_unless_its_client_reconnects(
     harness.pop(invisible_time=3_600_000)
     harness.client.close()
     harness.client = harness.connect()
-    goes_by(harness, RETURN_MS - 1)
+    advance_clock(harness, RETURN_MS - 1)
     early = harness.pop().bodies
     if returns:
         harness.beat(GROUP, "orders")
-    goes_by(harness, 1)
+    advance_clock(harness, 1)
 
     assert [] == early
     assert ([] if returns else [b"x"]) == harness.pop().bodies
 
 
 def test_a_closed_proxy_connection_returns_no_messages(harness) -> None:
-    """It pops for consumers that are still there, and beats for producers only."""
+    """A proxy pops for consumers that still exist, and sends heartbeats only for producers."""
     proxy = harness.connect()
     harness.produce("pg", by=proxy)
     harness.send(b"x")
     harness.pop(by=proxy, invisible_time=3_600_000)
     proxy.close()
-    goes_by(harness, 2 * RETURN_MS)
+    advance_clock(harness, 2 * RETURN_MS)
 
     assert [] == harness.pop().bodies
 
 
-def test_messages_of_an_undelivered_answer_are_available_at_once(harness) -> None:
+def test_messages_in_an_undelivered_response_are_available_immediately(harness) -> None:
     proxy = harness.connect()
     harness.send(b"x")
     harness.put(pop(), by=proxy)
@@ -91,7 +91,7 @@ def test_messages_of_an_undelivered_answer_are_available_at_once(harness) -> Non
     assert [b"x"] == harness.pop().bodies
 
 
-def test_ended_pops_are_forgotten(harness, monkeypatch) -> None:
+def test_completed_pops_are_forgotten(harness, monkeypatch) -> None:
     monkeypatch.setattr(pop_owners, "PRUNE_THRESHOLD", 4)
     for number in range(20):
         harness.send(b"%d" % number)

@@ -1,4 +1,4 @@
-"""Request and reply, as its handler answers them: page 08 §7."""
+"""Tests of the handler for request-reply messaging."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -38,16 +38,16 @@ def requester(harness) -> Connection:
 
 
 def reply(**fields: Any) -> SendReplyMessage:
-    given = {"producer_group": "repliers", "topic": TOPIC, "queue_id": 0}
+    defaults = {"producer_group": "repliers", "topic": TOPIC, "queue_id": 0}
     text = properties_text(FOR_C1)
-    return SendReplyMessage(**(given | {"properties": text} | fields))
+    return SendReplyMessage(**(defaults | {"properties": text} | fields))
 
 
 @asynccontextmanager
-async def asked(
+async def replying(
     harness: BrokerHarness, *arguments: Any, **how: Any
 ) -> AsyncIterator[Callable[[], Awaitable[Answer[Any]]]]:
-    """A reply is on its way to the requester; what is yielded waits for what its sender hears."""
+    """Start sending a reply to the requester, and yield a function that awaits the response."""
     send, receive = trio.open_memory_channel[Answer[Any] | Refused](1)
 
     async def ask() -> None:
@@ -67,10 +67,10 @@ async def asked(
 async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> None:
     request = reply(sys_flag=1, flag=9, born_timestamp=7, reconsume_times=2)
     entries = harness.ledger.entries
-    async with asked(harness, request, b"pong", code=code) as heard:
+    async with replying(harness, request, b"pong", code=code) as response:
         (push,) = requester.told
         requester.say()
-        answer = await heard()
+        answer = await response()
 
     assert isinstance(push, PushReply)
     assert b"pong" == requester.told_bodies[-1]
@@ -95,26 +95,26 @@ async def test_a_reply_is_pushed_to_its_requester(harness, requester, code) -> N
         answer.header.queue_id,
         answer.header.queue_offset,
     )
-    assert entries == harness.ledger.entries  # nothing is stored
+    assert entries == harness.ledger.entries  # Nothing is stored.
 
 
-async def test_a_reply_left_to_the_broker_names_a_queue_all_the_same(harness, requester) -> None:
-    async with asked(harness, reply(queue_id=-1)) as heard:
+async def test_a_reply_without_a_queue_id_is_assigned_a_queue(harness, requester) -> None:
+    async with replying(harness, reply(queue_id=-1)) as response:
         requester.say()
-        answer = await heard()
+        answer = await response()
 
     assert (0, 0) == (requester.told[-1].queue_id, answer.header.queue_id)
 
 
-async def test_a_reply_counts_once_the_requester_has_taken_it(harness, requester) -> None:
-    async with asked(harness, reply()) as heard:
+async def test_a_reply_succeeds_once_the_requester_has_accepted_it(harness, requester) -> None:
+    async with replying(harness, reply()) as response:
         requester.say(code=1, remark="not mine")
-        error = await heard()
+        error = await response()
 
     assert (1, True) == (error.code, "not mine" in error.remark)
 
 
-async def test_a_silent_requester_costs_the_replier_ten_seconds(
+async def test_a_reply_to_an_unresponsive_requester_times_out_after_ten_seconds(
     harness, requester, autojump_clock
 ) -> None:
     began = trio.current_time()
@@ -126,10 +126,10 @@ async def test_a_silent_requester_costs_the_replier_ten_seconds(
     assert {} == requester.awaited
 
 
-async def test_a_requester_that_leaves_ends_the_waiting(harness, requester) -> None:
-    async with asked(harness, reply()) as heard:
+async def test_a_reply_stops_waiting_when_the_requester_disconnects(harness, requester) -> None:
+    async with replying(harness, reply()) as response:
         requester.close()
-        error = await heard()
+        error = await response()
 
     assert (1, True) == (error.code, "c1" in error.remark)
 
@@ -145,9 +145,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("request_, code, remark", REFUSED.values(), ids=REFUSED)
-async def test_what_cannot_be_a_reply_is_refused(
-    harness, requester, request_, code, remark
-) -> None:
+async def test_an_invalid_reply_is_rejected(harness, requester, request_, code, remark) -> None:
     harness.ask(CreateTopic(topic="readonly", read_queue_nums=1, write_queue_nums=1, perm=4))
     with pytest.raises(Refused, match=remark.replace("[", r"\[")) as raised:
         await harness.ask_async(request_)
@@ -156,7 +154,7 @@ async def test_what_cannot_be_a_reply_is_refused(
     assert [] == requester.told
 
 
-async def test_a_reply_is_no_larger_than_a_message(tmp_path) -> None:
+async def test_a_reply_has_the_same_size_limit_as_a_message(tmp_path) -> None:
     harness = BrokerHarness(tmp_path, max_message_bytes=10)
     harness.produce("pg")
     with pytest.raises(Refused, match="11 bytes") as raised:
@@ -165,18 +163,18 @@ async def test_a_reply_is_no_larger_than_a_message(tmp_path) -> None:
     assert 13 == raised.value.code
 
 
-# --- whom a member knows ---
+# --- finding the requester ---
 
 
-async def test_a_requester_is_known_by_its_id_in_whatever_group(harness) -> None:
+async def test_a_requester_is_found_by_its_id_in_any_group(harness) -> None:
     old, new = harness.connect(), harness.connect()
     harness.produce("early", by=old)
     harness.ticks_ms += 1
     harness.produce("late", by=new)
-    async with asked(harness, reply()):
+    async with replying(harness, reply()):
         assert ([], 1) == (old.told, len(new.told))
     harness.ask(UnregisterClient(client_id="c1", producer_group="late"))
-    async with asked(harness, reply()):
+    async with replying(harness, reply()):
         assert (1, 1) == (len(old.told), len(new.told))
     old.close()
     with pytest.raises(Refused, match="not found"):
@@ -188,7 +186,7 @@ TAKEN = Frame(code=0, flag=1, fields={"msgId": "0"})
 
 
 @pytest.mark.parametrize("others", [{"b": UNKNOWN, "c": TAKEN}, {"b": TAKEN, "c": None}])
-async def test_a_member_asks_the_others_for_a_requester_it_does_not_know(harness, others) -> None:
+async def test_a_member_queries_its_peers_for_an_unknown_requester(harness, others) -> None:
     harness.leadership.others = others
     answer = await harness.ask_async(reply())
 
@@ -196,7 +194,7 @@ async def test_a_member_asks_the_others_for_a_requester_it_does_not_know(harness
     assert {"b", "c"} == set(harness.leadership.asked)
 
 
-async def test_what_the_member_that_knows_the_requester_says_is_the_answer(harness) -> None:
+async def test_the_response_of_the_member_that_knows_the_requester_is_returned(harness) -> None:
     harness.leadership.others = {"b": UNKNOWN, "c": Frame(code=1, flag=1, remark="it is silent")}
     answer = await harness.ask_async(reply())
 
@@ -211,7 +209,7 @@ async def test_an_unknown_requester_is_not_found(harness) -> None:
     assert 1 == raised.value.code
 
 
-async def test_a_member_that_was_asked_asks_no_peer_and_says_that_it_does_not_know(harness) -> None:
+async def test_a_forwarded_reply_for_an_unknown_requester_is_not_forwarded_again(harness) -> None:
     harness.leadership.others = {"b": TAKEN}
     with pytest.raises(Refused) as raised:
         await harness.ask_async(reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"})
@@ -220,23 +218,23 @@ async def test_a_member_that_was_asked_asks_no_peer_and_says_that_it_does_not_kn
     assert [] == harness.leadership.asked
 
 
-async def test_a_forwarded_reply_comes_from_where_its_sender_is(harness, requester) -> None:
-    async with asked(harness, reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"}):
+async def test_a_forwarded_reply_keeps_the_address_of_its_sender(harness, requester) -> None:
+    async with replying(harness, reply(), fields={FORWARDED_BY: "a", BORN_HOST: "1.2.3.4:5"}):
         assert "1.2.3.4:5" == requester.told[-1].born_host
 
 
-# --- bounds ---
+# --- limits ---
 
 
 @pytest.mark.parametrize("bound, limit", [("IN_FLIGHT_MAX", 2), ("IN_FLIGHT_BYTES_MAX", 20_000)])
-async def test_what_is_under_way_is_bounded(harness, requester, monkeypatch, bound, limit) -> None:
+async def test_replies_in_flight_are_bounded(harness, requester, monkeypatch, bound, limit) -> None:
     monkeypatch.setattr(client_calls, bound, limit)
-    async with asked(harness, reply(), bytes(8_000)), asked(harness, reply(), bytes(8_000)):
+    async with replying(harness, reply(), bytes(8_000)), replying(harness, reply(), bytes(8_000)):
         with pytest.raises(Refused, match="too many") as raised:
             await harness.ask_async(reply(), bytes(8_000))
-    async with asked(harness, reply(), bytes(8_000)) as heard:  # there is space again
+    async with replying(harness, reply(), bytes(8_000)) as response:  # There is capacity again.
         requester.say()
-        answer = await heard()
+        answer = await response()
 
     assert (14, 0) == (raised.value.code, answer.code)
     assert 3 == len(requester.told)

@@ -1,4 +1,4 @@
-"""Sends: what is stored, answered and refused."""
+"""Tests of what a send stores, what it returns and when it is rejected."""
 
 import pytest
 
@@ -39,8 +39,8 @@ def topic(name: str, read: int = 4, write: int = 4, **settings) -> CreateTopic:
 
 
 def send(name: str = "orders", queue_id: int = 0, **fields) -> SendMessage:
-    given = {"producer_group": "pg", "default_topic": "TBW102", "default_topic_queue_nums": 4}
-    return SendMessage(topic=name, queue_id=queue_id, **(given | fields))
+    defaults = {"producer_group": "pg", "default_topic": "TBW102", "default_topic_queue_nums": 4}
+    return SendMessage(topic=name, queue_id=queue_id, **(defaults | fields))
 
 
 def stored(harness: BrokerHarness, name: str = "orders", queue_id: int = 0) -> list:
@@ -58,7 +58,7 @@ def stored(harness: BrokerHarness, name: str = "orders", queue_id: int = 0) -> l
 
 
 @pytest.mark.parametrize("code", [10, V2])
-def test_a_send_is_answered_with_offset_and_message_id(harness, code) -> None:
+def test_a_send_returns_the_offset_and_message_id(harness, code) -> None:
     text = properties_text({"UNIQ_KEY": "U1", "TAGS": "TagA"})
     request = send(queue_id=2, properties=text, flag=9, born_timestamp=1_600_000_000_000)
     reply = header(SendMessage, harness.ask(request, b"hello", code=code))
@@ -174,7 +174,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_refused_send_stores_nothing(harness, case) -> None:
+def test_a_rejected_send_stores_nothing(harness, case) -> None:
     request, body, code, remark = REFUSED[case]
     topics, entries = set(harness.machine.topics.names()), harness.ledger.entries
     answer = harness.ask(request, body)
@@ -195,7 +195,7 @@ def test_properties_without_a_delay_or_transaction_store_a_plain_message(
     assert 0 == harness.ask(send(properties=properties_text(properties)), b"x").code
 
 
-def test_a_batch_becomes_records_with_consecutive_offsets_and_their_own_properties(harness) -> None:
+def test_a_batch_is_stored_with_consecutive_offsets_and_per_message_properties(harness) -> None:
     items = [
         BatchItem(number, b"m%d" % number, b"KEYS\x01k%d\x02TAGS\x01T\x02" % number)
         for number in range(3)
@@ -217,7 +217,7 @@ def test_a_batch_becomes_records_with_consecutive_offsets_and_their_own_properti
     ]
 
 
-def test_a_batch_of_too_many_tiny_messages_is_refused_before_it_stalls_the_event_loop(
+def test_a_batch_of_too_many_messages_is_rejected_before_it_stalls_the_event_loop(
     harness,
 ) -> None:
     item = BatchItem(0, b"", b"")
@@ -241,29 +241,34 @@ def test_the_broker_chooses_a_writable_queue_for_a_negative_queue_id(harness) ->
     chosen = {header(SendMessage, harness.ask(send("wide", -1), b"x")).queue_id for _ in range(64)}
 
     assert {0, 1} == chosen
-    assert 0 == harness.ask(send("wide", 7), b"x").code  # being drained: still there
+    # A queue that is being drained still exists.
+    assert 0 == harness.ask(send("wide", 7), b"x").code
     assert 29 == harness.ask(send("wide", 8), b"x").code
 
 
-def test_a_topic_without_write_queues_refuses_sends_without_a_queue_id(harness) -> None:
+def test_a_topic_without_write_queues_rejects_sends_without_a_queue_id(harness) -> None:
     harness.ask(topic("drained", read=4, write=0))
 
     assert 16 == harness.ask(send("drained", -1), b"x").code
 
 
-def test_a_read_only_topic_refuses_sends(harness) -> None:
+def test_a_read_only_topic_rejects_sends(harness) -> None:
     harness.ask(topic("orders", perm=4))
 
     assert 16 == harness.ask(send(), b"x").code
 
 
-@pytest.mark.parametrize("asked, given", [(4, 4), (100, 8), (0, 1), (-3, 1)])
-def test_a_missing_topic_is_created_from_the_template(harness, asked, given) -> None:
-    answer = harness.ask(send("new", default_topic_queue_nums=asked), b"x")
-    made = harness.machine.topics.get("new")
+@pytest.mark.parametrize("requested, created_queues", [(4, 4), (100, 8), (0, 1), (-3, 1)])
+def test_a_missing_topic_is_created_from_the_template(harness, requested, created_queues) -> None:
+    answer = harness.ask(send("new", default_topic_queue_nums=requested), b"x")
+    created = harness.machine.topics.get("new")
 
     assert 0 == answer.code
-    assert (given, given, 6) == (made.read_queues, made.write_queues, made.perm)
+    assert (created_queues, created_queues, 6) == (
+        created.read_queues,
+        created.write_queues,
+        created.perm,
+    )
 
 
 def test_simultaneous_first_messages_create_the_topic_once_and_share_an_entry(harness) -> None:
@@ -276,13 +281,13 @@ def test_simultaneous_first_messages_create_the_topic_once_and_share_an_entry(ha
     assert [b"%d" % number for number in range(10)] == [r.body for r in stored(harness, "new")]
 
 
-def test_a_send_to_a_missing_topic_is_refused_if_auto_creation_is_off(tmp_path) -> None:
+def test_a_send_to_a_missing_topic_is_rejected_if_auto_creation_is_off(tmp_path) -> None:
     harness = BrokerHarness(tmp_path, auto_create=False)
 
     assert 17 == harness.ask(send("new"), b"x").code
 
 
-def test_a_message_in_flight_to_a_deleted_topic_is_refused(harness) -> None:
+def test_a_message_in_flight_to_a_deleted_topic_is_rejected(harness) -> None:
     harness.put(send(), b"x")
     harness.put(DeleteTopic(topic="orders"))
     harness.put(send(), b"y")
@@ -301,7 +306,7 @@ def test_multi_tag_topics_mark_their_records_and_clients_cannot(harness) -> None
     assert [0] == [record.sys_flag for record in stored(harness)]
 
 
-# --- consumers that send back by themselves ---
+# --- retries that consumers send as ordinary messages ---
 
 
 @pytest.mark.parametrize(
@@ -312,7 +317,7 @@ def test_multi_tag_topics_mark_their_records_and_clients_cannot(harness) -> None
         (17, None, 479, "%DLQ%shop"),
         (3, 2, 479, "%DLQ%shop"),
         (17, 20, 479, "%RETRY%shop"),
-        (3, 2, 120, "%RETRY%shop"),  # so old a client does not mean it
+        (3, 2, 120, "%RETRY%shop"),  # The value from such an old client is ignored.
     ],
 )
 def test_a_message_sent_back_too_often_is_a_dead_letter(
@@ -345,7 +350,7 @@ def test_a_message_sent_back_by_an_ordered_group_is_a_dead_letter(harness) -> No
     [(NotLeader(None), 14), (Busy("full"), 14), (Indefinite("lost"), 1)],
     ids=["refused", "busy", "indefinite"],
 )
-def test_the_outcome_of_the_entry_is_the_outcome_of_every_send_in_it(harness, error, code) -> None:
+def test_every_send_in_an_entry_shares_the_outcome_of_that_entry(harness, error, code) -> None:
     for _ in range(3):
         harness.put(send(), b"x")
     harness.batch.propose()
@@ -355,34 +360,34 @@ def test_the_outcome_of_the_entry_is_the_outcome_of_every_send_in_it(harness, er
     assert ("may have" in harness.client.answers[-1].remark) == (code == 1)
 
 
-def test_while_enough_entries_are_in_flight_sends_gather_into_the_next(harness) -> None:
+def test_sends_are_batched_into_the_next_entry_while_the_pipeline_is_full(harness) -> None:
     for _ in range(ENTRIES_IN_FLIGHT_MAX + 3):
         harness.put(send(), b"x")
         harness.batch.propose_if_due()
-    under_way = len(harness.ledger.proposed)
+    in_flight = len(harness.ledger.proposed)
     payload, complete = harness.ledger.proposed.pop(0)
     complete(harness.ledger.apply(payload))
     harness.batch.propose_if_due()
 
     assert (ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX) == (
-        under_way,
+        in_flight,
         len(harness.ledger.proposed),
     )
     harness.end_iteration()
     assert ENTRIES_IN_FLIGHT_MAX + 3 == harness.machine.queues.next_offset("orders", 0)
 
 
-def test_one_way_sends_are_stored_and_never_answered(harness) -> None:
+def test_one_way_sends_are_stored_without_a_response(harness) -> None:
     answered, completed = len(harness.client.answers), harness.client.completed
     harness.ask(send(), b"x", one_way=True)
     harness.ask(send("a.b"), b"x", one_way=True)
 
     assert [b"x"] == [record.body for record in stored(harness)]
-    assert answered == len(harness.client.answers) - 1  # the pull's
+    assert answered == len(harness.client.answers) - 1  # The only new response is for the pull.
     assert completed + 3 == harness.client.completed
 
 
-def test_a_follower_forwards_sends_unread(harness) -> None:
+def test_a_follower_forwards_sends_without_parsing_them(harness) -> None:
     harness.leadership.leads = False
     harness.ask(send("a.b"), b"x")
 
@@ -400,16 +405,16 @@ def test_a_forwarded_send_names_the_client_it_came_from(harness, host) -> None:
 @pytest.mark.parametrize(
     "host", ["nonsense", "10.1.2.3:-1", "example.org:1", "1.2.3.4:65536", "1.2.3.4:99999999999"]
 )
-def test_a_malformed_born_host_is_refused(harness, host) -> None:
+def test_a_malformed_born_host_is_rejected(harness, host) -> None:
     assert 29 == harness.ask(send(), b"x", fields={"__bornHost": host}).code
 
 
-def test_the_tag_is_indexed_by_javas_hash(harness) -> None:
+def test_the_tag_is_indexed_by_its_java_hash_code(harness) -> None:
     harness.ask(send(properties=properties_text({"TAGS": "TagA"})), b"x")
     unit = harness.queues.range("orders", 0, 0, 1)
 
     assert tags_code("TagA") == int.from_bytes(unit[12:], "big", signed=True)
 
 
-def test_without_a_leader_the_code_makes_every_client_retry() -> None:
+def test_the_no_leader_code_makes_every_client_retry() -> None:
     assert 14 == NoLeader().code

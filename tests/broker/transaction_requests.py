@@ -1,4 +1,4 @@
-"""Half messages and verdicts, as requests to the handlers of a `BrokerHarness`."""
+"""Builders for the half message and verdict requests that tests send to a `BrokerHarness`."""
 
 from typing import Any
 
@@ -13,8 +13,8 @@ GROUP = "payers"
 
 
 def half_send(name: str = "orders", queue_id: int = 1, **properties: str) -> SendMessage:
-    """As Java's TransactionMQProducer sends it."""
-    given = {"TRAN_MSG": "true", "PGROUP": GROUP, "UNIQ_KEY": "U1", "TAGS": "TagA"}
+    """Build a half message as Java's `TransactionMQProducer` sends it."""
+    defaults = {"TRAN_MSG": "true", "PGROUP": GROUP, "UNIQ_KEY": "U1", "TAGS": "TagA"}
     return SendMessage(
         producer_group=GROUP,
         topic=name,
@@ -23,14 +23,14 @@ def half_send(name: str = "orders", queue_id: int = 1, **properties: str) -> Sen
         default_topic_queue_nums=4,
         sys_flag=4,
         born_timestamp=1_600_000_000_000,
-        properties=properties_text(given | properties),
+        properties=properties_text(defaults | properties),
     )
 
 
 def prepared(
     harness: BrokerHarness, body: bytes = b"pay", name: str = "orders", **properties: str
 ) -> Any:
-    """The answer to a half message that was stored: clients make the verdict of it."""
+    """Store a half message and return the response, from which clients build the verdict."""
     return header(SendMessage, harness.ask(half_send(name, **properties), body, code=310))
 
 
@@ -39,8 +39,8 @@ def position_of(reply: Any) -> int:
 
 
 def verdict(reply: Any, what: int = COMMIT, **fields: Any) -> EndTransaction:
-    """What a producer says of its half message."""
-    given = {
+    """Build the request with which a producer commits or rolls back its half message."""
+    defaults = {
         "producer_group": GROUP,
         "tran_state_table_offset": reply.queue_offset,
         "commit_log_offset": position_of(reply),
@@ -48,7 +48,7 @@ def verdict(reply: Any, what: int = COMMIT, **fields: Any) -> EndTransaction:
         "msg_id": reply.transaction_id,
         "transaction_id": reply.transaction_id,
     }
-    return EndTransaction(**(given | fields))
+    return EndTransaction(**(defaults | fields))
 
 
 def stored(harness: BrokerHarness, name: str = "orders", queue_id: int = 1) -> list[Record]:
