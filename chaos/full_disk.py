@@ -151,7 +151,7 @@ class _Scenario:
             return "with code 14 " in words[-1] and "disk is nearly full" in words[-1]
 
         await self._eventually(refused, "sends are not refused")
-        _, _, why = words[-1].partition("answered ")
+        _, _, why = words[-1].partition("with code ")
         return why
 
     async def _consumers_go_on(self) -> None:

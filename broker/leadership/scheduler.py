@@ -3,8 +3,8 @@
 Invariants: a scheduler keeps only information that it can derive from the replicated state, so a
 new leader continues where the old one stopped. Each key has at most one piece of work in flight.
 
-See also: the subclasses for delayed messages (`delay.deliveries`), popped messages whose invisible
-time expires (`pop.redelivery`), and transaction checks (`transaction.check_back`).
+See also: the subclasses for delayed messages (`delay.deliveries`) and for popped messages whose
+invisible time expires (`pop.redelivery`). Transaction checks use only `DueList`.
 """
 
 from collections.abc import Iterable

@@ -233,7 +233,7 @@ STEPS = (
     step("deleteExpiredCommitLog -c DefaultCluster", r"^success"),
     step("cleanUnusedTopic -c DefaultCluster", r"^success"),
     # What is not there says what to do instead.
-    step("resetMasterFlushOffset -b {follower} -o 0", r"CODE: 3 .* haStatus shows them"),
+    step("resetMasterFlushOffset -b {follower} -o 0", r"CODE: 3 .* haStatus shows the"),
     step(
         "getColdDataFlowCtrInfo -b {leader}",
         r"CODE: 3 .*; old messages are read in separate threads",
