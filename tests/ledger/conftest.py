@@ -1,4 +1,4 @@
-"""A group of ledgers in one process: real sockets on loopback, real actors, chosen ports."""
+"""Fixtures for a group of ledgers in one process, with real actors and loopback sockets."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from dledger_py.ledger.peer_listener import open_listener
 from dledger_py.storage import FileSystem
 
 HEARTBEAT_MS = 40
-TIMEOUT_S = 90.0  # an election that fails is repeated after 10 to 20 s
-"""Every wait here ends by an event; this only limits how long a broken build takes to fail."""
+TIMEOUT_S = 90.0  # A failed election is retried after 10 to 20 s.
+"""The time after which a broken build fails. In a working build, an event ends every wait."""
 
 
 @define(eq=False)
 class Recorder:
-    """A machine that records its commands, and replies with their number."""
+    """A state machine that records its commands and replies with their count."""
 
     commands: list[bytes] = field(factory=list)
     positions: list[int] = field(factory=list)
@@ -46,7 +46,7 @@ class Recorder:
 
 @define(eq=False)
 class Member:
-    """One running ledger, or one that ran."""
+    """A ledger that is running or has stopped."""
 
     name: str
     ledger: Ledger
@@ -71,7 +71,7 @@ class Member:
 
 @define(eq=False)
 class Group:
-    """Members on reserved ports; each can be started, stopped and started again."""
+    """A set of members on reserved ports, which can be started, stopped and restarted."""
 
     nursery: trio.Nursery
     folder: Path
@@ -93,15 +93,15 @@ class Group:
             self.peers[name] = f"127.0.0.1:{sock.getsockname()[1]}"
 
     def make(self, name: str, **settings: Any) -> Member:
-        """A member that is not running yet."""
+        """Create a member without starting it."""
         config = LedgerConfig(
             node=name,
             peers=settings.pop("peers", self.peers),
             data_dir=str(self.folder / name),
             **{
-                # The machine's disk may hang for half a second now and then, and a leader whose
-                # disk hangs steps down. A test in which a member's silence has to be noticed sets a
-                # short timeout; a broken connection is noticed at once anyway.
+                # The test machine's disk may occasionally hang for half a second, and a leader
+                # whose disk hangs steps down. Tests that need to detect a silent member set a short
+                # timeout. A broken connection is detected immediately in any case.
                 "election_timeout_ms": 10_000,
                 "heartbeat_ms": HEARTBEAT_MS,
                 **self.settings,
@@ -115,11 +115,11 @@ class Group:
             machine,
             perform=machine.perform,
             files=self.files(name),
-            # The ledger closes it, so a restarted member opens its own.
+            # The ledger closes the listener, so a restarted member opens a new one.
             listener=None if name in self.members else self._sockets[name],
         )
-        ledger.on_role_change(lambda view: self._tell())
-        ledger.after_turn(self._tell)
+        ledger.on_role_change(lambda view: self._notify())
+        ledger.after_turn(self._notify)
         member = self.members[name] = Member(name, ledger, machine)
         return member
 
@@ -131,14 +131,17 @@ class Group:
                 raise member.error
 
     async def stop(self, name: str) -> None:
-        """Stop gracefully: the log is complete and closed."""
+        """Stop the member gracefully, so that its log is complete and closed."""
         member = self.members[name]
         member.scope.cancel()
         await member.ended.wait()
 
     async def wait_until(self, condition: Callable[[], Any]) -> Any:
-        """Check the condition whenever any member's role changes or anything is applied, and
-        at every heartbeat: no callback reports a new connection or a hello."""
+        """Wait until the condition is true.
+
+        The condition is checked whenever a member changes its role or applies an entry. It is also
+        checked at every heartbeat, because no callback reports a new connection or a hello.
+        """
         with trio.fail_after(TIMEOUT_S):
             while not (found := condition()):
                 self._news = trio.Event()
@@ -147,7 +150,7 @@ class Group:
         return found
 
     async def wait_leader(self, *, but: str | None = None) -> Member:
-        """A member that leads and is ready."""
+        """Wait for a leader that is ready, and return it."""
 
         def leader() -> Member | None:
             for member in self.members.values():
@@ -162,21 +165,21 @@ class Group:
         return found
 
     async def wait_connected(self) -> None:
-        """Until every member has dialled every other."""
+        """Wait until every member has connected to every other member."""
         running = [member.ledger.parts for member in self.members.values()]
         await self.wait_until(
             lambda: all(link.statistics().connected for p in running for link in p.links.all())
         )
 
     async def wait_heard(self) -> None:
-        """Until every running member has heard every other's hello."""
+        """Wait until every running member has received a hello from all the others."""
         running = [m.ledger for m in self.members.values() if not m.ended.is_set()]
         await self.wait_until(
             lambda: all(ledger.members.all_voters_connected for ledger in running)
         )
 
     async def wait_applied(self, count: int, *names: str) -> None:
-        """Until these members (or all running) have applied `count` commands."""
+        """Wait until these members (by default, all running) have applied `count` commands."""
         running = [
             self.members[name]
             for name in names or self.names
@@ -187,13 +190,13 @@ class Group:
     def follower(self) -> Member:
         return next(m for m in self.members.values() if m.ledger.view.role != "leader")
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._news.set()
 
     def keep_away(self, name: str) -> None:
-        """Close this member's listener until it is started: frames sent to it are lost."""
+        """Close this member's listener until it is started, so that frames sent to it are lost."""
         self._sockets[name].close()
-        self.make(name)  # so it opens its own listener when it is started
+        self.make(name)  # The new member opens its own listener when it is started.
 
     def close(self) -> None:
         for sock in self._sockets.values():
@@ -203,7 +206,7 @@ class Group:
 
 @pytest.fixture
 def open_group(tmp_path: Path, instant_syncs: None) -> Callable[..., Any]:
-    """`async with open_group(3) as group`: members n0, n1, … that are not running yet."""
+    """Provide `async with open_group(3) as group`, which creates stopped members n0, n1, …."""
 
     @asynccontextmanager
     async def opened(
@@ -215,7 +218,8 @@ def open_group(tmp_path: Path, instant_syncs: None) -> Callable[..., Any]:
         **settings: Any,
     ) -> AsyncIterator[Group]:
         names = tuple(f"n{number}" for number in range(size))
-        with ExitStack() as at_last:  # listeners are closed when no task waits at them any more
+        # Listeners are closed only after all tasks have stopped waiting on them.
+        with ExitStack() as at_last:
             async with trio.open_nursery() as nursery:
                 group = Group(nursery, tmp_path, names, settings, files, machine, own_settings)
                 at_last.callback(group.close)

@@ -1,4 +1,4 @@
-"""Only committed entries are applied, whatever was read with them."""
+"""Only committed entries are applied, even if uncommitted entries were read with them."""
 
 from __future__ import annotations
 
@@ -27,9 +27,12 @@ class Disk:
         ]
 
 
-async def test_an_uncommitted_end_that_is_replaced_while_it_is_read_is_not_applied() -> None:
-    """A former leader restarts with entries that only it has. It reads what is committed, and what
-    follows with it; meanwhile the next leader puts others there, and has them committed."""
+async def test_uncommitted_entries_replaced_during_a_read_are_not_applied() -> None:
+    """A former leader restarts with entries that no other member has.
+
+    It reads the committed entries together with the uncommitted entries after them. During the
+    read, the new leader replaces the uncommitted entries and commits the replacements.
+    """
     disk = Disk(b"one", b"two", b"never committed", b"nor this")
     applied: list[bytes] = []
     reads = 0

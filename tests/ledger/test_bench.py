@@ -1,4 +1,4 @@
-"""The micro-benchmark still runs, since its figures are quoted."""
+"""Checks that the micro-benchmark runs, because the manual quotes its results."""
 
 from __future__ import annotations
 

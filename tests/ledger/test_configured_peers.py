@@ -1,4 +1,4 @@
-"""Members with different initial members in their settings do not start a group."""
+"""Members that are configured with different initial members do not form a group."""
 
 import pytest
 import trio
@@ -19,8 +19,8 @@ from tests.ledger.test_group import commands, commit_all, wait_written_down
 
 
 def initial_member(node, *names, **addresses):
-    told = {name: f"{name}:1" for name in (node, *names)}
-    return MembershipView(node=node, initial_members={**told, **addresses}, members=())
+    defaults = {name: f"{name}:1" for name in (node, *names)}
+    return MembershipView(node=node, initial_members={**defaults, **addresses}, members=())
 
 
 def member(node, *members):
@@ -28,7 +28,7 @@ def member(node, *members):
 
 
 @pytest.mark.parametrize(
-    "one,other,reason",
+    "first,other,reason",
     [
         (initial_member("n0", "n1", "n2"), initial_member("n1", "n0", "n2"), None),
         (
@@ -48,27 +48,27 @@ def member(node, *members):
             "n1 is configured with the members n1,"
             " but n0 belongs to a group with the members n0, n1, n2",
         ),
-        # A group whose members have changed, and an initial member that was away.
+        # The group's membership changed while an initial member was down.
         (initial_member("n1", "n0", "n2"), member("n3", "n1", "n2"), None),
         (member("n0", "n1"), member("n1", "n0", "n2"), None),
-        # A member that joins, or an older version, lists no initial members.
+        # A joining member or an older version lists no initial members.
         (initial_member("n0"), MembershipView(node="n1", initial_members={}, members=()), None),
     ],
 )
-def test_initial_members_need_the_same_list_and_changed_groups_do_not(one, other, reason):
-    for found in (contradiction(one, other), contradiction(other, one)):
+def test_initial_member_lists_must_match_unless_the_membership_has_changed(first, other, reason):
+    for found in (contradiction(first, other), contradiction(other, first)):
         assert (found is None) == (reason is None)
         assert found is None or is_settings_conflict(found)
-    assert reason is None or contradiction(one, other) == f"the settings differ: {reason}"
+    assert reason is None or contradiction(first, other) == f"the settings differ: {reason}"
 
 
-def test_addresses_are_compared_for_members_that_are_neither_of_the_two():
-    one = initial_member("n0", "n1", "n2", n1="x:1", n2="x:2")
+def test_address_comparison_excludes_the_two_connecting_members():
+    first = initial_member("n0", "n1", "n2", n1="x:1", n2="x:2")
 
-    assert {"n2": ("x:2", "n2:1")} == other_addresses(one, initial_member("n1", "n0", "n2"))
+    assert {"n2": ("x:2", "n2:1")} == other_addresses(first, initial_member("n1", "n0", "n2"))
 
 
-def test_a_hello_has_space_for_the_names_of_many_initial_members():
+def test_hello_has_room_for_many_initial_member_names():
     few = {"n0": "h0:1", "n1": "h1:1"}
     many = {f"node-{number}": f"{'h' * 100}:{number}" for number in range(9)}
 
@@ -82,7 +82,7 @@ def test_a_hello_has_space_for_the_names_of_many_initial_members():
     assert ("n0", "n1") == decode_membership_view("n0", 7, written).members
 
 
-def told(group, *names):
+def peer_addresses(group, *names):
     return {name: group.peers[name] for name in names}
 
 
@@ -95,7 +95,7 @@ async def stopped(member):
 async def test_members_with_different_initial_members_in_their_settings_both_stop(open_group):
     async with open_group(3) as group:
         await group.start("n0")
-        await group.start("n1", peers=told(group, "n0", "n1"))
+        await group.start("n1", peers=peer_addresses(group, "n0", "n1"))
 
         for name in ("n0", "n1"):
             error = await stopped(group.members[name])
@@ -105,16 +105,16 @@ async def test_members_with_different_initial_members_in_their_settings_both_sto
             assert [] == group.members[name].machine.commands
 
 
-async def test_a_group_of_one_that_another_counts_as_its_own_stops_and_stays_down(
+async def test_single_member_group_listed_by_another_member_stops_and_stays_down(
     open_group, tmp_path
 ):
     async with open_group(3) as group:
-        await group.start("n1", peers=told(group, "n1"))
+        await group.start("n1", peers=peer_addresses(group, "n1"))
         await group.wait_leader()
         await group.start("n0")
         assert 78 == (await stopped(group.members["n0"])).exit_code
         first = await stopped(group.members["n1"])
-        await group.start("n1", peers=told(group, "n1"))
+        await group.start("n1", peers=peer_addresses(group, "n1"))
         again = await stopped(group.members["n1"])
 
         assert 78 == first.exit_code == again.exit_code
@@ -123,12 +123,12 @@ async def test_a_group_of_one_that_another_counts_as_its_own_stops_and_stays_dow
         assert not (tmp_path / "n0" / REFUSAL_NAME).exists()
 
 
-async def test_a_group_of_one_that_was_used_before_outlives_the_mistake(open_group):
+async def test_previously_used_single_member_group_survives_the_misconfiguration(open_group):
     async with open_group(2) as group:
-        await group.start("n0", peers=told(group, "n0"))
+        await group.start("n0", peers=peer_addresses(group, "n0"))
         await commit_all(await group.wait_leader(), commands(2))
         await group.stop("n0")
-        await group.start("n0", peers=told(group, "n0"))
+        await group.start("n0", peers=peer_addresses(group, "n0"))
         leader = await group.wait_leader()
         await group.start("n1")
 
@@ -136,13 +136,13 @@ async def test_a_group_of_one_that_was_used_before_outlives_the_mistake(open_gro
         assert 3 == await leader.ledger.commit(b"goes on")
 
 
-async def test_settings_older_than_a_membership_change_stop_no_member(open_group):
+async def test_settings_older_than_a_membership_change_do_not_stop_any_member(open_group):
     async with open_group(4) as group:
-        initial_members = told(group, "n0", "n1", "n2")
+        initial_members = peer_addresses(group, "n0", "n1", "n2")
         await group.start("n0", "n1", "n2", peers=initial_members)
         leader = await group.wait_leader()
         await wait_written_down(group, *initial_members)
-        await group.start("n3", join=True, peers=told(group, "n0", "n3"))
+        await group.start("n3", join=True, peers=peer_addresses(group, "n0", "n3"))
         await leader.ledger.add_member("n3", group.peers["n3"])
         for name in initial_members:
             await group.stop(name)
@@ -150,4 +150,4 @@ async def test_settings_older_than_a_membership_change_stop_no_member(open_group
         await group.wait_leader()
         await commit_all(await group.wait_leader(), commands(1))
 
-        assert not any(each.ended.is_set() for each in group.members.values())
+        assert not any(running.ended.is_set() for running in group.members.values())

@@ -1,4 +1,4 @@
-"""The bytes of a member's details in the log."""
+"""Tests for the encoding of member details in the log."""
 
 import pytest
 from hypothesis import given
@@ -18,7 +18,7 @@ TEXTS = st.text(st.characters(codec="utf-8"), max_size=TEXT_BYTES_MAX // 4)
         stays_learner=st.booleans(),
     )
 )
-def test_details_survive_their_bytes(details):
+def test_member_details_round_trip(details):
     data = encode(details)
 
     assert details == decode(data)
@@ -27,8 +27,8 @@ def test_details_survive_their_bytes(details):
             decode(wrong)
 
 
-def test_details_have_the_bytes_they_always_had():
-    """They are on disks of released versions."""
+def test_member_details_encoding_is_stable():
+    """Released versions have written these bytes to disk."""
     details = Details(address="h:1", directory_id=258, contact="c", stays_learner=True)
 
     assert b"\x01\x01\0\0\0\0\0\0\x01\x02\0\x03h:1\0\x01c" == encode(details)
@@ -38,6 +38,6 @@ def test_details_have_the_bytes_they_always_had():
         decode(b"\x01\x02" + encode(details)[2:])
 
 
-def test_an_endless_address_is_refused():
+def test_overlong_address_is_rejected():
     with pytest.raises(ValueError, match="301 bytes, but the limit is 300"):
         encode(Details(address="a" * 301))

@@ -1,4 +1,4 @@
-"""A follower's driver that gets frames from the test: what it keeps in its log."""
+"""Tests for what a follower's driver keeps in its log when the test sends it frames."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class Leader:
         del self.entries[first - 1 :], self.batches[first - 1 :]
 
     def append(self, first, last, *, term, commit=0):
-        """(header, body) of one Append of the entries first..last."""
+        """Return the header and body of an append for the entries from `first` to `last`."""
         self.round += 1
-        raw = b"".join(each.data for each in self.batches[first - 1 : last])
+        raw = b"".join(batch.data for batch in self.batches[first - 1 : last])
         message = AppendEntries(
             term=term,
             prev_index=first - 1,
@@ -47,7 +47,7 @@ class Leader:
         return head[8:], raw
 
     def data(self):
-        return b"".join(each.data for each in self.batches)
+        return b"".join(batch.data for batch in self.batches)
 
 
 async def written(follower, position):
@@ -58,7 +58,7 @@ async def written(follower, position):
     return bytes(log.read_bytes(0, position))
 
 
-async def test_of_overlapping_appends_only_what_is_new_is_kept(open_group):
+async def test_overlapping_appends_add_only_the_new_entries(open_group):
     async with open_group(3) as group:
         await group.start("n0")
         follower = group.members["n0"]
@@ -74,7 +74,7 @@ async def test_of_overlapping_appends_only_what_is_new_is_kept(open_group):
         assert [b"1 of 1", b"2 of 1", b"3 of 1", b"4 of 1"] == follower.machine.commands
 
 
-async def test_entries_that_a_newer_leader_contradicts_are_truncated(open_group):
+async def test_entries_that_conflict_with_a_newer_leader_are_truncated(open_group):
     async with open_group(3) as group:
         await group.start("n0")
         follower = group.members["n0"]
@@ -95,7 +95,7 @@ async def test_entries_that_a_newer_leader_contradicts_are_truncated(open_group)
 
 
 async def test_entries_that_do_not_continue_this_log_stop_the_member(open_group):
-    """Terms and indices match but the bytes before differ: the logs have diverged already."""
+    """The terms and indices match, but the preceding bytes differ, so the logs have diverged."""
     async with open_group(3) as group:
         await group.start("n0")
         follower = group.members["n0"]

@@ -1,4 +1,4 @@
-"""Copied data directories: two processes, or two groups, under the same names."""
+"""Tests for copied data directories, where two processes or two groups use the same names."""
 
 import shutil
 
@@ -24,8 +24,8 @@ def addresses(member):
     return {view.name: view.address for view in member.ledger.members.views()}
 
 
-def beside(group, names, folder):
-    """Members under the same names, with other addresses and data directories."""
+def copied_group(group, names, folder):
+    """Create members with the same names but different addresses and data directories."""
     other = Group(group.nursery, folder, names, group.settings, group.files)
     for name in names:
         shutil.copytree(group.folder / name, folder / name)
@@ -42,15 +42,15 @@ async def start_and_write(group):
     return leader
 
 
-async def test_a_copied_group_at_other_addresses_leaves_the_original_alone(open_group, tmp_path):
+async def test_copied_group_at_other_addresses_does_not_affect_the_original(open_group, tmp_path):
     async with open_group(3) as group:
         await start_and_write(group)
         for name in INITIAL_MEMBERS:
             await group.stop(name)
-        copy = beside(group, INITIAL_MEMBERS, tmp_path / "copy")
+        copy = copied_group(group, INITIAL_MEMBERS, tmp_path / "copy")
         await group.start()
         leader = await group.wait_leader()
-        # The third one is missing: its address in the log is the original's.
+        # The third member is not running, and its address in the log is that of the original.
         await copy.start("n0", "n1")
         led = await copy.wait_leader()
         await commit_all(led, [b"only", b"here"])
@@ -62,19 +62,19 @@ async def test_a_copied_group_at_other_addresses_leaves_the_original_alone(open_
         await copy.wait_applied(5)
         assert 4 == await leader.ledger.commit(b"original")
         assert "leader" == leader.ledger.view.role
-        for each in copy.members.values():
-            each.scope.cancel()
+        for member in copy.members.values():
+            member.scope.cancel()
         copy.close()
 
 
-async def test_the_copy_of_a_running_member_stops_and_says_why(open_group, tmp_path):
+async def test_copy_of_a_running_member_stops_and_reports_the_reason(open_group, tmp_path):
     async with open_group(3) as group:
         leader = await start_and_write(group)
         original = group.follower()
-        copy = beside(group, (original.name,), tmp_path / "copy")
-        told = {**group.peers, original.name: copy.peers[original.name]}
+        copy = copied_group(group, (original.name,), tmp_path / "copy")
+        peers = {**group.peers, original.name: copy.peers[original.name]}
         for _start in ("is refused", "has the note"):
-            await copy.start(original.name, peers=told)
+            await copy.start(original.name, peers=peers)
             await copy.members[original.name].ended.wait()
 
             stopped = fail_stop_in(copy.members[original.name].error)
@@ -104,7 +104,7 @@ def connection(incarnation, machine="here"):
 
 
 async def refusal(connections, newer, after=None):
-    """The reason that `newer` gets; `after` connects while it waits."""
+    """Return the reason why `newer` is rejected. `after` connects while `newer` is waiting."""
     found = []
 
     async def ask():
@@ -119,7 +119,7 @@ async def refusal(connections, newer, after=None):
     return found[0]
 
 
-async def test_a_member_that_was_started_again_takes_the_place_of_the_dead_process(autojump_clock):
+async def test_restarted_member_replaces_its_dead_process(autojump_clock):
     connections = PeerConnections()
     old = connection(1)
     connections.replace(LINE, old)
@@ -133,33 +133,33 @@ async def test_a_member_that_was_started_again_takes_the_place_of_the_dead_proce
     )
 
 
-async def test_a_connection_that_has_just_broken_is_not_taken_for_a_dead_process(autojump_clock):
+async def test_connection_that_just_broke_is_not_mistaken_for_a_dead_process(autojump_clock):
     connections = PeerConnections()
     broken = connection(1)
     connections.replace(LINE, broken)
     connections.ended(LINE, broken)
-    told = await refusal(connections, connection(2), after=connection(1))
+    reason = await refusal(connections, connection(2), after=connection(1))
 
-    assert is_duplicate_rejection(told)
+    assert is_duplicate_rejection(reason)
     connections.ended(LINE, connections.get(LINE))
     assert await refusal(connections, connection(3)) is None
     assert trio.current_time() < 1
 
 
-async def test_the_second_live_process_is_refused_and_the_first_asked_only_once(autojump_clock):
+async def test_second_live_process_is_rejected_and_the_first_is_probed_only_once(autojump_clock):
     connections = PeerConnections()
     connections.replace(LINE, connection(1))
     back = connection(1)
-    told = await refusal(connections, connection(2), after=back)
+    reason = await refusal(connections, connection(2), after=back)
     again = await refusal(connections, connection(2))
 
-    assert told == again == "another process is already running as 'n1' at there:1"
-    assert is_duplicate_rejection(told)
+    assert reason == again == "another process is already running as 'n1' at there:1"
+    assert is_duplicate_rejection(reason)
     assert connections.get(LINE) is back
     assert not back.scope.cancel_called
 
 
-async def test_the_first_process_may_come_back_from_another_address(autojump_clock):
+async def test_first_process_may_reconnect_from_another_address(autojump_clock):
     connections = PeerConnections()
     connections.replace(LINE, connection(1))
 
@@ -169,7 +169,7 @@ async def test_the_first_process_may_come_back_from_another_address(autojump_clo
     assert is_duplicate_rejection(await refusal(connections, connection(2)))
 
 
-async def test_a_process_that_dials_again_by_itself_is_asked_nothing(autojump_clock):
+async def test_process_that_reconnects_is_not_probed(autojump_clock):
     connections = PeerConnections()
     connections.replace(LINE, connection(1))
 
@@ -180,6 +180,6 @@ async def test_a_process_that_dials_again_by_itself_is_asked_nothing(autojump_cl
 async def test_a_virtual_machine_resumed_elsewhere_is_a_second_process(autojump_clock):
     connections = PeerConnections()
     connections.replace(LINE, connection(1))
-    told = await refusal(connections, connection(1, machine="elsewhere"), after=connection(1))
+    reason = await refusal(connections, connection(1, machine="elsewhere"), after=connection(1))
 
-    assert is_duplicate_rejection(told)
+    assert is_duplicate_rejection(reason)

@@ -1,4 +1,4 @@
-"""Fetching from a running member, over a real socket."""
+"""Tests for fetching from a running member over a real socket."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fetch_from(member, **other):
     return open_fetch(hello_to(member, **other), [member.ledger.peer_address], HOST)
 
 
-async def test_the_committed_log_is_handed_out_byte_by_byte_wherever_one_begins(open_group):
+async def test_committed_log_is_served_exactly_from_any_start_position(open_group):
     async with open_group(3) as group:
         await group.start()
         await group.wait_heard()
@@ -48,27 +48,27 @@ async def test_the_committed_log_is_handed_out_byte_by_byte_wherever_one_begins(
         await group.wait_applied(6)
         follower = group.follower()
         async with fetch_from(follower) as fetch:
-            told = await fetch.describe()
+            description = await fetch.describe()
             got = bytearray()
-            while len(got) < told.commit_position:
+            while len(got) < description.commit_position:
                 got += await fetch.read_log(len(got))
             odd = await fetch.read_log(12345)
-        wanted = bytes(leader.ledger.log.read_bytes(0, told.commit_position))
+        wanted = bytes(leader.ledger.log.read_bytes(0, description.commit_position))
 
-        assert follower.ledger.committed_position >= told.commit_position > 6 * 100_000
+        assert follower.ledger.committed_position >= description.commit_position > 6 * 100_000
         assert wanted == got
         assert wanted[12345 : 12345 + PIECE_MAX_BYTES] == odd
         assert (0, 0, 0, 0) == (
-            told.start_index,
-            told.start_position,
-            told.start_crc,
-            told.start_term,
+            description.start_index,
+            description.start_position,
+            description.start_crc,
+            description.start_term,
         )
-        assert ("n0", "n1", "n2") == decode(told.configuration).voters
-        assert 0 == told.snapshot_index
+        assert ("n0", "n1", "n2") == decode(description.configuration).voters
+        assert 0 == description.snapshot_index
 
 
-async def test_what_is_not_committed_is_never_handed_out(open_group):
+async def test_uncommitted_entries_are_never_served(open_group):
     async with open_group(3) as group:
         await group.start()
         await group.wait_heard()
@@ -83,16 +83,16 @@ async def test_what_is_not_committed_is_never_handed_out(open_group):
         while leader.ledger.log.durable_position == committed:
             await wait_next_poll()
         async with fetch_from(leader) as fetch:
-            told = await fetch.describe()
+            description = await fetch.describe()
             with pytest.raises(FetchFailed, match="committed only up to"):
                 await fetch.read_log(committed)
             last = await fetch.read_log(committed - 1)
 
-        assert committed == told.commit_position < leader.ledger.log.end_position
+        assert committed == description.commit_position < leader.ledger.log.end_position
         assert 1 == len(last)
 
 
-async def test_the_newest_snapshot_is_handed_out_in_pieces(open_group):
+async def test_newest_snapshot_is_served_in_chunks(open_group):
     async with open_group(2, machine=Diary) as group:
         await group.start()
         await group.wait_heard()
@@ -102,15 +102,15 @@ async def test_the_newest_snapshot_is_handed_out_in_pieces(open_group):
         await group.start("n0")
         await group.wait_heard()
         async with fetch_from(group.members["n0"]) as fetch:
-            told = await fetch.describe()
-            whole = await fetch.read_snapshot(told.snapshot_index, 0)
-            rest = await fetch.read_snapshot(told.snapshot_index, 7)
+            description = await fetch.describe()
+            whole = await fetch.read_snapshot(description.snapshot_index, 0)
+            rest = await fetch.read_snapshot(description.snapshot_index, 7)
             with pytest.raises(FetchFailed, match="byte"):
-                await fetch.read_snapshot(told.snapshot_index, told.snapshot_bytes)
+                await fetch.read_snapshot(description.snapshot_index, description.snapshot_bytes)
             with pytest.raises(FetchFailed, match="no snapshot at index"):
-                await fetch.read_snapshot(told.snapshot_index + 1, 0)
+                await fetch.read_snapshot(description.snapshot_index + 1, 0)
 
-    assert told.snapshot_bytes == len(whole)
+    assert description.snapshot_bytes == len(whole)
     assert whole[7:] == rest
     assert b"command 9" in whole
 
@@ -125,7 +125,7 @@ async def test_the_newest_snapshot_is_handed_out_in_pieces(open_group):
         {"channel": "express"},
     ],
 )
-async def test_unknown_peers_get_only_the_reason_for_the_refusal(open_group, other):
+async def test_unknown_peers_receive_only_the_rejection_reason(open_group, other):
     async with open_group(2) as group:
         await group.start()
         await group.wait_heard()
@@ -148,7 +148,7 @@ def hello_values(member):
     }
 
 
-async def test_only_so_many_fetch_at_a_time(open_group):
+async def test_number_of_concurrent_fetchers_is_limited(open_group):
     async with open_group(2) as group:
         await group.start()
         await group.wait_heard()
@@ -169,15 +169,15 @@ async def test_invalid_frames_on_the_fetch_channel_close_only_their_connection(o
         await group.wait_heard()
         leader = await group.wait_leader()
         async with await trio.open_tcp_stream(*leader.ledger.peer_address) as stream:
-            rubbish = b"\0\0\0\x06\0\0\0\x02\x81\x63"
-            await stream.send_all(encode_hello(hello_to(leader)) + rubbish)
+            garbage = b"\0\0\0\x06\0\0\0\x02\x81\x63"
+            await stream.send_all(encode_hello(hello_to(leader)) + garbage)
             last_word = b"".join([received async for received in stream])
 
             assert "the frame header is not valid CBOR: 8163" == decode_refusal(last_word)
         await commit_all(leader, [b"still here"])
 
 
-async def test_all_who_fetch_share_one_rate(autojump_clock):
+async def test_all_fetchers_share_one_rate_limit(autojump_clock):
     pace = FetchRateLimiter(1000)
     ends = []
 
@@ -194,7 +194,7 @@ async def test_all_who_fetch_share_one_rate(autojump_clock):
     assert [0.0, 0.5, 1.0, 1.5, 2.0, 2.5] == pytest.approx([end - began for end in ends])
 
 
-async def test_a_member_that_asks_nothing_is_disconnected(open_group, monkeypatch):
+async def test_idle_fetcher_is_disconnected(open_group, monkeypatch):
     monkeypatch.setattr(fetch_server, "IDLE_S", 0.01)
     async with open_group(2) as group:
         await group.start()

@@ -1,4 +1,4 @@
-"""The bytes of the fetch channel: inverse, canonical, bounded, and the same in all versions."""
+"""The fetch channel's encoding is reversible, canonical, bounded and stable across versions."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError
 
 NUMBERS = st.integers(0, 2**63 - 1)
 SEVENS = LogDescribed(
-    **{each.name: 7 for each in attrs.fields(LogDescribed) if each.name != "configuration"},
+    **{field.name: 7 for field in attrs.fields(LogDescribed) if field.name != "configuration"},
     configuration=b"who",
 )
 
@@ -42,15 +42,15 @@ def frame(data: bytes) -> tuple[bytes, bytes]:
 
 @pytest.mark.parametrize("kind", [DescribeLog, ReadLog, ReadSnapshot])
 @given(numbers=st.lists(NUMBERS, min_size=3, max_size=3))
-def test_a_request_survives_the_wire(kind, numbers):
-    names = [each.name for each in attrs.fields(kind)]
+def test_fetch_request_round_trips(kind, numbers):
+    names = [field.name for field in attrs.fields(kind)]
     request = kind(**dict(zip(names, numbers, strict=False)))
 
     assert request == decode_request(*frame(encode_request(request)))
 
 
 @given(number=NUMBERS, body=st.binary(min_size=1, max_size=300))
-def test_an_answer_survives_the_wire(number, body):
+def test_fetch_response_round_trips(number, body):
     answers = [
         attrs.evolve(SEVENS, commit_position=number, configuration=body),
         LogRead(position=number, raw=body),
@@ -59,11 +59,12 @@ def test_an_answer_survives_the_wire(number, body):
     ]
 
     assert answers == [
-        decode_fetch_response(*frame(b"".join(encode_fetch_response(each)))) for each in answers
+        decode_fetch_response(*frame(b"".join(encode_fetch_response(response))))
+        for response in answers
     ]
 
 
-def test_the_bytes_are_these_for_ever():
+def test_fetch_frame_encoding_is_stable():
     piece = b"abc"
     parts = {
         "DescribeLog": encode_request(DescribeLog()),
@@ -89,14 +90,14 @@ def test_the_bytes_are_these_for_ever():
 
 
 @given(reason=st.text(min_size=1, max_size=200))
-def test_the_reason_for_a_refusal_is_decoded(reason):
+def test_rejection_reason_is_decoded(reason):
     assert reason.encode()[:REASON_MAX_BYTES].decode(errors="replace") == decode_refusal(
         encode_refusal(reason)
     )
 
 
 @given(content=st.binary(max_size=40))
-def test_bytes_that_are_no_refusal_give_no_reason(content):
+def test_bytes_that_are_not_a_rejection_yield_no_reason(content):
     assert "" == decode_refusal(content)
     assert "" == decode_refusal(encode_refusal("no")[:-1])
     assert "" == decode_refusal(encode_request(DescribeLog()))
@@ -116,7 +117,7 @@ def test_bytes_that_are_no_refusal_give_no_reason(content):
         (cbor2.dumps([2, 1, 2]) + b"\0", b""),
     ],
 )
-def test_what_is_no_request_is_refused(header, body):
+def test_malformed_fetch_request_is_rejected(header, body):
     assert ReadLog(position=1, max_bytes=2) == decode_request(cbor2.dumps([2, 1, 2]), b"")
     with pytest.raises(PeerFrameError):
         decode_request(header, body)
@@ -136,13 +137,13 @@ def test_what_is_no_request_is_refused(header, body):
         (cbor2.dumps([]), b""),
     ],
 )
-def test_what_is_no_answer_is_refused(header, body):
+def test_malformed_fetch_response_is_rejected(header, body):
     assert b"abc" == decode_fetch_response(cbor2.dumps([13, 9, 3, crc32c(b"abc")]), b"abc").piece
     with pytest.raises(PeerFrameError):
         decode_fetch_response(header, body)
 
 
-def test_a_reason_is_shortened_to_a_line():
+def test_rejection_reason_is_shortened_to_one_line():
     head, body = encode_fetch_response(Unavailable(reason="ü" * 1000))
 
     assert 512 == len(body)

@@ -1,4 +1,4 @@
-"""Three ledgers in one process, with the real core, storage, sockets and actors."""
+"""Tests for three ledgers in one process, with the real Raft core, storage, sockets and actors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dledger_py.storage.fault_injection import FaultyFiles
 from tests.polling import wait_next_poll
 
 POISON = b"poison"
-"""The machine of these tests fails on it."""
+"""A command that makes the test state machine fail."""
 
 
 def commands(count, first=0):
@@ -26,7 +26,7 @@ def commands(count, first=0):
 
 
 async def wait_written_down(group, *names):
-    """Wait until the log has the directory ids of these members."""
+    """Wait until the log contains the directory ids of these members."""
 
     def known():
         directory_ids = {
@@ -46,7 +46,7 @@ async def commit_all(member, payloads):
     return [await member.ledger.commit(payload) for payload in payloads]
 
 
-async def test_a_group_elects_a_leader_and_applies_the_same_everywhere(open_group):
+async def test_group_elects_a_leader_and_all_members_apply_the_same_commands(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -62,7 +62,7 @@ async def test_a_group_elects_a_leader_and_applies_the_same_everywhere(open_grou
             assert first.performed == member.machine.performed
 
 
-async def test_the_log_files_are_the_same_bytes_on_every_member(open_group, tmp_path):
+async def test_log_files_are_identical_on_every_member(open_group, tmp_path):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -80,7 +80,7 @@ async def test_the_log_files_are_the_same_bytes_on_every_member(open_group, tmp_
     assert b"command 3" == body
 
 
-async def test_a_group_of_one_leads_itself(open_group):
+async def test_single_member_group_elects_itself(open_group):
     async with open_group(1) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -89,7 +89,7 @@ async def test_a_group_of_one_leads_itself(open_group):
         await leader.ledger.read_barrier()
 
 
-async def test_proposals_of_one_iteration_are_completed_in_order_and_never_inside_the_call(
+async def test_proposals_from_one_iteration_complete_in_order_and_never_synchronously(
     open_group,
 ):
     async with open_group(3) as group:
@@ -112,11 +112,11 @@ async def test_proposals_of_one_iteration_are_completed_in_order_and_never_insid
         await group.wait_until(lambda: iterations and iterations[-1] == 300)
 
         assert list(range(1, 301)) == replies
-        assert len(iterations) < 300  # answers of one iteration share a call
+        assert len(iterations) < 300  # Replies from the same iteration share one call.
 
 
-async def test_after_turn_runs_after_entries_that_are_no_commands_too(open_group):
-    """No caller is answered and there are no effects, but the applied index has changed."""
+async def test_after_turn_also_runs_after_non_command_entries(open_group):
+    """There are no replies and no effects, but the applied index has changed."""
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -126,14 +126,15 @@ async def test_after_turn_runs_after_entries_that_are_no_commands_too(open_group
                 lambda name=name, ledger=member.ledger: seen.update({name: ledger.applied_index})
             )
             member.ledger.after_turn(group._tell)
-        first = leader.ledger.applied_index + 1  # at least: the next leader's first entry
+        # The next leader's first entry has at least this index.
+        first = leader.ledger.applied_index + 1
         await leader.ledger.transfer_leadership(group.follower().name)
         await group.wait_until(lambda: all(seen.get(name, 0) >= first for name in group.names))
 
         assert [] == [m.machine.commands for m in group.members.values() if m.machine.commands]
 
 
-async def test_a_completed_caller_may_propose_again_at_once(open_group):
+async def test_completion_callback_may_propose_again_immediately(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -153,13 +154,13 @@ async def test_a_completed_caller_may_propose_again_at_once(open_group):
         assert list(range(1, 51)) == replies
 
 
-async def test_a_dead_leader_is_noticed_by_its_connections_not_by_a_timeout(open_group):
-    # Only the end of a connection can depose this leader within the test's time.
+async def test_dead_leader_is_detected_by_closed_connections_before_any_timeout(open_group):
+    # Only a closed connection can depose this leader before the test times out.
     async with open_group(3, election_timeout_ms=60_000, heartbeat_ms=100) as group:
         await group.start()
         first = group.members["n0"]
         await group.wait_connected()
-        first.ledger.parts.core.timer.timeout = 1  # campaign at the next tick
+        first.ledger.parts.core.timer.timeout = 1  # Campaign at the next tick.
         leader = await group.wait_leader()
         await commit_all(leader, commands(3))
         await group.stop(leader.name)
@@ -172,7 +173,7 @@ async def test_a_dead_leader_is_noticed_by_its_connections_not_by_a_timeout(open
             assert commands(6) == group.members[name].machine.commands
 
 
-async def test_a_stopped_member_comes_back_with_its_log_and_catches_up(open_group):
+async def test_restarted_member_keeps_its_log_and_catches_up(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -210,12 +211,13 @@ async def test_a_returning_member_is_not_current_before_it_has_caught_up(open_gr
 
 
 async def test_after_a_cold_start_no_member_is_current_before_the_new_term_has_begun(open_group):
-    """A leader that was just elected does not know yet what is committed."""
+    """A newly elected leader does not yet know which entries are committed."""
     async with open_group(3) as group:
         await group.start()
         await commit_all(await group.wait_leader(), commands(10))
         for name in group.names:
-            group.members[name].scope.cancel()  # together, so that nothing is written meanwhile
+            # Stop all members together, so that nothing is written in between.
+            group.members[name].scope.cancel()
         for name in group.names:
             await group.members[name].ended.wait()
         too_early: list[tuple[str, int]] = []
@@ -254,7 +256,7 @@ async def test_a_whole_group_restarts_with_everything_it_acknowledged(open_group
             assert [*commands(25), b"after"] == member.machine.commands
 
 
-async def test_what_was_committed_at_a_clean_stop_is_replayed_without_any_peer(open_group):
+async def test_entries_committed_before_a_clean_shutdown_are_replayed_without_peers(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -268,9 +270,7 @@ async def test_what_was_committed_at_a_clean_stop_is_replayed_without_any_peer(o
         assert commands(10) == group.members["n1"].machine.commands
 
 
-async def test_the_commit_index_reaches_the_disk_while_there_is_work(
-    open_group, monkeypatch, tmp_path
-):
+async def test_commit_index_is_persisted_under_load(open_group, monkeypatch, tmp_path):
     monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_S", 0.0)
     disks = {}
 
@@ -281,7 +281,8 @@ async def test_the_commit_index_reaches_the_disk_while_there_is_work(
         await group.start()
         leader = await group.wait_leader()
         await commit_all(leader, commands(20))
-        disk = disks["n0"].copy("killed")  # as it is now, without a clean stop
+        # Copy the disk in its current state, without a clean shutdown.
+        disk = disks["n0"].copy("killed")
     identity = Identity(cluster="dledger", group="broker-a", member="n0")
     recovered = recover(disk, str(tmp_path / "n0"), identity)
 
@@ -289,25 +290,26 @@ async def test_the_commit_index_reaches_the_disk_while_there_is_work(
     recovered.close()
 
 
-async def test_the_commit_index_reaches_the_disk_when_the_work_is_done(open_group, monkeypatch):
+async def test_commit_index_is_persisted_when_the_group_becomes_idle(open_group, monkeypatch):
     monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_S", 0.3)
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
-        await wait_written_down(group, *group.names)  # nothing more is appended by itself
+        # After this, the group appends no entries by itself.
+        await wait_written_down(group, *group.names)
 
         def all_written():
             last = leader.ledger.statistics().raft.last_index
             writers = [member.ledger.parts.writer for member in group.members.values()]
             return all(writer._hard_state.load().commit == last for writer in writers)
 
-        for _iteration in range(2):  # the second follows before a commit hint is due
+        for _iteration in range(2):  # The second iteration runs before a commit hint is due.
             await commit_all(leader, commands(1))
             while not all_written():
                 await trio.lowlevel.checkpoint()
 
 
-async def test_a_follower_far_behind_is_fed_from_the_disk(open_group):
+async def test_lagging_follower_is_served_from_disk(open_group):
     settings = {"tail_max_bytes": 4 << 10, "append_max_bytes": 2 << 10}
     async with open_group(3, **settings) as group:
         await group.start()
@@ -320,11 +322,11 @@ async def test_a_follower_far_behind_is_fed_from_the_disk(open_group):
         await group.start(name)
         await group.wait_applied(60)
 
-        assert tail.first_index > 30  # the beginning could not come from memory
+        assert tail.first_index > 30  # The first entries cannot have come from memory.
         assert payloads == group.members[name].machine.commands
 
 
-async def test_what_left_the_tail_before_the_core_trimmed_it_is_read_at_once(open_group):
+async def test_entries_evicted_from_the_tail_before_the_core_trims_are_read_immediately(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -341,7 +343,7 @@ async def test_what_left_the_tail_before_the_core_trimmed_it_is_read_at_once(ope
         assert payloads == group.members[name].machine.commands
 
 
-async def test_a_reader_that_is_behind_is_asked_again_later(open_group, monkeypatch):
+async def test_disk_read_is_retried_when_the_reader_is_behind(open_group, monkeypatch):
     settings = {"tail_max_bytes": 4 << 10, "append_max_bytes": 2 << 10}
     async with open_group(3, **settings) as group:
         await group.start()
@@ -368,7 +370,7 @@ async def test_a_reader_that_is_behind_is_asked_again_later(open_group, monkeypa
         assert payloads == group.members[name].machine.commands
 
 
-async def test_a_long_replay_leaves_the_loop_to_others(open_group, monkeypatch):
+async def test_long_replay_yields_to_the_event_loop(open_group, monkeypatch):
     async with open_group(1) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -396,7 +398,7 @@ async def test_a_long_replay_leaves_the_loop_to_others(open_group, monkeypatch):
         assert commands(400) == member.machine.commands
 
 
-async def test_a_follower_takes_no_proposals_and_says_who_does(open_group):
+async def test_follower_rejects_proposals_and_names_the_leader(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -410,7 +412,7 @@ async def test_a_follower_takes_no_proposals_and_says_who_does(open_group):
             await follower.ledger.read_barrier()
 
 
-async def test_a_ledger_that_is_not_open_refuses_definitely(open_group):
+async def test_ledger_that_is_not_open_rejects_proposals_with_a_definite_error(open_group):
     async with open_group(3) as group:
         member = group.make("n0")
 
@@ -418,22 +420,22 @@ async def test_a_ledger_that_is_not_open_refuses_definitely(open_group):
             await member.ledger.commit(b"too early")
 
 
-async def test_a_payload_that_is_too_large_is_refused_once_the_call_has_returned(open_group):
-    """A caller that counts its calls has counted this one by then."""
+async def test_oversized_payload_is_rejected_after_the_call_returns(open_group):
+    """This lets a caller that counts its pending calls count this call before it fails."""
     async with open_group(1) as group:
         await group.start()
         leader = await group.wait_leader()
-        told: list[object] = []
-        leader.ledger.propose(bytes(9 << 20), told.append)
+        errors: list[object] = []
+        leader.ledger.propose(bytes(9 << 20), errors.append)
 
-        assert [] == told
+        assert [] == errors
         with pytest.raises(ValueError, match="9437184 bytes, but the limit is 8388608"):
             await leader.ledger.commit(bytes(9 << 20))
-        assert [TooLarge] == [type(each) for each in told]
+        assert [TooLarge] == [type(error) for error in errors]
         await leader.ledger.commit(b"and it goes on")
 
 
-async def test_a_leader_that_loses_its_quorum_says_that_it_cannot_know(open_group):
+async def test_leader_that_loses_its_quorum_fails_proposals_as_indefinite(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -462,7 +464,7 @@ async def test_a_stopping_ledger_completes_all_waiting_callers(open_group):
         assert [Indefinite, NotLeader] == [type(result) for result in results]
 
 
-async def test_proposals_over_the_bound_are_refused_as_busy(open_group):
+async def test_proposals_over_the_limit_are_rejected_as_busy(open_group):
     async with open_group(3, uncommitted_max_bytes=10_000) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -476,7 +478,7 @@ async def test_proposals_over_the_bound_are_refused_as_busy(open_group):
         assert 3 == await leader.ledger.commit(bytes(4000))
 
 
-async def test_a_read_barrier_passes_after_the_call_and_shows_what_was_acknowledged(open_group):
+async def test_read_barrier_completes_asynchronously_and_sees_acknowledged_writes(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -495,7 +497,7 @@ async def test_a_read_barrier_passes_after_the_call_and_shows_what_was_acknowled
         assert [(None, commands(3))] == seen
 
 
-async def test_a_disk_that_fails_stops_its_member_and_only_that(open_group):
+async def test_disk_failure_stops_only_the_affected_member(open_group):
     disks = {}
 
     def files(name):
@@ -551,7 +553,7 @@ class HangingFiles(FaultyFiles):
         super()._operation(operation, path)
 
 
-async def test_a_leader_whose_disk_hangs_steps_down_and_comes_back_as_a_follower(open_group):
+async def test_leader_whose_disk_hangs_steps_down_and_rejoins_as_a_follower(open_group):
     disks = {}
 
     def files(name):
@@ -570,11 +572,11 @@ async def test_a_leader_whose_disk_hangs_steps_down_and_comes_back_as_a_follower
             disks[leader.name].free.set()
         await group.wait_applied(len(successor.machine.commands))
 
-        assert [1] == results  # two disks of three had it, so it was committed
+        assert [1] == results  # The entry was on two of the three disks, so it was committed.
         assert successor.machine.commands == leader.machine.commands
 
 
-async def test_leadership_is_handed_over_without_losing_an_entry(open_group):
+async def test_leadership_transfer_loses_no_entries(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -591,7 +593,7 @@ async def test_leadership_is_handed_over_without_losing_an_entry(open_group):
             await leader.ledger.transfer_leadership(to)
 
 
-async def test_leadership_handed_to_a_dead_member_comes_back(open_group):
+async def test_leader_resumes_after_a_transfer_to_a_dead_member(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -603,7 +605,7 @@ async def test_leadership_handed_to_a_dead_member_comes_back(open_group):
         assert 1 == await leader.ledger.commit(b"still here")
 
 
-async def test_a_member_that_may_not_lead_steps_down_and_does_not_stand_again(open_group):
+async def test_ineligible_leader_steps_down_and_does_not_campaign_again(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -621,7 +623,9 @@ async def test_a_member_that_may_not_lead_steps_down_and_does_not_stand_again(op
         assert leader.name == (await group.wait_leader()).name
 
 
-async def test_a_machine_that_raises_stops_the_process_and_not_the_caller(open_group):
+async def test_state_machine_exception_stops_the_process_and_is_not_raised_in_the_caller(
+    open_group,
+):
     async with open_group(1) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -649,7 +653,7 @@ async def test_a_callback_that_raises_stops_the_process(open_group):
         assert "a broken callback" in str(fail_stop_in(leader.error))
 
 
-async def test_a_poisoned_log_stops_the_replay(open_group):
+async def test_command_that_crashes_the_state_machine_stops_the_replay(open_group):
     async with open_group(1) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -661,9 +665,7 @@ async def test_a_poisoned_log_stops_the_replay(open_group):
         assert "no such command" in str(fail_stop_in(again.error))
 
 
-async def test_a_member_that_lost_what_the_others_do_not_have_does_not_start(
-    open_group, tmp_path: Path
-):
+async def test_member_does_not_start_if_no_peer_has_its_lost_data(open_group, tmp_path: Path):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -673,7 +675,7 @@ async def test_a_member_that_lost_what_the_others_do_not_have_does_not_start(
         await group.stop(victim.name)
         (file,) = (tmp_path / victim.name).glob("*.log")
         content = bytearray(file.read_bytes())
-        content[20] ^= 1  # in the header of the first file
+        content[20] ^= 1  # Corrupt the header of the first file.
         file.write_bytes(content)
         member = group.make(victim.name)
         await member.run(trio.TASK_STATUS_IGNORED)
@@ -681,18 +683,18 @@ async def test_a_member_that_lost_what_the_others_do_not_have_does_not_start(
 
         assert "crc" in str(stop)
         assert file.name in str(stop)
-        assert content == file.read_bytes()  # nothing was truncated
+        assert content == file.read_bytes()  # Nothing was truncated.
         assert 11 == await leader.ledger.commit(b"the others go on")
 
 
-async def test_a_member_of_another_cluster_is_not_let_in(open_group):
+async def test_member_of_another_cluster_is_rejected(open_group):
     async with open_group(3) as group:
         await group.start("n0", "n1")
         leader = await group.wait_leader()
         await group.start("n2", cluster="someone-else")
         await commit_all(leader, commands(5))
         unknown_peer = group.members["n2"]
-        # Its dials were closed and so were those to it, more than once.
+        # Its outgoing and incoming connections were closed more than once.
         while min(link.dials for link in unknown_peer.ledger.statistics().links) < 3:
             await wait_next_poll()
 
@@ -708,7 +710,7 @@ async def open_stream(group, name):
 
 
 async def closed_by_the_other_side(stream):
-    """Wait until the connection ends in any way; the group's timeout limits the wait."""
+    """Wait until the connection closes for any reason. The group's timeout limits the wait."""
     received = b""
     with suppress(trio.BrokenResourceError):
         async for some in stream:
@@ -761,7 +763,7 @@ async def test_invalid_connections_at_the_peer_port_are_closed_and_harm_no_membe
         assert term == leader.ledger.view.term
 
 
-async def test_a_member_that_sends_rubbish_after_its_hello_is_shown_out(open_group):
+async def test_member_that_sends_garbage_after_its_hello_is_disconnected(open_group):
     async with open_group(3) as group:
         await group.start("n0", "n1")
         leader = await group.wait_leader()
@@ -775,7 +777,7 @@ async def test_a_member_that_sends_rubbish_after_its_hello_is_shown_out(open_gro
         assert 1 == await leader.ledger.commit(b"undisturbed")
 
 
-async def test_a_newer_connection_of_a_member_replaces_the_older(open_group):
+async def test_newer_connection_from_a_member_replaces_the_older_connection(open_group):
     async with open_group(3) as group:
         await group.start("n0", "n1")
         await group.wait_leader()
@@ -815,7 +817,7 @@ async def test_acknowledged_commands_survive_a_power_failure_of_all_members(open
             assert commands(10) == member.machine.commands
 
 
-async def test_a_reply_is_given_when_a_majority_has_it_on_disk_and_not_before(open_group):
+async def test_reply_is_sent_only_once_a_majority_has_the_entry_on_disk(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -837,7 +839,7 @@ async def test_a_reply_is_given_when_a_majority_has_it_on_disk_and_not_before(op
         assert {2, 3} >= set(on_disk)
 
 
-async def test_async_flush_commits_and_reaches_the_disk_in_the_end(open_group):
+async def test_async_flush_commits_and_eventually_reaches_the_disk(open_group):
     disks = {}
 
     def files(name):
@@ -856,7 +858,7 @@ async def test_async_flush_commits_and_reaches_the_disk_in_the_end(open_group):
         assert commands(10) == leader.machine.commands
 
 
-async def test_entries_that_no_member_needs_leave_the_memory(open_group):
+async def test_entries_that_no_member_needs_are_evicted_from_memory(open_group):
     async with open_group(1) as group:
         await group.start()
         leader = await group.wait_leader()

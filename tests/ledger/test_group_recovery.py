@@ -1,4 +1,4 @@
-"""Groups made from the log of another one: restored from a backup, or rescued by one member."""
+"""Tests for groups that are restored from a backup or rescued from one surviving member."""
 
 import shutil
 
@@ -28,7 +28,7 @@ from tests.polling import wait_next_poll
 
 ME = Identity(cluster="dledger", group="broker-a", member="n1")
 FILES = RealFiles()
-NOTHING = (0, b"")  # is known to be committed
+NOTHING = (0, b"")  # No entry is known to be committed.
 ALL = ("n0", "n1", "n2")
 
 
@@ -48,7 +48,10 @@ def described(name, directory_id):
 
 
 def disk_with_a_log():
-    """Of n1: the details of three members, then commands; the last two are not committed."""
+    """Return a disk for n1 whose log has the details of three members, followed by commands.
+
+    The last two commands are not committed.
+    """
     files = FaultyFiles()
     recovered = recover(files, "data", ME, 700)
     initial_members = Configuration(
@@ -71,7 +74,7 @@ def entry(index, kind, payload):
 # -- rescue
 
 
-def test_the_reach_of_a_log_is_read_without_changes():
+def test_log_extent_is_read_without_modifying_the_log():
     files, _directory_id = disk_with_a_log()
     files.trace.clear()
     found = log_extent(files, "data")
@@ -111,8 +114,8 @@ def test_a_rescue_keeps_the_log_and_makes_its_member_the_only_one():
     )
 
 
-def test_an_interrupted_rescue_is_repeated():
-    """After a power failure at any point the member is unchanged, or cannot vote, or is rescued."""
+def test_interrupted_rescue_can_be_repeated():
+    """After a power failure at any point, the member is unchanged, unable to vote, or rescued."""
     whole, directory_id = disk_with_a_log()
     states = {"as it was": 0, "no vote": 0, "rescued": 0}
     for seed in range(8):
@@ -169,7 +172,7 @@ def test_a_damaged_log_cannot_rescue_a_group():
         rescue_member(files, "data", chosen)
 
 
-async def test_the_last_of_three_goes_on_alone_and_is_joined_by_others(open_group, tmp_path):
+async def test_last_of_three_members_continues_alone_and_accepts_new_members(open_group, tmp_path):
     async with open_group(4) as group:
         await group.start(*ALL, peers={name: group.peers[name] for name in ALL})
         leader = await group.wait_leader()
@@ -194,7 +197,7 @@ async def test_the_last_of_three_goes_on_alone_and_is_joined_by_others(open_grou
         assert alone.machine.commands == group.members["n3"].machine.commands
 
 
-async def test_lost_members_that_return_with_their_old_data_are_refused(open_group, tmp_path):
+async def test_lost_members_that_return_with_old_data_are_rejected(open_group, tmp_path):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -211,11 +214,13 @@ async def test_lost_members_that_return_with_their_old_data_are_refused(open_gro
         assert 6 == await theirs.ledger.commit(b"what must not be")
         assert 6 == await ours.ledger.commit(b"ours")
 
-        # Each is refused by the other, whichever dials.
+        # Each side rejects the other, regardless of which side dials.
         for old in ("n0", "n2"):
             its = members_in(group.members[old])
-            said = its.hello_to("n1", 1, NOTHING)
-            assert "expects an older data directory for 'n1'" in members_in(ours).rejection(said)
+            greeting = its.hello_to("n1", 1, NOTHING)
+            assert "expects an older data directory for 'n1'" in members_in(ours).rejection(
+                greeting
+            )
             answer = members_in(ours).hello_to(old, 1, NOTHING)
             assert "a different data directory than the group expects" in its.directory_rejection(
                 answer
@@ -230,7 +235,7 @@ async def test_lost_members_that_return_with_their_old_data_are_refused(open_gro
 # -- restore
 
 
-async def test_a_restored_group_has_what_was_committed(open_group, tmp_path):
+async def test_restored_group_has_the_committed_entries(open_group, tmp_path):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -270,10 +275,10 @@ async def test_a_restored_group_has_what_was_committed(open_group, tmp_path):
         await group.wait_applied(21)
         for member in group.members.values():
             assert [*commands(20), b"and on"] == member.machine.commands
-        await wait_written_down(group, *ALL)  # as for any new group
+        await wait_written_down(group, *ALL)  # This happens in every new group.
 
 
-def test_the_old_group_refuses_a_restored_member(tmp_path):
+def test_old_group_rejects_a_restored_member(tmp_path):
     files, directory_id = disk_with_a_log()
     back_up(files, "data", "backup", taken="now", members_of=members_of)
     founded = restore_member(
@@ -309,7 +314,7 @@ def test_the_old_group_refuses_a_restored_member(tmp_path):
         ("n1", ["n1"], "x" * 65, "1 to 64 bytes"),
     ],
 )
-def test_names_that_no_group_can_have_are_refused(member, members, cluster, reason):
+def test_invalid_member_and_cluster_names_are_rejected(member, members, cluster, reason):
     files, _directory_id = disk_with_a_log()
     back_up(files, "data", "backup", taken="now", members_of=members_of)
 

@@ -1,4 +1,4 @@
-"""Members that fell behind the others' logs get a copy of another member's log."""
+"""A member that needs entries that the others have trimmed installs a copy of another log."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.ledger.test_membership import (
     start_joining,
     wait_voters,
 )
-from tests.ledger.test_repair import Died, Disks, others_than
+from tests.ledger.test_repair import Disks, PowerFailure, others_than
 from tests.ledger.test_snapshotter import Diary, texts
 from tests.polling import wait_next_poll
 
@@ -30,12 +30,12 @@ SETTINGS = {"machine": Diary, "segment_size_bytes": SEGMENT_BYTES}
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch):
+def short_retry_delays(monkeypatch):
     monkeypatch.setattr(log_installer, "RETRY_S", 0.01)
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.005)
 
 
-class Trimmed(Disks):
+class TrimmableDisks(Disks):
     """Disks whose logs can be trimmed while they are closed."""
 
     def folder(self, group, name):
@@ -46,17 +46,21 @@ class Trimmed(Disks):
         return recover(self(name), self.folder(group, name), identity, SEGMENT_BYTES)
 
     def drop(self, group, name, index):
-        """Trim this member's log to about there; returns the first entry that it has then."""
+        """Trim this member's log to about `index`, and return its new first index."""
         opened = self.opened(group, name)
         initial_members = (0, encode(Configuration(voters=group.names)))
-        known = [each for each in (initial_members, *opened.configurations) if each[0] < index]
+        known = [
+            configuration
+            for configuration in (initial_members, *opened.configurations)
+            if configuration[0] < index
+        ]
         first = opened.log.trim_before(index, known[-1])
         opened.close()
         return first
 
 
 async def left_behind(group, disks, *, before=20, after=40, used=True):
-    """A follower that stopped early; the others have trimmed what it lacks, and run."""
+    """Stop a follower early, then let the other members trim the entries that it is missing."""
     if not used:
         group.keep_away(group.names[2])
     await group.start(*(group.names if used else group.names[:2]))
@@ -83,15 +87,15 @@ async def stop_and_drop(group, disks, names, index):
 
 
 async def fall_behind(group, name):
-    """Run this member until it finds out that it fell behind; returns its error."""
+    """Run this member until it detects that it has fallen behind, and return its error."""
     member = group.make(name)
     await group.nursery.start(member.run)
     await member.ended.wait()
     return fail_stop_in(member.error)
 
 
-async def check_whole(group, disks, name, number):
-    """It has all entries, and takes part."""
+async def check_caught_up(group, disks, name, number):
+    """Check that the member has all the entries and participates in the group."""
     leader = await group.wait_leader()
     await commit_all(leader, texts(3, first=number))
     await group.wait_applied(number + 3)
@@ -106,8 +110,8 @@ async def check_whole(group, disks, name, number):
 
 
 @pytest.mark.parametrize("used", [True, False])
-async def test_a_member_that_fell_behind_takes_over_a_copy_and_takes_part(open_group, used):
-    disks = Trimmed()
+async def test_member_that_fell_behind_installs_a_log_copy_and_rejoins(open_group, used):
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks, used=used)
         stop = await fall_behind(group, name)
@@ -115,20 +119,20 @@ async def test_a_member_that_fell_behind_takes_over_a_copy_and_takes_part(open_g
         assert "must copy the log from another member" in str(stop)
         with capture_logs() as logs:
             await group.start(name)
-        await check_whole(group, disks, name, 60)
+        await check_caught_up(group, disks, name, 60)
         machine = group.members[name].machine
         await group.stop(name)
-        await group.start(name)  # and like any other member from now on
-        await check_whole(group, disks, name, 63)
+        await group.start(name)  # From here on, it starts like any other member.
+        await check_caught_up(group, disks, name, 63)
 
-        assert "log.installed" in [each["event"] for each in logs]
+        assert "log.installed" in [event["event"] for event in logs]
         assert 60 == machine.restored
         others = others_than(group, name)
-        assert 1 == len({group.members[each].ledger.log.first_index for each in others})
+        assert 1 == len({group.members[other].ledger.log.first_index for other in others})
 
 
-async def test_a_new_member_of_a_group_without_its_first_entries_gets_a_copy_and_a_vote(open_group):
-    disks = Trimmed()
+async def test_new_member_of_a_trimmed_group_gets_a_log_copy_and_becomes_a_voter(open_group):
+    disks = TrimmableDisks()
     async with open_group(4, files=disks, **SETTINGS) as group:
         await start_initial_members(group)
         await commit_all(await group.wait_leader(), texts(60))
@@ -142,11 +146,11 @@ async def test_a_new_member_of_a_group_without_its_first_entries_gets_a_copy_and
         assert isinstance(fail_stop_in(group.members["n3"].error), FellBehind)
         await start_joining(group, "n3")
         await wait_voters(group, group.names, *group.names)
-        await check_whole(group, disks, "n3", 60)
+        await check_caught_up(group, disks, "n3", 60)
 
 
-async def test_term_and_vote_stay_what_they_were(open_group):
-    disks = Trimmed()
+async def test_install_preserves_term_and_vote(open_group):
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)
         opened = disks.opened(group, name)
@@ -161,48 +165,48 @@ async def test_term_and_vote_stay_what_they_were(open_group):
         assert 60 <= hard.commit
 
 
-async def test_a_member_that_no_other_can_repair_gets_a_copy(open_group):
-    """It ended before the others' first entry, or behind it: both logs may be replaced."""
+async def test_member_that_no_peer_can_repair_installs_a_log_copy(open_group):
+    """The log may be replaced whether it ended before or after the other members' first entry."""
     for after in (40, 0):
-        disks = Trimmed()
+        disks = TrimmableDisks()
         async with open_group(3, files=disks, **SETTINGS) as group:
             group.folder = group.folder / str(after)
             name = await left_behind(group, disks, before=60 - after, after=after)
             disks.flip(group.folder, name, 300)
             with capture_logs() as logs:
                 await group.start(name)
-            await check_whole(group, disks, name, 60)
+            await check_caught_up(group, disks, name, 60)
 
             expected = ["log.damaged", "log.install_began", "log.installed"]
             assert expected == [e["event"] for e in logs if e["event"] in expected]
 
 
-async def test_a_damaged_log_is_not_replaced_by_a_copy_that_may_lack_what_it_held(
+async def test_corrupt_log_is_not_replaced_by_a_copy_that_may_miss_its_entries(
     open_group, monkeypatch
 ):
     monkeypatch.setattr(log_installer, "LOG_DELAY_S", 0.0)
-    disks = Trimmed()
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks, before=60, after=0)
         path = max(disks.segments(group.folder, name))
         content = disks(name).content(path)
-        disks(name).put(path, content + bytes(5000))  # with anything behind it
+        disks(name).put(path, content + bytes(5000))  # Append arbitrary bytes to the file.
         disks.flip(group.folder, name, 300)
         with capture_logs() as logs:
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
-            while not any(each["event"] == "log.install_delayed" for each in logs):
+            while not any(event["event"] == "log.install_delayed" for event in logs):
                 await wait_next_poll()
-            delayed = next(each for each in logs if each["event"] == "log.install_delayed")
+            delayed = next(event for event in logs if event["event"] == "log.install_delayed")
             assert "committed only up to position" in delayed["reasons"][0]
             await commit_all(await group.wait_leader(), [b"%d" % n * 2000 for n in range(4)])
             await group.wait_applied(64)
 
-        assert "log.installed" in [each["event"] for each in logs]
+        assert "log.installed" in [event["event"] for event in logs]
 
 
-async def test_a_member_that_lacks_nothing_copies_nothing(open_group):
-    disks = Trimmed()
+async def test_member_that_is_up_to_date_copies_nothing(open_group):
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         await group.start()
         await commit_all(await group.wait_leader(), texts(20))
@@ -214,13 +218,15 @@ async def test_a_member_that_lacks_nothing_copies_nothing(open_group):
             await group.start(name)
         await group.wait_applied(20)
 
-        assert "log.install_dropped" in [each["event"] for each in logs]
+        assert "log.install_dropped" in [event["event"] for event in logs]
         assert 1 == group.members[name].ledger.log.first_index
         assert "install" not in disks(name).list(disks.folder(group, name))
 
 
-async def test_another_member_goes_on_where_the_first_one_left_off(open_group, monkeypatch):
-    disks = Trimmed()
+async def test_install_resumes_from_another_member_when_the_first_source_fails(
+    open_group, monkeypatch
+):
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, machine=Diary, segment_size_bytes=1 << 20) as group:
         name = "n2"
         group.keep_away(name)
@@ -230,9 +236,9 @@ async def test_another_member_goes_on_where_the_first_one_left_off(open_group, m
             await leader.ledger.commit(b"%d" % number * 300_000)
         others = others_than(group, name)
         await group.wait_applied(8, *others)
-        for each in others:
-            await group.stop(each)
-            assert disks.drop(group, each, 8) > 1
+        for other in others:
+            await group.stop(other)
+            assert disks.drop(group, other, 8) > 1
         await group.start(*others)
         await group.wait_leader()
         await fall_behind(group, name)
@@ -251,13 +257,13 @@ async def test_another_member_goes_on_where_the_first_one_left_off(open_group, m
 
         assert {*others} == {peer for peer, _ in asked}
         assert len(asked) >= 3
-        assert sorted(asked, key=lambda each: each[1]) == asked
+        assert sorted(asked, key=lambda request: request[1]) == asked
         assert leader.machine.commands == group.members[name].machine.commands
 
 
-async def test_a_copy_goes_on_after_a_power_failure_at_any_point(open_group, monkeypatch):
-    monkeypatch.setattr(fault_injection, "PowerCut", Died)
-    disks = Trimmed()
+async def test_install_resumes_after_a_power_failure_at_any_point(open_group, monkeypatch):
+    monkeypatch.setattr(fault_injection, "PowerCut", PowerFailure)
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)
         await fall_behind(group, name)
@@ -271,7 +277,7 @@ async def test_a_copy_goes_on_after_a_power_failure_at_any_point(open_group, mon
             while not member.ended.is_set() and member.ledger.statistics() is None:
                 await wait_next_poll()
             if member.ledger.statistics() is not None:
-                break  # the data directory was opened before the end
+                break  # The data directory was opened before the power failure.
             assert "cannot be opened" in str(fail_stop_in(member.error))
             disks(name).crash()
             await group.start(name)
@@ -282,10 +288,8 @@ async def test_a_copy_goes_on_after_a_power_failure_at_any_point(open_group, mon
         assert changes > 30
 
 
-async def test_a_copy_whose_next_bytes_were_dropped_meanwhile_is_begun_anew(
-    open_group, monkeypatch
-):
-    disks = Trimmed()
+async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_group, monkeypatch):
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)
         await fall_behind(group, name)
@@ -312,14 +316,14 @@ async def test_a_copy_whose_next_bytes_were_dropped_meanwhile_is_begun_anew(
         monkeypatch.setattr(Fetch, "read_log", read_log)
         with capture_logs() as logs:
             await group.start(name)
-        await check_whole(group, disks, name, 100)
+        await check_caught_up(group, disks, name, 100)
 
-        assert 1 == [each["event"] for each in logs].count("log.install_began")
+        assert 1 == [event["event"] for event in logs].count("log.install_began")
         assert group.members[name].ledger.log.first_position > asked[0]
 
 
-async def test_a_snapshot_with_wrong_bytes_is_not_taken_over(open_group, monkeypatch):
-    disks = Trimmed()
+async def test_corrupt_snapshot_is_not_installed(open_group, monkeypatch):
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)
         await fall_behind(group, name)
@@ -333,36 +337,36 @@ async def test_a_snapshot_with_wrong_bytes_is_not_taken_over(open_group, monkeyp
         monkeypatch.setattr(Fetch, "read_snapshot", flipped)
         with capture_logs() as logs:
             await group.start(name)
-        await check_whole(group, disks, name, 60)
-        (installed,) = [each for each in logs if each["event"] == "log.installed"]
+        await check_caught_up(group, disks, name, 60)
+        (installed,) = [event for event in logs if event["event"] == "log.installed"]
 
         assert good == installed["peer"]
 
 
-def unwilling():
+def non_restoring_machine():
     return Diary(willing=False)
 
 
-async def test_what_a_machine_derives_from_the_log_is_made_anew_from_what_the_log_has(
+async def test_derived_state_is_rebuilt_from_the_installed_log(
     open_group,
 ):
-    disks = Trimmed()
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)
         await fall_behind(group, name)
-        group.machine = unwilling
+        group.machine = non_restoring_machine
         await group.start(name)
         group.machine = Diary
-        await check_whole(group, disks, name, 60)
+        await check_caught_up(group, disks, name, 60)
         (rebuilt,) = [c for c in group.members[name].machine.calls if c.startswith("rebuilt")]
 
         assert "b'command 59'" in rebuilt
         assert "b'command 20'" not in rebuilt
 
 
-async def test_an_installation_that_waits_says_so_and_can_be_stopped(open_group, monkeypatch):
+async def test_delayed_install_is_logged_and_can_be_stopped(open_group, monkeypatch):
     monkeypatch.setattr(log_installer, "LOG_DELAY_S", 0.0)
-    disks = Trimmed()
+    disks = TrimmableDisks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         name = await left_behind(group, disks)
         await fall_behind(group, name)
@@ -371,7 +375,7 @@ async def test_an_installation_that_waits_says_so_and_can_be_stopped(open_group,
         with capture_logs() as logs:
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
-            while not any(each["event"] == "log.install_delayed" for each in logs):
+            while not any(event["event"] == "log.install_delayed" for event in logs):
                 await wait_next_poll()
         assert member.ledger.statistics() is None, "no Raft runs"
         await group.stop(name)

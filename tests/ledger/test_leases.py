@@ -1,4 +1,4 @@
-"""Read barriers that pass by lease, in a group of real members."""
+"""Tests for lease-based read barriers in a group of real members."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.ledger.conftest import TIMEOUT_S
 
 
 async def passes_without_a_round(leader) -> bool:
-    """Whether a barrier passed without a message to another member."""
+    """Check whether a read barrier completes without a message to another member."""
     core = leader.ledger.parts.core
     before = core.role.round
     done = trio.Event()
@@ -20,28 +20,28 @@ async def passes_without_a_round(leader) -> bool:
     return rounds == 0
 
 
-async def test_a_leader_that_was_answered_lets_readers_pass_without_a_round(open_group):
+async def test_leader_with_a_lease_serves_reads_without_a_heartbeat_round(open_group):
     async with open_group(3, election_timeout_ms=400, lease_reads=True) as group:
         await group.start()
         leader = await group.wait_leader()
         with trio.fail_after(TIMEOUT_S):
             while not await passes_without_a_round(leader):
-                """A loop that has just stalled has no lease: other tests share the machine."""
+                """Retry, because other tests share the machine and a stalled loop has no lease."""
 
 
-async def test_missing_ticks_end_the_lease_before_a_reader_relies_on_it(open_group):
+async def test_missed_ticks_expire_the_lease_before_a_read_relies_on_it(open_group):
     async with open_group(3, election_timeout_ms=400, lease_reads=True) as group:
         await group.start()
         leader = await group.wait_leader()
         with trio.fail_after(TIMEOUT_S):
             while not await passes_without_a_round(leader):
-                """As above."""
-            leader.ledger.parts.ticker._due -= 1.0  # a tick should have come a second ago
+                """Retry, because a stalled loop has no lease."""
+            leader.ledger.parts.ticker._due -= 1.0  # Pretend that a tick was due a second ago.
 
             assert not await passes_without_a_round(leader)
 
 
-async def test_without_leases_every_reader_costs_a_round(open_group):
+async def test_without_leases_every_read_needs_a_heartbeat_round(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -49,7 +49,7 @@ async def test_without_leases_every_reader_costs_a_round(open_group):
         assert not await passes_without_a_round(leader)
 
 
-def test_leases_that_no_heartbeat_could_renew_are_refused():
+def test_lease_too_short_for_heartbeats_to_renew_is_rejected():
     with pytest.raises(ValueError, match=r"lease_reads requires .* at least 480, not 400"):
         LedgerConfig(
             node="n0",

@@ -1,4 +1,4 @@
-"""Commands read from the log's files."""
+"""Tests for reading commands from the log files."""
 
 import pytest
 
@@ -14,7 +14,10 @@ SEGMENT_BYTES = 1000
 
 @pytest.fixture
 def log(monkeypatch) -> Log:
-    """Forty entries, every tenth no command, in several files and reads."""
+    """Create a log of forty entries that spans several files and takes several reads.
+
+    Every tenth entry is not a command.
+    """
     monkeypatch.setattr(log_commands, "READ_BYTES", 300)
     log = open_log(FaultyFiles(), segment_size_bytes=SEGMENT_BYTES).log
     for index in range(1, 41):
@@ -28,15 +31,17 @@ def expected(first: int, last: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("first", "last"), [(1, 40), (7, 23), (10, 10), (40, 40), (9, 8)])
-def test_they_are_those_from_one_entry_up_to_another(log, first, last) -> None:
+def test_commands_in_an_index_range_are_returned(log, first, last) -> None:
     commands = list(commands_between(log, first, last))
     payloads = list(payloads_between(log, first, last))
 
-    assert expected(first, last) == [bytes(each.payload) for each in commands]
+    assert expected(first, last) == [bytes(command.payload) for command in commands]
     assert expected(first, last) == [bytes(data[at:end]) for data, at, end, _place in payloads]
-    assert [each.position for each in commands] == [place for _data, _at, _end, place in payloads]
-    for each in commands:
-        assert each.payload == log.read_bytes(each.position, len(each.payload))
+    assert [command.position for command in commands] == [
+        place for _data, _at, _end, place in payloads
+    ]
+    for command in commands:
+        assert command.payload == log.read_bytes(command.position, len(command.payload))
 
 
 @pytest.mark.parametrize("read", [commands_between, payloads_between])

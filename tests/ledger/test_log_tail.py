@@ -1,4 +1,4 @@
-"""The newest entries in memory."""
+"""Tests for the log tail, which keeps the newest entries in memory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def on_disk(position: int) -> SimpleNamespace:
     return SimpleNamespace(durable_position=position)
 
 
-def test_the_oldest_leave_once_the_bound_is_passed():
+def test_oldest_entries_are_evicted_when_the_size_limit_is_exceeded():
     tail = LogTail(200, on_disk(10_000))
     fill(tail, 10)
 
@@ -32,7 +32,7 @@ def test_the_oldest_leave_once_the_bound_is_passed():
     assert 10 == tail.get(10).index
 
 
-def test_what_is_not_on_disk_yet_stays_whatever_the_bound_says():
+def test_entries_not_yet_on_disk_are_kept_regardless_of_the_limit():
     tail = LogTail(200, on_disk(100))
     fill(tail, 10)
 
@@ -51,7 +51,7 @@ def test_truncating_drops_the_end_and_new_entries_follow():
     assert 5 * 50 + 2 * 7 == tail.size_bytes
 
 
-def test_bytes_come_in_as_few_parts_as_they_have_in_memory():
+def test_bytes_are_returned_in_as_few_parts_as_the_memory_layout_allows():
     tail = LogTail(10_000, on_disk(0))
     fill(tail, 6, per_batch=3)
     parts = tail.raw(2, 4)
@@ -60,7 +60,7 @@ def test_bytes_come_in_as_few_parts_as_they_have_in_memory():
     assert b"".join(bytes([k]) * 50 for k in (2, 3, 4, 5)) == b"".join(parts)
 
 
-def test_a_range_that_is_not_wholly_here_gives_nothing():
+def test_range_that_is_not_fully_in_memory_returns_nothing():
     tail = LogTail(200, on_disk(10_000))
     fill(tail, 10)
 

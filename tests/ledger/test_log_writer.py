@@ -1,4 +1,4 @@
-"""When the thread writes the log, and when the event loop writes inline on a fast disk."""
+"""Tests for choosing between the writer thread and inline writes on the event loop."""
 
 import errno
 from collections import deque
@@ -33,11 +33,11 @@ FLUSH_S = 0.5
 
 @define(eq=False, slots=False)
 class Thread:
-    """Runs the writer's work one step at a time."""
+    """A fake thread that runs the writer's work one step at a time."""
 
     now_s: float = 0.0
     disk_s: float = 0.0
-    """The time that passes with each look at the clock."""
+    """How far the clock advances each time it is read."""
     fast_path: bool = True
     queue: deque[Any] = field(factory=deque)
     wait_s: float | None = None
@@ -45,7 +45,7 @@ class Thread:
     hangs: bool = False
     _work: Any = None
 
-    # --- runtime.host.Host, as far as it is used
+    # --- The parts of runtime.host.Host that the writer uses
 
     def monotonic_s(self) -> float:
         self.now_s += self.disk_s
@@ -77,10 +77,10 @@ class Thread:
     def call_soon(self, fn: Callable[..., object], *args: Any) -> None:
         fn(*args)
 
-    # --- for the test
+    # --- Test controls
 
     def step(self) -> None:
-        """Process what is queued, or find that nothing came in time."""
+        """Process the queued items, or simulate a timeout if there are none."""
         try:
             if self.queue:
                 self.wait_s = self._work.send(self.queue.popleft())
@@ -126,7 +126,7 @@ class WriterHarness:
         return Write(self.numbers, more.get("hard"), more.get("truncation"), batch)
 
     def submit(self, size: int = 100, **more: Any) -> bool:
-        """Whether it was durable at once."""
+        """Submit a write, and return whether it became durable immediately."""
         self.writer.submit([self.write(size, **more)])
         return self.durable[-1:] == [self.numbers]
 
@@ -135,7 +135,7 @@ class WriterHarness:
             self.thread.step()
 
     def learn(self) -> None:
-        """Write until the disk counts as fast."""
+        """Write until the writer considers the disk fast."""
         for _ in range(MEASURED_GROUPS):
             assert not self.submit()
             self.work_off()
@@ -153,7 +153,7 @@ def harness() -> WriterHarness:
     return harness
 
 
-def test_a_disk_that_was_fast_often_enough_is_written_by_the_loop(harness) -> None:
+def test_writes_go_inline_after_enough_fast_writes(harness) -> None:
     assert harness.submit()
     assert 1 == harness.inline_groups
     assert harness.log.readable_position == harness.log.end_position
@@ -161,7 +161,7 @@ def test_a_disk_that_was_fast_often_enough_is_written_by_the_loop(harness) -> No
     assert 0 == harness.writer.statistics().waiting
 
 
-def test_the_loop_waits_for_a_sync_and_does_none_itself() -> None:
+def test_event_loop_waits_for_a_sync_but_never_syncs_itself() -> None:
     harness = WriterHarness(sync=True)
     harness.learn()
     assert harness.submit()
@@ -174,44 +174,46 @@ def test_the_loop_waits_for_a_sync_and_does_none_itself() -> None:
     assert harness.durable[-1] == harness.numbers
 
 
-def test_a_disk_that_is_slower_than_the_load_is_left_to_the_thread(harness, monkeypatch) -> None:
+def test_disk_that_cannot_keep_up_with_the_load_is_written_by_the_thread(
+    harness, monkeypatch
+) -> None:
     monkeypatch.setattr(log_writer, "INLINE_BACKLOG_BYTES_MAX", 300_000)
 
     assert harness.submit(200_000)
     assert not harness.submit(200_000)
 
 
-def test_not_where_several_logs_share_the_loop() -> None:
+def test_no_inline_writes_when_several_logs_share_the_event_loop() -> None:
     harness = WriterHarness(inline=False)
     harness.learn()
     assert not harness.submit()
 
 
-def test_not_where_the_machine_says_so(harness) -> None:
+def test_no_inline_writes_when_the_host_reports_a_slow_disk(harness) -> None:
     harness.thread.fast_path = False
     assert not harness.submit()
 
 
-def test_a_write_that_takes_a_little_longer_does_not_count_for_much(harness) -> None:
+def test_slightly_slow_write_has_little_effect_on_inline_writes(harness) -> None:
     harness.thread.disk_s = 5 * FAST_DISK_S
     assert harness.submit()
     harness.thread.disk_s = 0.0
     assert harness.submit()
 
 
-def test_a_disk_that_stalls_holds_up_the_loop_once(harness) -> None:
+def test_stalled_disk_blocks_the_event_loop_only_once(harness) -> None:
     stall(harness)
     stalled_s = harness.thread.disk_s
     assert harness.submit()
     harness.thread.disk_s = 0.0
     harness.learn()
-    assert not harness.submit()  # fast again, but perhaps not for long
+    assert not harness.submit()  # The disk is fast again, but it may not stay fast.
     harness.work_off()
     harness.thread.now_s += PAUSE_FACTOR * stalled_s
     assert harness.submit()
 
 
-def test_a_stall_in_the_thread_counts_too(harness) -> None:
+def test_stall_in_the_thread_also_disables_inline_writes(harness) -> None:
     harness.thread.fast_path = False
     stall(harness)
     harness.submit()
@@ -222,11 +224,11 @@ def test_a_stall_in_the_thread_counts_too(harness) -> None:
 
 
 def stall(harness: WriterHarness) -> None:
-    """A stall so long that it takes as many fast groups as before to outweigh it."""
+    """Simulate a stall that takes as many fast write groups to offset as the initial warm-up."""
     harness.thread.disk_s = 2.7 * MEASURED_GROUPS * FAST_DISK_S
 
 
-def test_a_disk_that_is_never_fast_is_left_to_the_thread() -> None:
+def test_disk_that_is_never_fast_is_written_by_the_thread() -> None:
     harness = WriterHarness()
     harness.thread.disk_s = 1.01 * FAST_DISK_S
     harness.learn()
@@ -234,7 +236,7 @@ def test_a_disk_that_is_never_fast_is_left_to_the_thread() -> None:
     assert not harness.submit()
 
 
-def test_nothing_overtakes_what_is_queued(harness) -> None:
+def test_inline_write_never_overtakes_queued_writes(harness) -> None:
     harness.thread.fast_path = False
     first = harness.write()
     harness.writer.submit([first])
@@ -246,7 +248,7 @@ def test_nothing_overtakes_what_is_queued(harness) -> None:
     assert harness.submit()
 
 
-def test_the_thread_is_not_disturbed_while_it_uses_the_files(harness) -> None:
+def test_no_inline_writes_while_the_thread_uses_the_files(harness) -> None:
     with harness.writer._lock:
         assert not harness.submit()
     harness.work_off()
@@ -265,7 +267,7 @@ def test_terms_votes_and_truncations_are_written_by_the_thread(harness) -> None:
     assert harness.durable[-1] == harness.numbers - 1
 
 
-def test_much_at_once_is_for_the_thread(harness) -> None:
+def test_large_writes_go_to_the_thread(harness) -> None:
     assert harness.submit(INLINE_BYTES_MAX - 1000)
     assert not harness.submit(INLINE_BYTES_MAX + 1)
 
@@ -283,7 +285,7 @@ def test_the_loop_writes_while_the_thread_syncs(monkeypatch) -> None:
     assert before_sync == harness.log.durable_position < harness.log.end_position
 
 
-async def test_a_failed_delayed_sync_ends_the_loops_writes(monkeypatch) -> None:
+async def test_failed_delayed_sync_stops_inline_writes(monkeypatch) -> None:
     monkeypatch.setattr(log_writer, "UNSYNCED_BYTES", 1)
     harness = WriterHarness(sync=False)
     harness.learn()
@@ -296,7 +298,7 @@ async def test_a_failed_delayed_sync_ends_the_loops_writes(monkeypatch) -> None:
         await run_to_the_end(harness)
 
 
-def test_the_next_segment_is_begun_by_the_thread(harness) -> None:
+def test_next_segment_is_created_by_the_thread(harness) -> None:
     while harness.submit(90_000):
         pass
     assert SEGMENT_BYTES < harness.log.statistics().end_position < SEGMENT_BYTES + 400_000
@@ -307,7 +309,7 @@ def test_the_next_segment_is_begun_by_the_thread(harness) -> None:
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
-async def test_a_failure_of_a_short_write_is_final(operation) -> None:
+async def test_failure_of_an_inline_write_is_permanent(operation) -> None:
     harness = WriterHarness(sync=operation == "fdatasync")
     harness.learn()
     harness.files.fail(operation, errno.EIO)
@@ -333,7 +335,7 @@ async def test_the_first_failure_is_reported(harness) -> None:
 
 
 async def run_to_the_end(harness: WriterHarness) -> None:
-    """Run the writer's task after its thread has ended, to get its error."""
+    """Run the writer's task after its thread has exited, to get its error."""
 
     class Closed:
         def ready(self) -> None:
@@ -354,7 +356,7 @@ def test_the_thread_writes_the_durable_watermark_after_inline_writes(harness) ->
     assert harness.thread.wait_s == WATERMARK_IDLE_S
     assert statistics().watermark_position < statistics().end_position
     assert harness.submit()
-    harness.thread.step()  # the loop has written meanwhile
+    harness.thread.step()  # The event loop has written in the meantime.
     assert statistics().watermark_position < statistics().end_position
     harness.thread.step()
     assert statistics().watermark_position == statistics().end_position
@@ -362,7 +364,7 @@ def test_the_thread_writes_the_durable_watermark_after_inline_writes(harness) ->
     assert 1 == len(harness.thread.queue), "the thread sleeps, and must be told again"
 
 
-def test_the_thread_writes_the_commit_index_down_behind_the_loop(harness) -> None:
+def test_thread_persists_the_commit_index_after_inline_writes(harness) -> None:
     assert harness.submit()
     harness.work_off()
     before = harness.opened.hard_state_file.load().commit
@@ -383,17 +385,17 @@ def test_the_thread_syncs_inline_writes_under_asynchronous_flush() -> None:
     harness.work_off()
     steps = 0
     while harness.log.durable_index < first:
-        assert harness.submit()  # never idle, so that no watermark is written
+        assert harness.submit()  # The writer is never idle, so it writes no watermark.
         harness.thread.step()
         steps += 1
     assert steps <= FLUSH_S / WATERMARK_IDLE_S + 2
-    for _ in range(20):  # repeatedly
+    for _ in range(20):  # It keeps doing so.
         assert harness.submit()
         harness.thread.step()
     assert harness.log.last_index - harness.log.durable_index <= FLUSH_S / WATERMARK_IDLE_S + 2
 
 
-def test_the_end_leaves_everything_within_the_durable_watermark(harness) -> None:
+def test_shutdown_leaves_all_entries_within_the_durable_watermark(harness) -> None:
     assert harness.submit()
     harness.thread.put(log_writer._END)
     harness.work_off()

@@ -1,4 +1,4 @@
-"""A leader logs the course of a follower that catches up."""
+"""The leader logs the progress of a follower that is catching up."""
 
 from types import SimpleNamespace
 
@@ -20,4 +20,4 @@ async def test_only_a_follower_that_has_caught_up_reaches_100_percent(mock_clock
                 watch.tick()
             mock_clock.jump(EVERY_S)
 
-    assert percents == [each["percent"] for each in logs if each.get("what") == "catching up"]
+    assert percents == [event["percent"] for event in logs if event.get("what") == "catching up"]

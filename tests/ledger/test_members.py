@@ -1,4 +1,4 @@
-"""What one member knows of the others, and whether its own data directory may vote."""
+"""Tests for what a member knows about its peers, and whether its data directory may vote."""
 
 import pytest
 from attrs import evolve
@@ -17,7 +17,7 @@ OWN = Details(address="h0:1", directory_id=100, contact="c0")
 
 
 def configuration(learners=(), old=(), **directory_ids):
-    """Voters n0, n1, n2, with these directory ids."""
+    """Return a configuration with the voters n0, n1 and n2 and these directory ids."""
     return Configuration(
         voters=tuple(PEERS),
         learners=learners,
@@ -42,33 +42,33 @@ def test_initial_members_vote_before_any_directory_id_is_written():
     assert members().has_vote
 
 
-def test_a_folder_that_is_not_written_down_where_others_are_has_no_vote():
+def test_unrecorded_directory_cannot_vote_once_other_ids_are_recorded():
     assert not members(n1=101).has_vote
     assert not members(n0=99, n1=101).has_vote
     assert members(n0=100, n1=101).has_vote
     assert members(older=True, n1=101).has_vote
 
 
-def test_an_announced_member_changes_no_vote():
+def test_announcing_a_member_does_not_change_who_may_vote():
     assert members(learners=("n3",), n3=0).has_vote
     assert not members(learners=("n3",), n3=103).has_vote
 
 
-def test_a_folder_without_a_log_hears_of_the_others_log():
-    one = members()
-    one.record_hello(hello(completed=True))
-    assert not one.has_vote
+def test_member_with_an_empty_directory_learns_that_its_peers_have_a_log():
+    table = members()
+    table.record_hello(hello(completed=True))
+    assert not table.has_vote
 
-    one.record_hello(hello(completed=True, receiver_directory_id=100))
-    assert one.has_vote
+    table.record_hello(hello(completed=True, receiver_directory_id=100))
+    assert table.has_vote
 
 
-def test_a_vote_that_was_given_stays_given():
-    one = members()
-    one.use(configuration(n0=100, n1=101), 6)
-    one.use(configuration(n1=101), 7)
+def test_right_to_vote_is_not_revoked_once_granted():
+    table = members()
+    table.use(configuration(n0=100, n1=101), 6)
+    table.use(configuration(n1=101), 7)
 
-    assert one.has_vote
+    assert table.has_vote
 
 
 @pytest.mark.parametrize(
@@ -81,54 +81,54 @@ def test_a_vote_that_was_given_stays_given():
         ({"receiver_directory_id": 7}, "'n1' expects an older data directory for 'n0'"),
     ],
 )
-def test_hellos_of_other_clusters_groups_and_directories_are_refused(fields, reason):
-    one = members(n0=100, n1=101)
+def test_hellos_from_other_clusters_groups_and_directories_are_rejected(fields, reason):
+    table = members(n0=100, n1=101)
 
-    assert one.rejection(hello()) is None
-    assert one.rejection(hello(receiver_directory_id=100)) is None
-    assert reason in (one.rejection(hello(**fields)) or "")
+    assert table.rejection(hello()) is None
+    assert table.rejection(hello(receiver_directory_id=100)) is None
+    assert reason in (table.rejection(hello(**fields)) or "")
 
 
-def told_by_n1(index, configuration, **fields):
-    """A hello of n1, which knows this configuration to be committed."""
+def hello_from_n1(index, configuration, **fields):
+    """Return a hello from n1 that reports this configuration as committed."""
     common = {"receiver_directory_id": 100, "configuration_index": index}
     return hello(**{**common, "configuration": encode_configuration(configuration), **fields})
 
 
-def test_a_member_with_another_folder_than_the_log_says_is_unknown():
-    one = members(n0=100, n1=101)
+def test_member_whose_directory_id_differs_from_the_log_is_unknown():
+    table = members(n0=100, n1=101)
 
-    assert one.directory_rejection(hello()) is None
-    assert one.directory_rejection(hello(sender="n2", directory_id=9)) is None
+    assert table.directory_rejection(hello()) is None
+    assert table.directory_rejection(hello(sender="n2", directory_id=9)) is None
     assert "'n1' has a different data directory" in (
-        one.directory_rejection(hello(directory_id=7)) or ""
+        table.directory_rejection(hello(directory_id=7)) or ""
     )
 
 
-def test_a_known_member_tells_of_a_new_data_directory():
-    one = members(n0=100, n1=101, n2=102)
+def test_known_member_can_report_a_new_data_directory():
+    table = members(n0=100, n1=101, n2=102)
     new = hello(sender="n2", directory_id=202)
-    assert one.directory_rejection(new) is not None
-    assert 102 == one.hello_to("n2", 1, (0, b"")).receiver_directory_id
+    assert table.directory_rejection(new) is not None
+    assert 102 == table.hello_to("n2", 1, (0, b"")).receiver_directory_id
 
-    one.record_hello(told_by_n1(6, configuration(n0=100, n1=101, n2=202)))
-    assert one.directory_rejection(new) is None
-    assert one.directory_rejection(hello(sender="n2", directory_id=102)) is not None
-    assert 202 == one.hello_to("n2", 1, (0, b"")).receiver_directory_id
-    assert 102 == one.directory_id_of("n2"), "that is what the log says"
+    table.record_hello(hello_from_n1(6, configuration(n0=100, n1=101, n2=202)))
+    assert table.directory_rejection(new) is None
+    assert table.directory_rejection(hello(sender="n2", directory_id=102)) is not None
+    assert 202 == table.hello_to("n2", 1, (0, b"")).receiver_directory_id
+    assert 102 == table.directory_id_of("n2"), "that is what the log says"
 
-    one.record_hello(told_by_n1(5, configuration(n0=100, n1=101, n2=102)))
-    assert one.directory_rejection(new) is None, "what is older is no news"
+    table.record_hello(hello_from_n1(5, configuration(n0=100, n1=101, n2=102)))
+    assert table.directory_rejection(new) is None, "what is older is no news"
 
-    one.use(configuration(n0=100, n1=101, n2=302), 6)
-    assert one.directory_rejection(new) is not None, "the log itself is as new"
+    table.use(configuration(n0=100, n1=101, n2=302), 6)
+    assert table.directory_rejection(new) is not None, "the log itself is as new"
 
 
-def test_a_member_without_a_directory_id_may_come_with_any():
-    one = members(n0=100, n1=101, n2=102)
-    one.record_hello(told_by_n1(6, configuration(n0=100, n1=101, n2=0)))
+def test_member_without_a_recorded_directory_id_may_present_any_id():
+    table = members(n0=100, n1=101, n2=102)
+    table.record_hello(hello_from_n1(6, configuration(n0=100, n1=101, n2=0)))
 
-    assert one.directory_rejection(hello(sender="n2", directory_id=202)) is None
+    assert table.directory_rejection(hello(sender="n2", directory_id=202)) is None
 
 
 @pytest.mark.parametrize(
@@ -141,41 +141,41 @@ def test_a_member_without_a_directory_id_may_come_with_any():
     ],
     ids=["not later", "for another directory", "without a directory id", "a non-member"],
 )
-def test_only_known_members_tell_of_newer_configurations(fields):
-    one = members(n0=100, n1=101, n2=102)
-    one.record_hello(told_by_n1(6, configuration(n0=100, n1=101, n2=202), **fields))
+def test_newer_configurations_are_accepted_only_from_known_members(fields):
+    table = members(n0=100, n1=101, n2=102)
+    table.record_hello(hello_from_n1(6, configuration(n0=100, n1=101, n2=202), **fields))
 
-    assert one.directory_rejection(hello(sender="n2", directory_id=202)) is not None
+    assert table.directory_rejection(hello(sender="n2", directory_id=202)) is not None
 
 
-def test_what_cannot_be_read_is_refused():
-    one = members(n0=100, n1=101)
+def test_hello_that_cannot_be_decoded_is_rejected():
+    table = members(n0=100, n1=101)
     with pytest.raises(PeerFrameError, match="'n1' sent a configuration that cannot be decoded"):
-        one.record_hello(evolve(told_by_n1(6, configuration()), configuration=b"rubbish"))
+        table.record_hello(evolve(hello_from_n1(6, configuration()), configuration=b"rubbish"))
 
 
-def test_a_hello_tells_what_is_committed_but_not_how_the_group_began():
-    told = members().hello_to("n1", 1, (6, b"configuration"))
-    assert (6, b"configuration") == (told.configuration_index, told.configuration)
+def test_hello_reports_the_committed_configuration_but_not_the_initial_one():
+    greeting = members().hello_to("n1", 1, (6, b"configuration"))
+    assert (6, b"configuration") == (greeting.configuration_index, greeting.configuration)
 
-    told = members().hello_to("n1", 1, (0, b"configuration"))
-    assert (0, b"") == (told.configuration_index, told.configuration)
+    greeting = members().hello_to("n1", 1, (0, b"configuration"))
+    assert (0, b"") == (greeting.configuration_index, greeting.configuration)
 
 
 def test_a_hello_omits_initial_members_that_do_not_fit():
-    def told(contact):
+    def hello_with(contact):
         own = evolve(OWN, contact=contact)
         initial_member = Members(
             CONFIG, own, DirectoryId(100, False), Configuration(voters=tuple(PEERS)), 0
         )
         return initial_member.hello_to("n1", 1, (0, b""))
 
-    assert told("c0").configuration
-    assert not told("c" * 900).configuration
-    assert told("c" * 900).address
+    assert hello_with("c0").configuration
+    assert not hello_with("c" * 900).configuration
+    assert hello_with("c" * 900).address
 
 
-def test_an_emptied_folder_learns_that_the_others_know_another():
+def test_member_with_a_wiped_directory_learns_that_peers_expect_another_id():
     reason = members(n1=101).rejection(hello(receiver_directory_id=7))
 
     assert reason == "'n1' expects a different data directory for 'n0'"
@@ -185,50 +185,50 @@ def test_a_non_member_may_connect():
     assert members(n1=101).rejection(hello(sender="n7", directory_id=7)) is None
 
 
-def test_changed_details_are_to_be_written_to_the_log():
-    one = members()
-    assert (("n0", OWN),) == one.outdated_details()
+def test_changed_details_are_marked_for_writing_to_the_log():
+    table = members()
+    assert (("n0", OWN),) == table.outdated_details()
 
-    one.record_hello(hello(contact="c1"))
-    one.record_hello(hello(sender="n7"))
-    told = Details(address="h1:1", directory_id=101, contact="c1")
-    assert (("n0", OWN), ("n1", told)) == one.outdated_details()
-    assert not one.all_voters_connected
+    table.record_hello(hello(contact="c1"))
+    table.record_hello(hello(sender="n7"))
+    reported = Details(address="h1:1", directory_id=101, contact="c1")
+    assert (("n0", OWN), ("n1", reported)) == table.outdated_details()
+    assert not table.all_voters_connected
 
-    one.record_hello(hello(sender="n2", address="h2:1", directory_id=102))
-    assert one.all_voters_connected
-    described = (("n0", encode(OWN)), ("n1", encode(told)))
-    one.use(Configuration(voters=tuple(PEERS), details=described), 6)
-    assert ["n2"] == [name for name, _ in one.outdated_details()]
+    table.record_hello(hello(sender="n2", address="h2:1", directory_id=102))
+    assert table.all_voters_connected
+    described = (("n0", encode(OWN)), ("n1", encode(reported)))
+    table.use(Configuration(voters=tuple(PEERS), details=described), 6)
+    assert ["n2"] == [name for name, _ in table.outdated_details()]
 
 
-def test_a_learner_stays_one_whatever_it_says_of_itself():
+def test_learner_stays_a_learner_whatever_it_reports_about_itself():
     stays = Details(address="h3:1", stays_learner=True)
-    one = members()
+    table = members()
     described = (("n3", encode(stays)),)
-    one.use(Configuration(voters=tuple(PEERS), learners=("n3",), details=described), 6)
-    one.record_hello(hello(sender="n3", address="h3:2", directory_id=103))
-    told = dict(one.outdated_details())
+    table.use(Configuration(voters=tuple(PEERS), learners=("n3",), details=described), 6)
+    table.record_hello(hello(sender="n3", address="h3:2", directory_id=103))
+    reported = dict(table.outdated_details())
 
-    assert Details(address="h3:2", directory_id=103, stays_learner=True) == told["n3"]
-
-
-def test_where_a_member_is_comes_from_the_settings_first_and_then_from_the_log():
-    one = members(n1=101)
-
-    assert {"n1": ("h1:1", "n1.new:2"), "n2": ("h2:1",)} == one.others()
+    assert Details(address="h3:2", directory_id=103, stays_learner=True) == reported["n3"]
 
 
-def places(one):
-    return {each for each in one.folders() if each >= LOCATION_HASH_BIT}
+def test_member_address_comes_from_the_settings_first_and_then_from_the_log():
+    table = members(n1=101)
+
+    assert {"n1": ("h1:1", "n1.new:2"), "n2": ("h2:1",)} == table.others()
 
 
-def test_a_copied_group_has_the_folders_of_the_original_at_other_places():
+def places(table):
+    return {value for value in table.folders() if value >= LOCATION_HASH_BIT}
+
+
+def test_copied_group_has_the_original_directory_ids_at_different_locations():
     written = configuration(n0=100, n1=101, n2=102)
     at_home = {name: Details(address=PEERS[name], contact=f"{name}:9") for name in PEERS}
     details = tuple(
-        (name, encode(evolve(each, directory_id=100 + number)))
-        for number, (name, each) in enumerate(at_home.items())
+        (name, encode(evolve(original, directory_id=100 + number)))
+        for number, (name, original) in enumerate(at_home.items())
     )
     written = evolve(written, details=details)
     original = Members(CONFIG, OWN, DirectoryId(100, False), written, index=5)
@@ -243,24 +243,24 @@ def test_a_copied_group_has_the_folders_of_the_original_at_other_places():
     assert places(original)
     assert places(copy)
     assert places(original).isdisjoint(places(copy))
-    # All are written anew at once, absent members with the addresses in the settings.
-    assert moved == {name: each.address for name, each in copy.outdated_details()}
+    # All details are rewritten together. Absent members get their addresses from the settings.
+    assert moved == {name: details.address for name, details in copy.outdated_details()}
 
 
 def test_roles_are_shown_while_the_voters_change():
-    one = members()
-    one.use(
+    table = members()
+    table.use(
         Configuration(voters=("n1", "n2", "n3"), voters_old=("n0", "n1", "n2"), learners=("n4",)), 6
     )
 
     assert {"n0": "leaving", "n1": "voter", "n2": "voter", "n3": "joining", "n4": "learner"} == {
-        each.name: each.role for each in one.views()
+        view.name: view.role for view in table.views()
     }
 
 
 KNOWN = configuration(n0=100, n1=101, n2=102)
 REMOVED = Configuration(
-    voters=("n0", "n2"), details=tuple(each for each in KNOWN.details if each[0] != "n1")
+    voters=("n0", "n2"), details=tuple(item for item in KNOWN.details if item[0] != "n1")
 )
 ANNOUNCED = evolve(
     REMOVED,
@@ -271,15 +271,15 @@ ANNOUNCED = evolve(
 
 @pytest.mark.parametrize("steps", [(REMOVED, ANNOUNCED), (ANNOUNCED,)])
 def test_earlier_details_of_an_announced_member_are_forgotten(steps):
-    one = members()
-    one.record_hello(hello(directory_id=101))
-    one.use(KNOWN, 6)
-    announced = [one.use(each, 7) for each in steps][-1]
-    forgotten = one.outdated_details()
-    again = one.use(ANNOUNCED, 8)
-    one.record_hello(hello(directory_id=7))
+    table = members()
+    table.record_hello(hello(directory_id=101))
+    table.use(KNOWN, 6)
+    announced = [table.use(step, 7) for step in steps][-1]
+    forgotten = table.outdated_details()
+    again = table.use(ANNOUNCED, 8)
+    table.record_hello(hello(directory_id=7))
 
     assert ("n1",) == announced
     assert () == again
     assert "n1" not in dict(forgotten)
-    assert 7 == dict(one.outdated_details())["n1"].directory_id
+    assert 7 == dict(table.outdated_details())["n1"].directory_id

@@ -1,4 +1,4 @@
-"""Members that are added, removed, moved, and come back with an empty data directory."""
+"""Tests for members that are added, removed, moved, or restarted with an empty data directory."""
 
 import shutil
 
@@ -30,7 +30,7 @@ def members_of(member):
 
 
 async def wait_voters(group, voters, *names):
-    """Wait until these members' logs have these voters, and no change is under way."""
+    """Wait until these members' logs have these voters and no change is in progress."""
 
     def completed():
         return all(
@@ -43,7 +43,7 @@ async def wait_voters(group, voters, *names):
         await wait_next_poll()
 
 
-async def test_initial_members_are_written_down_together_and_only_once(open_group):
+async def test_initial_members_are_recorded_together_and_only_once(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -55,7 +55,7 @@ async def test_initial_members_are_written_down_together_and_only_once(open_grou
         assert before + 3 == leader.ledger.statistics().raft.last_index
         for name in INITIAL_MEMBERS:
             views = members_of(group.members[name]).views()
-            assert [(each.name, each.role, each.address) for each in views] == [
+            assert [(view.name, view.role, view.address) for view in views] == [
                 (other, "voter", group.peers[other]) for other in INITIAL_MEMBERS
             ]
 
@@ -70,7 +70,7 @@ async def test_a_group_of_one_writes_no_details(open_group):
         assert not members_of(leader).completed
 
 
-async def test_changes_that_meet_another_one_wait_for_it(open_group):
+async def test_concurrent_membership_changes_wait_for_each_other(open_group):
     async with open_group(5) as group:
         await start_initial_members(group)
         leader = await group.wait_leader()
@@ -84,7 +84,7 @@ async def test_changes_that_meet_another_one_wait_for_it(open_group):
         assert 1 == await leader.ledger.commit(b"five of them")
 
 
-async def test_a_new_member_gets_the_log_and_a_vote(open_group):
+async def test_new_member_receives_the_log_and_becomes_a_voter(open_group):
     async with open_group(4) as group:
         await start_initial_members(group)
         leader = await group.wait_leader()
@@ -97,7 +97,7 @@ async def test_a_new_member_gets_the_log_and_a_vote(open_group):
 
         assert commands(40) == group.members["n3"].machine.commands
         assert (group.peers["n3"],) == members_of(group.members["n1"]).addresses_of("n3")
-        # Three of four are needed, and the new member is one of them.
+        # The quorum is three of four, and it must include the new member.
         await group.stop(next(name for name in INITIAL_MEMBERS if name != leader.name))
         assert 41 == await leader.ledger.commit(b"counted")
 
@@ -119,7 +119,7 @@ async def test_a_group_of_one_becomes_a_group_of_two(open_group):
         assert 6 == await leader.ledger.commit(b"both")
 
 
-async def test_a_learner_that_was_fed_from_the_disk_gets_its_vote_though_nothing_follows(
+async def test_learner_served_from_disk_is_promoted_without_further_writes(
     open_group,
 ):
     async with open_group(2) as group:
@@ -128,9 +128,11 @@ async def test_a_learner_that_was_fed_from_the_disk_gets_its_vote_though_nothing
         await commit_all(leader, commands(5))
         await leader.ledger.commit(b"x")
         await group.stop("n0")
-        await group.start("n0", peers={"n0": group.peers["n0"]})  # its memory holds no entries
+        # After the restart, n0 has no entries in memory.
+        await group.start("n0", peers={"n0": group.peers["n0"]})
         leader = await group.wait_leader()
-        await leader.ledger.add_member("n1", group.peers["n1"])  # and will hold the last ones only
+        # The leader will have only the newest entries in memory.
+        await leader.ledger.add_member("n1", group.peers["n1"])
         await start_alongside(group, "n1")
         await wait_voters(group, group.names, *group.names)
 
@@ -157,7 +159,7 @@ async def test_all_members_know_the_membership_after_a_restart(open_group):
         assert set(group.names) == set(members_of(leader).voters)
 
 
-async def test_a_learner_that_is_to_stay_one_gets_the_log_and_no_vote(open_group):
+async def test_permanent_learner_receives_the_log_but_is_not_promoted(open_group):
     async with open_group(4, election_timeout_ms=400) as group:
         await start_initial_members(group)
         leader = await group.wait_leader()
@@ -171,11 +173,11 @@ async def test_a_learner_that_is_to_stay_one_gets_the_log_and_no_vote(open_group
         for name in INITIAL_MEMBERS:
             if name != leader.name:
                 await group.stop(name)
-        with pytest.raises(Indefinite):  # it steps down without a majority
+        with pytest.raises(Indefinite):  # The leader steps down because it has no majority.
             await leader.ledger.commit(b"one of three")
 
 
-async def test_a_removed_leader_hands_over_and_does_no_harm(open_group):
+async def test_removed_leader_transfers_leadership_and_does_not_disrupt_the_group(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         first = await group.wait_leader()
@@ -188,7 +190,8 @@ async def test_a_removed_leader_hands_over_and_does_no_harm(open_group):
         await group.stop(first.name)
         await group.start(first.name)
         timeout_s = 2 * first.ledger.config.election_timeout_ms / 1000
-        with trio.move_on_after(timeout_s):  # long enough for it to try
+        # This is long enough for the removed member to campaign.
+        with trio.move_on_after(timeout_s):
             await trio.sleep_forever()
 
         assert 6 == await second.ledger.commit(b"undisturbed")
@@ -209,7 +212,7 @@ async def test_a_follower_cannot_change_the_members(open_group):
             await follower.ledger.add_member("n7", "127.0.0.1:1")
 
 
-async def test_changes_that_make_no_sense_say_why(open_group):
+async def test_invalid_membership_changes_are_rejected_with_a_reason(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -223,58 +226,58 @@ async def test_changes_that_make_no_sense_say_why(open_group):
             await leader.ledger.add_member("n7", "nowhere")
 
 
-async def test_the_last_that_can_be_reached_is_not_removed(open_group):
+async def test_removal_that_would_leave_no_reachable_majority_is_rejected(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
         await wait_written_down(group, *INITIAL_MEMBERS)
-        gone, there = (name for name in INITIAL_MEMBERS if name != leader.name)
+        gone, running = (name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(gone)
         while gone in leader.ledger._heard_lately():
             await wait_next_poll()
 
         with pytest.raises(ChangeRefused, match=f"no majority, because {gone} cannot be reached"):
-            await leader.ledger.remove_member(there)
+            await leader.ledger.remove_member(running)
         await leader.ledger.remove_member(gone)
-        assert {leader.name, there} == set(members_of(leader).voters)
+        assert {leader.name, running} == set(members_of(leader).voters)
 
 
-async def test_a_member_that_has_its_folder_is_not_replaced(open_group):
+async def test_member_that_still_has_its_data_directory_is_not_replaced(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
         await wait_written_down(group, *INITIAL_MEMBERS)
         await group.wait_heard()
-        gone, there = (name for name in INITIAL_MEMBERS if name != leader.name)
+        gone, running = (name for name in INITIAL_MEMBERS if name != leader.name)
 
         with pytest.raises(
-            ChangeRefused, match=f"{there} is an active follower, so it still has its data"
+            ChangeRefused, match=f"{running} is an active follower, so it still has its data"
         ):
-            await leader.ledger.remove_member(there, only_silent=True)
+            await leader.ledger.remove_member(running, only_silent=True)
         with pytest.raises(ChangeRefused, match=f"{leader.name} is the leader"):
             await leader.ledger.remove_member(leader.name, only_silent=True)
         await group.stop(gone)
         await leader.ledger.remove_member(gone, only_silent=True)
 
-        assert {leader.name, there} == set(members_of(leader).voters)
+        assert {leader.name, running} == set(members_of(leader).voters)
 
 
-async def test_a_member_that_pauses_for_a_moment_is_not_silent(open_group, monkeypatch):
+async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, monkeypatch):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
         await wait_written_down(group, *INITIAL_MEMBERS)
         await group.wait_heard()
-        there = next(name for name in INITIAL_MEMBERS if name != leader.name)
+        running = next(name for name in INITIAL_MEMBERS if name != leader.name)
         heard, moments = leader.ledger._heard_lately, []
 
         def held_up():
             moments.append(heard())
-            return [each for each in moments[-1] if each != there or len(moments) > 4]
+            return [peer for peer in moments[-1] if peer != running or len(moments) > 4]
 
         monkeypatch.setattr(type(leader.ledger), "_heard_lately", lambda _self: held_up())
-        with pytest.raises(ChangeRefused, match=f"{there} is an active follower"):
-            await leader.ledger.remove_member(there, only_silent=True)
+        with pytest.raises(ChangeRefused, match=f"{running} is an active follower"):
+            await leader.ledger.remove_member(running, only_silent=True)
 
 
 async def test_a_new_leader_does_not_count_on_members_it_has_not_heard_from(open_group):
@@ -292,7 +295,7 @@ async def test_a_new_leader_does_not_count_on_members_it_has_not_heard_from(open
             await second.ledger.remove_member(third)
 
 
-async def test_an_emptied_folder_is_refused_and_comes_back_as_a_new_member(
+async def test_member_with_a_wiped_directory_is_rejected_and_rejoins_as_a_new_member(
     open_group, tmp_path, capsys
 ):
     async with open_group(3) as group:
@@ -304,12 +307,12 @@ async def test_an_emptied_folder_is_refused_and_comes_back_as_a_new_member(
         await group.stop(wiped)
         shutil.rmtree(tmp_path / wiped)
         await group.start(wiped)
-        said = ""
-        while "member.folder_unknown" not in said or "peer.refused" not in said:
+        output = ""
+        while "member.folder_unknown" not in output or "peer.refused" not in output:
             await wait_next_poll()
-            said += capsys.readouterr().out
-        assert f"replaceMember -m {wiped}" in said
-        assert "a different data directory" in said
+            output += capsys.readouterr().out
+        assert f"replaceMember -m {wiped}" in output
+        assert "a different data directory" in output
         assert [] == group.members[wiped].machine.commands
 
         await leader.ledger.remove_member(wiped)
@@ -320,11 +323,13 @@ async def test_an_emptied_folder_is_refused_and_comes_back_as_a_new_member(
 
 
 @pytest.mark.parametrize("restarted", [True, False], ids=["restarted", "connected"])
-async def test_a_member_that_was_away_when_its_leader_was_replaced_follows_it(
+async def test_member_that_was_down_while_the_leader_was_replaced_follows_the_new_leader(
     open_group, tmp_path, restarted
 ):
-    """By its log the leader has another data directory, and only the leader could send the entry
-    that corrects this."""
+    """This member's log records a different data directory for the leader.
+
+    Only the leader could send the entry that corrects the record.
+    """
     async with open_group(5, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -333,7 +338,7 @@ async def test_a_member_that_was_away_when_its_leader_was_replaced_follows_it(
         behind, wiped, *_ = (name for name in group.names if name != leader.name)
         if restarted:
             await group.stop(behind)
-        else:  # it refuses the leader, and no other member leads
+        else:  # The member rejects the leader, and there is no other leader.
             cut(group.members[behind], leader.name)
         await group.stop(wiped)
         shutil.rmtree(tmp_path / wiped)
@@ -354,7 +359,7 @@ async def test_a_member_that_was_away_when_its_leader_was_replaced_follows_it(
 
 
 def cut(member, other):
-    """Drop everything that this member gets from the other."""
+    """Drop all frames that `member` receives from `other`."""
     driver = member.ledger.parts.driver
     receive = driver.receive
 
@@ -365,11 +370,13 @@ def cut(member, other):
     driver.receive = receive_from
 
 
-async def test_a_member_with_an_emptied_directory_elects_no_leader_with_a_shorter_log(
+async def test_member_with_a_wiped_directory_does_not_elect_a_leader_with_a_shorter_log(
     open_group, tmp_path
 ):
-    """It acknowledged an entry that only it and one absent member had; with an empty log it would
-    vote for the third."""
+    """The member acknowledged an entry that only it and one absent member had.
+
+    With an empty log, it would otherwise vote for the third member.
+    """
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -396,12 +403,12 @@ async def test_a_member_without_a_vote_neither_elects_nor_is_elected(open_group)
         await group.start()
         leader = await group.wait_leader()
         await wait_written_down(group, *INITIAL_MEMBERS)
-        await group.wait_heard()  # no further hello says that its directory id is known
+        await group.wait_heard()  # No later hello will report that its directory id is known.
         without = group.follower()
         members_of(without)._admitted = False
         members_of(without)._details.pop(
             without.name
-        )  # as if its directory id had never been written
+        )  # Pretend that its directory id was never recorded.
         without.ledger.parts.driver._update_electability()
         await group.stop(leader.name)
         with trio.move_on_after(5 * leader.ledger.config.election_timeout_ms / 1000):
@@ -413,16 +420,16 @@ async def test_a_member_without_a_vote_neither_elects_nor_is_elected(open_group)
         await group.wait_leader(but=leader.name)
 
 
-async def test_a_member_that_moved_is_found_where_the_log_says_it_is(open_group):
+async def test_moved_member_is_reached_at_the_address_in_the_log(open_group):
     async with open_group(4) as group:
         await group.start("n0", "n1", "n2", peers=initial_members(group))
         leader = await group.wait_leader()
         await wait_written_down(group, *INITIAL_MEMBERS)
         moved = group.follower().name
         await group.stop(moved)
-        told = {**initial_members(group), moved: group.peers["n3"]}  # a free address
+        peers = {**initial_members(group), moved: group.peers["n3"]}  # The address of n3 is unused.
         group._sockets["n3"].close()
-        await group.start(moved, peers=told)
+        await group.start(moved, peers=peers)
         await group.wait_leader()
 
         def known():
@@ -448,9 +455,11 @@ async def test_members_killed_before_the_details_are_written_elect_a_leader(open
         await group.wait_applied(2, "n1", "n2")
 
 
-async def test_a_member_announced_before_the_details_are_written_deposes_no_leader(open_group):
+async def test_announcing_a_member_before_details_are_recorded_does_not_depose_the_leader(
+    open_group,
+):
     async with open_group(4) as group:
-        await start_initial_members(group, "n0", "n1")  # the third is waited for
+        await start_initial_members(group, "n0", "n1")  # The leader waits for the third member.
         leader = await group.wait_leader()
         await leader.ledger.add_member("n3", group.peers["n3"])
         await commit_all(leader, commands(3))
@@ -461,7 +470,7 @@ async def test_a_member_announced_before_the_details_are_written_deposes_no_lead
         assert "leader" == leader.ledger.view.role
 
 
-async def test_a_member_taken_back_while_it_runs_says_who_it_is_once_more(open_group):
+async def test_member_that_is_re_added_while_running_reports_its_details_again(open_group):
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()

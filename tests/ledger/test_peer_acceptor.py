@@ -1,4 +1,4 @@
-"""Several groups behind one listener: with stand-ins for their ledgers, and with real ones."""
+"""Tests for several groups that share one listener, with both fake and real ledgers."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def peer_acceptor() -> Iterator[PeerAcceptor]:
 
 @pytest.fixture
 def inboxes(peer_acceptor) -> dict[str, Inbox]:
-    """What the stand-ins for the ledgers of groups a and b get."""
+    """Return the inboxes that replace the ledgers of groups a and b."""
     for group in "ab":
         peer_acceptor.expect(group)
     return {"a": Inbox(), "b": Inbox()}
@@ -68,10 +68,11 @@ async def test_frames_reach_the_group_that_their_hello_names(peer_acceptor, inbo
         for group, stream in streams.items():
             await stream.send_all(hello(group))
             await inboxes[group].until(lambda group=group: inboxes[group].events)
+        # Both groups have the same sender, and neither connection closes the other.
         for (
             group,
             stream,
-        ) in streams.items():  # the same sender in both groups: neither connection ends the other
+        ) in streams.items():
             await stream.send_all(FRAME[:-1] + group.encode())
             await inboxes[group].until(lambda group=group: inboxes[group].frames)
         for stream in streams.values():
@@ -105,7 +106,7 @@ async def test_a_group_that_stops_closes_its_fetch_connections(peer_acceptor):
         assert b"b" == await of_b.receive_some(1)
 
 
-async def test_a_group_that_is_not_here_is_refused(peer_acceptor, inboxes):
+async def test_connection_for_an_unknown_group_is_rejected(peer_acceptor, inboxes):
     async with running(peer_acceptor, *(acceptor(peer_acceptor, inboxes, group) for group in "ab")):
         stream = await dial(peer_acceptor)
         await stream.send_all(hello("c"))
@@ -132,7 +133,9 @@ async def test_no_connection_is_accepted_before_every_group_has_registered(peer_
     assert [] == before
 
 
-async def test_a_stopped_group_gets_no_frames_and_the_other_goes_on(peer_acceptor, inboxes):
+async def test_stopped_group_receives_no_frames_and_the_other_group_continues(
+    peer_acceptor, inboxes
+):
     async with running(peer_acceptor, acceptor(peer_acceptor, inboxes, "a")):
         async with running(acceptor(peer_acceptor, inboxes, "b")):
             streams = {group: await dial(peer_acceptor) for group in "ab"}
@@ -150,12 +153,12 @@ async def test_a_stopped_group_gets_no_frames_and_the_other_goes_on(peer_accepto
         for stream in streams.values():
             await stream.aclose()
 
-    assert ["found n1"] == inboxes["b"].events  # without a report that it was lost
-    assert [] == logged  # a group that stops causes no warning
+    assert ["found n1"] == inboxes["b"].events  # The peer is not reported as lost.
+    assert [] == logged  # Stopping a group does not cause a warning.
 
 
-async def test_a_group_that_stops_drops_frames_of_the_same_iteration(peer_acceptor, inboxes):
-    """Both readers are woken together, and the first to run stops the other's group."""
+async def test_stopping_group_drops_frames_from_the_same_iteration(peer_acceptor, inboxes):
+    """Both readers wake up together, and the first to run stops the other reader's group."""
     acceptors = [acceptor(peer_acceptor, inboxes, group) for group in "ab"]
     sockets = {
         group: socket.create_connection(peer_acceptor.listener.getsockname()) for group in "ab"
@@ -178,7 +181,7 @@ async def test_a_group_that_stops_drops_frames_of_the_same_iteration(peer_accept
     assert 1 == len(inboxes["a"].frames + inboxes["b"].frames)
 
 
-def test_two_groups_of_one_name_are_refused(peer_acceptor, inboxes):
+def test_two_groups_with_the_same_name_are_rejected(peer_acceptor, inboxes):
     with pytest.raises(ValueError, match="already has a group named 'a'"):
         peer_acceptor.expect("a")
 

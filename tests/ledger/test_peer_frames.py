@@ -1,4 +1,4 @@
-"""The peer protocol's bytes: inverse, canonical, bounded."""
+"""The peer protocol's encoding is reversible, canonical and bounded."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def append_of(sent: tuple[Entry, ...], before: End = EMPTY) -> tuple[AppendEntri
 
 @pytest.mark.parametrize("kind", [kind for kind in MESSAGES if kind is not AppendEntries])
 @given(numbers=st.lists(NUMBERS, min_size=5, max_size=5))
-def test_a_message_survives_the_wire(kind, numbers):
+def test_message_round_trips(kind, numbers):
     names = kind.__struct_fields__
     message = kind(**dict(zip(names, numbers, strict=False)))
     ((header, body),) = frames_of(encode_head(message))
@@ -64,7 +64,7 @@ def test_a_message_survives_the_wire(kind, numbers):
 
 
 @given(count=st.integers(0, 5), size=st.integers(0, 300))
-def test_an_append_survives_with_its_entries_as_they_lie_on_disk(count, size):
+def test_append_round_trips_with_entries_in_their_disk_format(count, size):
     message, raw = append_of(entries(count, first=8, size=size), End(7, 1, 4711, 99))
     ((header, body),) = frames_of(encode_head(message, len(raw)) + raw)
 
@@ -72,13 +72,13 @@ def test_an_append_survives_with_its_entries_as_they_lie_on_disk(count, size):
     assert raw == body
 
 
-def test_a_hello_survives_and_says_its_version():
+def test_hello_round_trips_and_includes_the_version():
     ((header, body),) = frames_of(encode_hello(HELLO), first=True)
 
     assert HELLO == decode_hello(header, body)
 
 
-def test_frames_come_out_the_same_however_the_bytes_arrive():
+def test_frames_are_the_same_however_the_stream_is_split():
     message, raw = append_of(entries(3))
     stream = encode_hello(HELLO) + encode_head(message, len(raw)) + raw
     stream += encode_head(AppendAccepted(term=1, match=2, round=3))
@@ -97,7 +97,7 @@ def test_frames_come_out_the_same_however_the_bytes_arrive():
 
 
 @given(st.binary(max_size=200))
-def test_rubbish_is_refused_or_waited_for_but_never_taken(data):
+def test_garbage_is_rejected_or_incomplete_but_never_accepted(data):
     reader = FrameReader()
     try:
         frames = reader.feed(memoryview(data))
@@ -109,7 +109,7 @@ def test_rubbish_is_refused_or_waited_for_but_never_taken(data):
 
 
 @given(data=st.data())
-def test_an_append_with_any_bit_flipped_is_refused(data):
+def test_append_with_any_bit_flipped_is_rejected(data):
     message, raw = append_of(entries(2))
     at = data.draw(st.integers(0, len(raw) - 1))
     bit = data.draw(st.integers(0, 7))
@@ -122,7 +122,7 @@ def test_an_append_with_any_bit_flipped_is_refused(data):
 
 
 @pytest.mark.parametrize("length", [0, 3, FRAME_LIMIT_BYTES + 1, 0xFFFFFFFF])
-def test_a_length_that_cannot_be_is_refused_before_anything_is_kept(length):
+def test_invalid_length_is_rejected_before_anything_is_buffered(length):
     reader = FrameReader()
     reader.feed(memoryview(encode_hello(HELLO)))
 
@@ -136,12 +136,12 @@ def test_the_first_frame_of_a_connection_has_a_small_limit():
         FrameReader().feed(memoryview(struct.pack(">II", HELLO_LIMIT_BYTES + 1, 8)))
 
 
-def test_a_header_longer_than_its_frame_is_refused():
+def test_header_longer_than_its_frame_is_rejected():
     with pytest.raises(PeerFrameError):
         frames_of(struct.pack(">II", 20, 17) + bytes(16))
 
 
-def test_an_unfinished_frame_holds_what_has_arrived_and_no_more():
+def test_incomplete_frame_buffers_only_the_bytes_received():
     reader = FrameReader()
     reader.feed(memoryview(encode_hello(HELLO)))
     reader.feed(memoryview(struct.pack(">II", FRAME_LIMIT_BYTES, 8) + bytes(1000)))
@@ -169,7 +169,7 @@ def test_an_unfinished_frame_holds_what_has_arrived_and_no_more():
         b"\x81" * 200 + b"\x01",
     ],
 )
-def test_a_header_that_is_not_one_canonical_array_of_a_message_is_refused(header):
+def test_header_that_is_not_a_canonical_message_array_is_rejected(header):
     assert PreVote(term=1, last_index=2, last_term=3) == decode_message(
         cbor2.dumps([1, 1, 2, 3]), b""
     )
@@ -195,18 +195,18 @@ GOOD = [0, 3, "c", "g", "raft", "a", "b", 6, 7, 8, True, "h", "i", 9, b"z"]
         cbor2.dumps([*GOOD[:-1], "z"]),
     ],
 )
-def test_a_first_frame_that_is_no_hello_is_refused(header):
+def test_first_frame_must_be_a_hello(header):
     assert "i" == decode_hello(cbor2.dumps(GOOD), b"").contact
     with pytest.raises(PeerFrameError):
         decode_hello(header, b"")
 
 
-def test_a_hello_of_another_version_is_refused_whatever_else_it_says():
+def test_hello_with_another_version_is_rejected_regardless_of_its_content():
     with pytest.raises(PeerFrameError, match="version 2, but this member uses version 3"):
         decode_hello(cbor2.dumps([0, 2, "c", "g", "a", "b", 6]), b"")
 
 
-def test_an_append_must_hold_exactly_the_entries_it_announces():
+def test_append_must_contain_exactly_the_entries_it_announces():
     message, raw = append_of(entries(2))
     ((header, _),) = frames_of(encode_head(message))
     second = ENTRY_HEADER_BYTES + 10
@@ -217,7 +217,7 @@ def test_an_append_must_hold_exactly_the_entries_it_announces():
             decode_message(header, body)
 
 
-def test_an_append_whose_entries_start_elsewhere_is_refused():
+def test_append_whose_entries_start_at_the_wrong_place_is_rejected():
     message, raw = append_of(entries(1, first=5), End(4, 1, 100, 7))
     deferred = replace(message, prev_index=5)
     ((header, _),) = frames_of(encode_head(deferred))
@@ -226,18 +226,18 @@ def test_an_append_whose_entries_start_elsewhere_is_refused():
         decode_message(header, raw)
 
 
-def test_a_tls_handshake_is_recognised_among_long_frames():
+def test_tls_handshake_is_distinguished_from_an_oversized_frame():
     with pytest.raises(PeerFrameError, match="uses TLS, but tls_certificate is not set"):
         FrameReader().feed(memoryview(bytes.fromhex("1603010200010001")))
     with pytest.raises(PeerFrameError, match="a frame must be"):
         FrameReader().feed(memoryview(bytes.fromhex("1604010200010001")))
 
 
-def test_the_page_tells_every_message_and_its_numbers():
+def test_manual_lists_every_peer_message_and_its_numbers():
     page = (Path(__file__).parents[2] / "docs/development/formats.md").read_text()
     section = page.split("## Between members: Raft")[1].split("\n## ")[0]
     rows = re.findall(r"^\| (\d+) \| `(\w+)` \| ([\w ,]+) \|", section, re.MULTILINE)
-    told = {name: (int(tag), numbers.split(", ")) for tag, name, numbers in rows}
+    in_manual = {name: (int(tag), numbers.split(", ")) for tag, name, numbers in rows}
     in_code = {}
     for kind in MESSAGES:
         fields = list(kind.__struct_fields__)
@@ -250,4 +250,4 @@ def test_the_page_tells_every_message_and_its_numbers():
         in_code[kind.__name__] = (tag, fields)
         assert [values.get(name, 0) for name in fields] == numbers
 
-    assert in_code == told
+    assert in_code == in_manual

@@ -1,4 +1,4 @@
-"""One direction between two members, on real sockets."""
+"""Tests for a one-way link between two members, over real sockets."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ class Inbox:
 
     def receive(self, peer, frames):
         self.frames += frames
-        self._tell()
+        self._notify()
 
     def found(self, hello):
         self.events.append(f"found {hello.sender}")
-        self._tell()
+        self._notify()
 
     def lost(self, peer):
         self.events.append(f"lost {peer}")
-        self._tell()
+        self._notify()
 
-    def _tell(self):
+    def _notify(self):
         self.news.set()
         self.news = trio.Event()
 
@@ -106,7 +106,7 @@ async def test_frames_arrive_in_order_after_the_hello(listener):
     assert [(bytes([number]), b"") for number in range(40)] == inbox.frames
 
 
-async def test_what_the_socket_does_not_take_follows_and_what_is_over_the_bound_is_dropped(
+async def test_unsent_frames_are_queued_and_frames_over_the_limit_are_dropped(
     listener,
 ):
     link = link_to(listener, [], buffer_max_bytes=3 << 20)
@@ -114,7 +114,7 @@ async def test_what_the_socket_does_not_take_follows_and_what_is_over_the_bound_
         await connected(link)
         body = bytes(1 << 20)
         head = (len(body) + 5).to_bytes(4, "big") + b"\0\0\0\x01\x80"
-        for _ in range(50):  # no reader yet
+        for _ in range(50):  # Nothing reads from the socket yet.
             link.send([head, body])
             link.flush()
         full = link.statistics()
@@ -128,10 +128,10 @@ async def test_what_the_socket_does_not_take_follows_and_what_is_over_the_bound_
     assert 50 == full.frames_sent + full.frames_dropped
     assert full.buffered_bytes < 5 << 20
     assert 0 == after.buffered_bytes
-    assert {(b"\x80", body)} == set(inbox.frames)  # no frame was split
+    assert {(b"\x80", body)} == set(inbox.frames)  # No frame was split.
 
 
-async def test_a_broken_connection_is_reported_at_once_and_dialled_again(listener):
+async def test_broken_connection_is_reported_immediately_and_redialled(listener):
     lost = []
     link = link_to(listener, lost)
     async with running(link=link):
@@ -181,10 +181,10 @@ async def test_an_unreachable_peer_is_logged_once(listener, monkeypatch):
                 while link.statistics().dials < 4:
                     await wait_next_poll()
 
-    (told,) = [each for each in logs if each["event"] == "peer.not_reached"]
+    (failure,) = [event for event in logs if event["event"] == "peer.not_reached"]
     assert ("b", f"{host}:{port}", "Connection refused") == (
-        *(told["peer"], told["address"]),
-        told["reason"],
+        *(failure["peer"], failure["address"]),
+        failure["reason"],
     )
 
 
@@ -200,7 +200,7 @@ async def test_a_connection_without_a_hello_is_closed(listener, monkeypatch):
     assert [] == inbox.events
 
 
-async def test_connections_without_a_hello_beyond_the_limit_are_closed_at_once(
+async def test_connections_without_a_hello_beyond_the_limit_are_closed_immediately(
     listener, monkeypatch
 ):
     monkeypatch.setattr("dledger_py.ledger.peer_listener.UNIDENTIFIED_MAX", 2)

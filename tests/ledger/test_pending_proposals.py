@@ -1,4 +1,4 @@
-"""Each caller is completed once, with the right result, at the right time."""
+"""Each pending call is completed exactly once, with the right result and at the right time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def next_iteration() -> None:
     await iteration.wait()
 
 
-async def test_a_proposal_gets_the_reply_of_exactly_its_entry():
+async def test_proposal_receives_the_reply_for_its_own_entry():
     pending_proposals = PendingProposals(1000)
     results = []
     first = pending_proposals.admit(10, results.append)
@@ -47,7 +47,7 @@ async def test_a_barrier_waits_until_its_index_is_applied():
     assert [("early", None), ("late", None)] == results
 
 
-async def test_no_caller_is_answered_inside_its_own_call():
+async def test_callbacks_are_never_invoked_synchronously():
     pending_proposals = PendingProposals(1000)
     results = []
     iterations = []
@@ -64,7 +64,7 @@ async def test_no_caller_is_answered_inside_its_own_call():
     assert [1] == iterations
 
 
-async def test_what_is_over_the_bound_is_busy_but_one_alone_never_is():
+async def test_proposals_over_the_limit_are_busy_but_a_single_proposal_never_is():
     pending_proposals = PendingProposals(100)
     results = []
     ticket = pending_proposals.admit(5000, results.append)
@@ -76,7 +76,7 @@ async def test_what_is_over_the_bound_is_busy_but_one_alone_never_is():
     assert [Busy] == [type(result) for result in results]
 
 
-async def test_the_callback_runs_once_for_each_iteration_with_answers():
+async def test_callback_runs_once_per_iteration_that_has_replies():
     pending_proposals = PendingProposals(1000)
     iterations = []
     pending_proposals.on_iteration_end(lambda: iterations.append("iteration"))
@@ -104,7 +104,7 @@ async def test_abandoning_completes_each_caller_once():
     assert [Indefinite, NotLeader, NotLeader] == [type(result) for result in results]
 
 
-async def test_a_callback_that_raises_is_reported_and_not_lost():
+async def test_exception_in_a_callback_is_reported():
     errors = []
     pending_proposals = PendingProposals(1000)
 

@@ -1,4 +1,4 @@
-"""Members with corrupt logs are repaired from the others, and lose nothing."""
+"""A member with a corrupt log is repaired from its peers without losing entries."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ BYTE_CLASSES = {
 
 
 @pytest.fixture(autouse=True)
-def soon(monkeypatch):
+def short_retry_delays(monkeypatch):
     monkeypatch.setattr(log_repairer, "RETRY_S", 0.01)
 
 
@@ -47,13 +47,15 @@ class Disks:
         return self.by_name.setdefault(name, FaultyFiles(seed=name))
 
     def segments(self, folder, name):
-        """path -> entries' bytes"""
+        """Return the entry bytes of each segment, keyed by path."""
         files = self(name)
         directory = str(folder / name)
         return {
-            f"{directory}/{each}": files.content(f"{directory}/{each}")[HEADER_BLOCK_BYTES:]
-            for each in files.list(directory)
-            if each.endswith(".log")
+            f"{directory}/{file_name}": files.content(f"{directory}/{file_name}")[
+                HEADER_BLOCK_BYTES:
+            ]
+            for file_name in files.list(directory)
+            if file_name.endswith(".log")
         }
 
     def log_bytes(self, folder, name):
@@ -70,16 +72,16 @@ class Disks:
 
 
 def places(raw):
-    """Where each entry begins."""
+    """Return the start position of each entry."""
     return [entry[3] for entry in walk(raw, EMPTY).entries]
 
 
 def others_than(group, name):
-    return [each for each in group.names if each != name]
+    return [other for other in group.names if other != name]
 
 
 async def filled(group, count=40):
-    """A group that has committed some commands, and one of its followers, stopped."""
+    """Commit some commands, then stop one follower and return its name."""
     await group.start()
     leader = await group.wait_leader()
     await commit_all(leader, commands(count))
@@ -89,7 +91,7 @@ async def filled(group, count=40):
     return leader, name
 
 
-async def test_a_bit_of_any_field_of_an_entry_in_the_middle_comes_back(open_group, tmp_path):
+async def test_flipped_bit_in_any_field_of_a_middle_entry_is_repaired(open_group, tmp_path):
     disks = Disks()
     async with open_group(3, files=disks, segment_size_bytes=SEGMENT_BYTES) as group:
         leader, name = await filled(group)
@@ -102,7 +104,7 @@ async def test_a_bit_of_any_field_of_an_entry_in_the_middle_comes_back(open_grou
             with capture_logs() as logs:
                 await group.start(name)
             await group.wait_applied(40)
-            (repaired,) = [each for each in logs if each["event"] == "log.repaired"]
+            (repaired,) = [event for event in logs if event["event"] == "log.repaired"]
             assert repaired["peers"][0] in others_than(group, name)
             assert 0 < repaired["entries"] < 40
             await group.stop(name)
@@ -148,11 +150,13 @@ async def test_damage_in_the_last_group_within_the_watermark_is_repaired(open_gr
         assert commands(45) == group.members[name].machine.commands
 
 
-async def test_a_member_that_lost_what_it_acknowledged_gets_it_again_from_the_same_leader(
+async def test_member_that_lost_acknowledged_entries_gets_them_again_from_the_same_leader(
     open_group, tmp_path
 ):
-    """Corruption before the durable watermark is written looks like a torn write, and the next
-    start truncates it."""
+    """Until the durable watermark is written, corruption looks like a torn write.
+
+    The next startup therefore truncates the corrupt entries.
+    """
     disks = Disks()
     async with open_group(3, files=disks) as group:
         leader, name = await filled(group)
@@ -172,11 +176,13 @@ async def test_a_member_that_lost_what_it_acknowledged_gets_it_again_from_the_sa
 
 @pytest.mark.parametrize("damaged", [0, 10, 19])
 @pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, 1 << 20], ids=["files", "one file"])
-async def test_damage_among_uncommitted_entries_does_not_keep_a_member_away(
+async def test_corrupt_uncommitted_entries_do_not_prevent_a_member_from_rejoining(
     open_group, tmp_path, segment_bytes, damaged
 ):
-    """The others have committed something else there, which continues no good entry of this log:
-    neither the ones before the damage nor the next file."""
+    """The other members have committed different entries at the corrupt position.
+
+    Those entries fit neither the intact entries before the corruption nor the next file.
+    """
     disks = Disks()
     async with open_group(
         3, election_timeout_ms=400, files=disks, segment_size_bytes=segment_bytes
@@ -197,18 +203,18 @@ async def test_damage_among_uncommitted_entries_does_not_keep_a_member_away(
             await group.start(alone)
             await group.wait_applied(80)
 
-        events = [each["event"] for each in logs]
+        events = [event["event"] for event in logs]
         assert "log.damaged" in events
         assert 1 == events.count("log.repaired") + events.count("log.installed")
         assert [commands(80)] * 3 == [group.members[n].machine.commands for n in group.names]
 
 
-async def test_what_is_fetched_may_be_of_a_term_that_is_new_here(open_group, tmp_path):
+async def test_fetched_entries_may_have_a_newer_term_than_the_member(open_group, tmp_path):
     disks = Disks()
     async with open_group(3, files=disks) as group:
         leader, name = await filled(group)
         last = places(disks.log_bytes(tmp_path, name))[-1]
-        (successor,) = (each for each in others_than(group, name) if each != leader.name)
+        (successor,) = (other for other in others_than(group, name) if other != leader.name)
         await leader.ledger.transfer_leadership(successor)
         leader = await group.wait_leader(but=leader.name)
         await commit_all(leader, commands(5, first=40))
@@ -223,7 +229,7 @@ async def test_what_is_fetched_may_be_of_a_term_that_is_new_here(open_group, tmp
 async def test_a_repair_waits_until_another_member_has_committed_the_entries(
     open_group, tmp_path, monkeypatch
 ):
-    """All were stopped: no member knows that the last entries are committed before one leads."""
+    """After a full restart, the last entries are not known to be committed until an election."""
     monkeypatch.setattr(log_repairer, "LOG_DELAY_S", 0.0)
     disks = Disks()
     async with open_group(3, files=disks) as group:
@@ -234,9 +240,9 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
         with capture_logs() as logs:
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
-            while not any(each["event"] == "log.repair_delayed" for each in logs):
+            while not any(event["event"] == "log.repair_delayed" for event in logs):
                 await wait_next_poll()
-            delayed = next(each for each in logs if each["event"] == "log.repair_delayed")
+            delayed = next(event for event in logs if event["event"] == "log.repair_delayed")
             assert ["n0", "n1", "n2"] == sorted([name, *[r[:2] for r in delayed["reasons"]]])
             assert member.ledger.statistics() is None, "no Raft runs"
             await group.start(*others_than(group, name))
@@ -245,7 +251,7 @@ async def test_a_repair_waits_until_another_member_has_committed_the_entries(
         assert commands(40) == group.members[name].machine.commands
 
 
-async def test_a_repair_that_waits_can_be_stopped(open_group, tmp_path, monkeypatch):
+async def test_delayed_repair_can_be_stopped(open_group, tmp_path, monkeypatch):
     monkeypatch.setattr(log_repairer, "LOG_DELAY_S", 0.0)
     disks = Disks()
     async with open_group(3, files=disks) as group:
@@ -256,15 +262,15 @@ async def test_a_repair_that_waits_can_be_stopped(open_group, tmp_path, monkeypa
         with capture_logs() as logs:
             member = group.make(name)
             group.nursery.start_soon(member.run, trio.TASK_STATUS_IGNORED)
-            while not any(each["event"] == "log.repair_delayed" for each in logs):
+            while not any(event["event"] == "log.repair_delayed" for event in logs):
                 await wait_next_poll()
         await group.stop(name)
 
         assert member.error is None
-        disks(name).lock(f"{tmp_path / name}/LOCK").release()  # its process has ended
+        disks(name).lock(f"{tmp_path / name}/LOCK").release()  # The member has released the lock.
 
 
-async def test_a_member_that_is_alone_stays_refused(open_group, tmp_path):
+async def test_corrupt_member_without_peers_does_not_start(open_group, tmp_path):
     disks = Disks()
     async with open_group(1, files=disks) as group:
         await group.start()
@@ -278,10 +284,10 @@ async def test_a_member_that_is_alone_stays_refused(open_group, tmp_path):
         assert "Nothing was changed. Keep a copy" in str(fail_stop_in(member.error))
 
 
-async def test_another_member_goes_on_where_the_first_one_left_off(
+async def test_repair_resumes_from_another_member_when_the_first_source_fails(
     open_group, tmp_path, monkeypatch
 ):
-    """Each answer of the first one is its last."""
+    """The first source fails after every response."""
     disks = Disks()
     async with open_group(3, files=disks, segment_size_bytes=1 << 20) as group:
         await group.start()
@@ -308,10 +314,10 @@ async def test_another_member_goes_on_where_the_first_one_left_off(
 
         assert {*others_than(group, name)} == {peer for peer, _ in asked}
         assert len(asked) >= 4
-        assert sorted(asked, key=lambda each: each[1]) == asked
+        assert sorted(asked, key=lambda request: request[1]) == asked
 
 
-async def test_wrong_bytes_of_a_member_are_refused_and_another_one_is_asked(
+async def test_wrong_bytes_from_a_peer_are_rejected_and_another_peer_is_tried(
     open_group, tmp_path, monkeypatch
 ):
     disks = Disks()
@@ -330,21 +336,21 @@ async def test_wrong_bytes_of_a_member_are_refused_and_another_one_is_asked(
         with capture_logs() as logs:
             await group.start(name)
         await group.wait_applied(40)
-        (repaired,) = [each for each in logs if each["event"] == "log.repaired"]
+        (repaired,) = [event for event in logs if event["event"] == "log.repaired"]
 
         assert good in repaired["peers"]
         assert whole == disks.log_bytes(tmp_path, name)[: len(whole)]
         assert commands(40) == group.members[name].machine.commands
 
 
-class Died(OSError):
-    """The error of a disk after a power failure, which stops the member."""
+class PowerFailure(OSError):
+    """The error that a disk raises after a power failure. It stops the member."""
 
 
-async def test_a_repair_begins_again_after_a_power_failure_at_any_point(
+async def test_repair_restarts_after_a_power_failure_at_any_point(
     open_group, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(fault_injection, "PowerCut", Died)
+    monkeypatch.setattr(fault_injection, "PowerCut", PowerFailure)
     disks = Disks()
     async with open_group(3, files=disks, segment_size_bytes=SEGMENT_BYTES) as group:
         _leader, name = await filled(group)
@@ -360,7 +366,7 @@ async def test_a_repair_begins_again_after_a_power_failure_at_any_point(
             while not member.ended.is_set() and member.ledger.statistics() is None:
                 await wait_next_poll()
             if member.ledger.statistics() is not None:
-                break  # the data directory was opened before the end
+                break  # The data directory was opened before the power failure.
             assert "cannot be opened" in str(fail_stop_in(member.error))
             disks(name).crash()
             with capture_logs() as logs:
@@ -370,5 +376,5 @@ async def test_a_repair_begins_again_after_a_power_failure_at_any_point(
 
             assert commands(40) == group.members[name].machine.commands
             if changes == 0:
-                assert 2 == [each["event"] for each in logs].count("log.repaired")
+                assert 2 == [event["event"] for event in logs].count("log.repaired")
         assert changes > 12

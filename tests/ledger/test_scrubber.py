@@ -1,5 +1,7 @@
-"""Corruption in entries that are not read otherwise is found, logged, and repaired by opening the
-data directory again."""
+"""Tests for the scrubber, which finds corruption in entries that are not otherwise read.
+
+The corruption is logged, and it is repaired when the data directory is reopened.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +22,16 @@ SETTINGS = {"segment_size_bytes": 700, "scrub_max_bytes_per_s": 1 << 40}
 
 
 @pytest.fixture(autouse=True)
-def always(monkeypatch):
+def continuous_scrubbing(monkeypatch):
     monkeypatch.setattr(scrubber, "PASS_S", 0.0)
     monkeypatch.setattr(scrubber, "SLICE_BYTES", 300)
     monkeypatch.setattr(
         sparse_index, "INDEX_INTERVAL_BYTES", 100
-    )  # less is read of a complete segment
+    )  # Opening the log then reads less of each full segment.
 
 
 async def corrupt_leader(group, disks, folder):
-    """A group with committed commands, one of which is corrupt on the leader."""
+    """Commit some commands, and corrupt one of them on the leader."""
     await group.start()
     leader = await group.wait_leader()
     await commit_all(leader, commands(40))
@@ -39,7 +41,7 @@ async def corrupt_leader(group, disks, folder):
     return leader
 
 
-async def test_a_leader_that_finds_corruption_steps_down_and_is_repaired_when_opened_again(
+async def test_leader_that_finds_corruption_steps_down_and_is_repaired_on_reopening(
     open_group, tmp_path
 ):
     disks = Disks()
@@ -56,15 +58,16 @@ async def test_a_leader_that_finds_corruption_steps_down_and_is_repaired_when_op
         await commit_all(successor, commands(3, first=40))
         await group.wait_applied(43)
 
-        assert "log.repaired" in [each["event"] for each in logs]
+        assert "log.repaired" in [event["event"] for event in logs]
         assert [commands(43)] * 3 == [group.members[n].machine.commands for n in group.names]
 
 
-async def test_corruption_found_while_applying_the_log_is_repaired_by_the_next_start(
+async def test_corruption_found_while_applying_the_log_is_repaired_at_the_next_startup(
     open_group, tmp_path
 ):
     disks = Disks()
-    settings = SETTINGS | {"scrub_max_bytes_per_s": 1}  # it finds it much later
+    # The scrubber would find the corruption much later.
+    settings = SETTINGS | {"scrub_max_bytes_per_s": 1}
     async with open_group(3, files=disks, **settings) as group:
         name = (await corrupt_leader(group, disks, tmp_path)).name
         await group.stop(name)
@@ -78,22 +81,24 @@ async def test_corruption_found_while_applying_the_log_is_repaired_by_the_next_s
             await group.start(name)
         await group.wait_applied(40)
 
-        assert "log.repaired" in [each["event"] for each in logs]
+        assert "log.repaired" in [event["event"] for event in logs]
         assert [commands(40)] * 3 == [group.members[n].machine.commands for n in group.names]
 
 
-async def test_a_member_that_is_alone_goes_on_with_what_it_has(open_group, tmp_path):
+async def test_single_member_keeps_running_after_finding_corruption(open_group, tmp_path):
     disks = Disks()
     async with open_group(1, files=disks, **SETTINGS) as group:
         with capture_logs() as logs:
             leader = await corrupt_leader(group, disks, tmp_path)
-            while not any(each["event"] == "log.corrupted" for each in logs):
+            while not any(event["event"] == "log.corrupted" for event in logs):
                 await wait_next_poll()
 
         assert 41 == await leader.ledger.commit(b"goes on")
 
 
-async def test_an_intact_log_is_read_again_and_again_while_members_go_on(open_group, monkeypatch):
+async def test_intact_log_is_scrubbed_repeatedly_while_the_members_keep_working(
+    open_group, monkeypatch
+):
     disks = Disks()
     async with open_group(3, files=disks, **SETTINGS) as group:
         await group.start()
@@ -115,8 +120,8 @@ async def test_an_intact_log_is_read_again_and_again_while_members_go_on(open_gr
         assert not any(member.ended.is_set() for member in group.members.values())
 
 
-async def test_how_fast_the_log_is_read(autojump_clock, monkeypatch):
-    """5 MB/s are 20 slices of 256 KiB a second; the next pass begins an hour after this one."""
+async def test_scrubbing_is_rate_limited(autojump_clock, monkeypatch):
+    """At 5 MB/s, 20 slices of 256 KiB are read per second. The next pass starts an hour later."""
     monkeypatch.undo()
     monkeypatch.setattr(scrubber, "LOG_EVERY_S", 0.99)
     begins = []
@@ -143,5 +148,5 @@ async def test_how_fast_the_log_is_read(autojump_clock, monkeypatch):
 
     assert [0.05 * (n + 1) for n in range(40)] == pytest.approx(times[:40])
     assert 3600.05 == pytest.approx(times[40])
-    assert 50 == next(each["percent"] for each in logs if each.get("what") == "scrubbing")
-    assert (10 << 20, 2) in [(each.get("size_bytes"), each.get("took_s")) for each in logs]
+    assert 50 == next(event["percent"] for event in logs if event.get("what") == "scrubbing")
+    assert (10 << 20, 2) in [(event.get("size_bytes"), event.get("took_s")) for event in logs]

@@ -1,4 +1,4 @@
-"""Starts from a saved state."""
+"""Tests for writing snapshots and starting from them."""
 
 import errno
 import json
@@ -18,8 +18,8 @@ from tests.ledger.conftest import Recorder
 
 
 @define(eq=False)
-class Written:
-    """The state of a `Diary` at one moment; records which methods were called."""
+class CapturedState:
+    """A captured state of a `Diary`, which records the methods that are called on it."""
 
     body: bytes
     calls: list[str]
@@ -47,16 +47,16 @@ class Written:
 
 @define(eq=False)
 class Diary(Recorder):
-    """A recorder with snapshots."""
+    """A `Recorder` that supports snapshots."""
 
     willing: bool = True
     restored: int = 0
-    """How many commands came out of the snapshot."""
+    """The number of commands that were restored from the snapshot."""
     calls: list[str] = field(factory=list)
 
     def capture(self, place):
         texts = [command.decode() for command in self.commands]
-        return Written(json.dumps([texts, self.positions]).encode(), self.calls)
+        return CapturedState(json.dumps([texts, self.positions]).encode(), self.calls)
 
     def restore(self, body):
         assert not self.commands
@@ -70,13 +70,13 @@ class Diary(Recorder):
     def rebuild(self, body, commands):
         self.willing = True
         self.restore(body)
-        self.calls.append(f"rebuilt from {[bytes(each.payload) for each in commands()]}")
+        self.calls.append(f"rebuilt from {[bytes(command.payload) for command in commands()]}")
         assert list(commands()), "they can be had again and again"
 
 
 @define(eq=False)
-class Watched(Written):
-    """Records how much of the log was on the disk when the snapshot was written."""
+class ObservedState(CapturedState):
+    """Records how much of the log was on disk when the snapshot was written."""
 
     note: Callable[[], None] = field(kw_only=True)
 
@@ -86,12 +86,12 @@ class Watched(Written):
 
 
 @define(eq=False)
-class Watching(Diary):
-    """A diary that knows its log."""
+class ObservingDiary(Diary):
+    """A `Diary` that has access to its log."""
 
     log: Log | None = None
     noted: list[tuple[int, int]] = field(factory=list)
-    """For each snapshot its last entry, and the last entry on the disk by then."""
+    """For each snapshot, its last index and the last index that was on disk at that time."""
 
     def capture(self, place):
         def note():
@@ -99,16 +99,16 @@ class Watching(Diary):
                 self.noted.append((place.index, self.log.durable_index))
 
         written = super().capture(place)
-        return Watched(written.body, written.calls, note=note)
+        return ObservedState(written.body, written.calls, note=note)
 
 
-def unwilling():
+def non_restoring_machine():
     return Diary(willing=False)
 
 
 @pytest.fixture(autouse=True)
-def often(monkeypatch):
-    """The log's growth is checked all the time."""
+def frequent_checks(monkeypatch):
+    """Make the snapshotter check the log's growth continuously."""
     monkeypatch.setattr(snapshotter, "LOOK_S", 0.0)
 
 
@@ -122,7 +122,7 @@ async def commit_all(member, payloads):
 
 
 async def failed_start(group):
-    """Start n0, which fails; returns the error."""
+    """Start n0, which is expected to fail, and return the error."""
     member = group.make("n0")
     await group.nursery.start(member.run)
     await member.ended.wait()
@@ -135,7 +135,9 @@ def snapshots_of(folder):
     return sorted(path.name for path in (folder / "snapshots").iterdir())
 
 
-async def test_a_stop_writes_the_state_down_and_a_start_applies_the_rest_only(open_group, tmp_path):
+async def test_shutdown_writes_a_snapshot_and_startup_applies_only_later_entries(
+    open_group, tmp_path
+):
     async with open_group(3, machine=Diary) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -157,7 +159,7 @@ async def test_a_stop_writes_the_state_down_and_a_start_applies_the_rest_only(op
         assert 1 == len(snapshots_of(tmp_path / name))
 
 
-async def test_a_whole_group_goes_on_from_its_snapshots(open_group):
+async def test_whole_group_restarts_from_its_snapshots(open_group):
     async with open_group(3, machine=Diary) as group:
         for life in range(3):
             await group.start()
@@ -172,7 +174,7 @@ async def test_a_whole_group_goes_on_from_its_snapshots(open_group):
                 await group.stop(name)
 
 
-async def test_a_growing_log_is_written_down_again_and_again_and_a_kill_finds_it(
+async def test_growing_log_is_snapshotted_repeatedly_and_snapshots_survive_a_kill(
     open_group, tmp_path
 ):
     async with open_group(1, machine=Diary, snapshot_every_bytes=2000) as group:
@@ -182,7 +184,7 @@ async def test_a_growing_log_is_written_down_again_and_again_and_a_kill_finds_it
             await leader.ledger.commit(b"%0100d" % number)
         calls = leader.machine.calls
         while calls.count("end") < 3 or calls.count("prepare") > 2 * calls.count("end"):
-            await trio.lowlevel.checkpoint()  # no file is added or removed during the copy
+            await trio.lowlevel.checkpoint()  # No file may be added or removed during the copy.
         shutil.copytree(tmp_path / "n0", tmp_path / "killed")
         await group.stop("n0")
         shutil.rmtree(tmp_path / "n0")
@@ -194,16 +196,21 @@ async def test_a_growing_log_is_written_down_again_and_again_and_a_kill_finds_it
         assert [b"%0100d" % number for number in range(200)] == leader.machine.commands
         await group.stop("n0")
 
-        assert 2 == len(snapshots_of(tmp_path / "n0"))  # older ones were deleted
+        assert 2 == len(snapshots_of(tmp_path / "n0"))  # Older snapshots were deleted.
 
 
-async def test_no_state_is_written_down_before_its_log_is_on_the_disk(open_group, tmp_path):
+async def test_snapshot_is_not_written_before_its_entries_are_on_disk(open_group, tmp_path):
     disks = {}
 
     def files(name):
         return disks.setdefault(name, FaultyFiles(seed=name))
 
-    settings = {"machine": Watching, "flush": "async", "async_flush_ms": 600_000, "files": files}
+    settings = {
+        "machine": ObservingDiary,
+        "flush": "async",
+        "async_flush_ms": 600_000,
+        "files": files,
+    }
     async with open_group(1, **settings, snapshot_every_bytes=1) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -211,17 +218,17 @@ async def test_no_state_is_written_down_before_its_log_is_on_the_disk(open_group
         await commit_all(leader, texts(5))
         while not leader.machine.calls:
             await trio.lowlevel.checkpoint()
-        for number in range(50):  # busy, so that no watermark is written
+        for number in range(50):  # Keep the writer busy, so that it writes no watermark.
             await leader.ledger.commit(b"more %d" % number)
         await group.stop("n0")
 
     assert leader.machine.noted
-    assert [] == [each for each in leader.machine.noted if each[0] > each[1]]
+    assert [] == [indices for indices in leader.machine.noted if indices[0] > indices[1]]
     assert "end" in leader.machine.calls
 
 
-async def test_a_machine_that_cannot_take_the_state_gets_the_whole_log(open_group):
-    async with open_group(1, machine=unwilling) as group:
+async def test_whole_log_is_replayed_if_the_state_machine_cannot_restore_the_snapshot(open_group):
+    async with open_group(1, machine=non_restoring_machine) as group:
         await group.start()
         await commit_all(await group.wait_leader(), texts(5))
         await group.stop("n0")
@@ -232,7 +239,7 @@ async def test_a_machine_that_cannot_take_the_state_gets_the_whole_log(open_grou
         assert 5 == len(leader.machine.performed)
 
 
-async def test_a_log_that_ends_before_the_snapshot_does_not_start(open_group, tmp_path):
+async def test_member_whose_log_ends_before_its_snapshot_does_not_start(open_group, tmp_path):
     async with open_group(1, machine=Diary) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -248,13 +255,11 @@ async def test_a_log_that_ends_before_the_snapshot_does_not_start(open_group, tm
     assert "committed entries are missing" in message
 
 
-async def test_a_corrupt_last_entry_of_the_snapshot_is_repaired_by_the_next_opening(
-    open_group, monkeypatch
-):
+async def test_corrupt_last_entry_of_the_snapshot_is_repaired_on_reopening(open_group, monkeypatch):
     read = Log.read
 
     def corrupt_read(log, first_index, max_bytes):
-        if max_bytes == 1:  # one entry: that of the snapshot
+        if max_bytes == 1:  # This is the read of the snapshot's last entry.
             raise Corrupt("a file", 7, "crc does not match")
         return read(log, first_index, max_bytes)
 
@@ -278,7 +283,7 @@ async def test_a_damaged_snapshot_is_reported_and_not_skipped(open_group, tmp_pa
         (name,) = snapshots_of(tmp_path / "n0")
         path = tmp_path / "n0/snapshots" / name
         content = bytearray(path.read_bytes())
-        content[at] ^= 1  # in one of the two headers, or in the body
+        content[at] ^= 1  # Corrupt the body or one of the two headers.
         path.write_bytes(content)
         if harmless:
             await group.start()
@@ -290,7 +295,7 @@ async def test_a_damaged_snapshot_is_reported_and_not_skipped(open_group, tmp_pa
             assert "crc of the body" in message
 
 
-async def test_a_disk_that_fails_under_a_snapshot_ends_the_member(open_group):
+async def test_disk_failure_while_writing_a_snapshot_stops_the_member(open_group):
     disk = FaultyFiles(seed=1)
     async with open_group(1, machine=Diary, files=lambda name: disk) as group:
         await group.start()
@@ -313,7 +318,7 @@ def test_pauses_between_slices_shrink_as_the_log_grows(slice_s, intervals, pause
     assert pytest.approx(pause_s) == snapshotter.pause_s(slice_s, intervals=intervals)
 
 
-async def test_the_snapshot_of_a_stop_does_not_pause(open_group, monkeypatch):
+async def test_shutdown_snapshot_is_written_without_pauses(open_group, monkeypatch):
     pauses = []
     monkeypatch.setattr(snapshotter, "SLICE_S", 0)
     monkeypatch.setattr(snapshotter, "pause_s", lambda slice_s, **_: pauses.append(slice_s) or 0)

@@ -1,4 +1,4 @@
-"""The core's clock under virtual time."""
+"""Tests for the Raft ticker, using a virtual clock."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dledger_py.actors import Child, Supervisor
 from dledger_py.ledger.ticker import RaftTicker
 
 
-async def test_ticks_come_at_their_pace_and_missed_ones_are_not_made_up_for(mock_clock):
+async def test_ticks_are_regular_and_missed_ticks_are_not_replayed(mock_clock):
     times = []
     ticker = RaftTicker(
         0.02, lambda: times.append(trio.current_time()), stall_s=0.1, stalled=lambda: None
@@ -31,14 +31,15 @@ async def test_ticks_come_at_their_pace_and_missed_ones_are_not_made_up_for(mock
     assert 0.1 < times[4] - start + 0.001 < 0.12
 
 
-async def test_missing_ticks_are_reported_before_the_next_and_when_checked(mock_clock):
+async def test_missed_ticks_are_reported_before_the_next_tick_and_on_demand(mock_clock):
     seen = []
     ticker = RaftTicker(
         0.02, lambda: seen.append("tick"), stall_s=0.1, stalled=lambda: seen.append("stalled")
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(Supervisor("test", (Child("ticker", lambda: ticker),)).serve)
-        for late_s in (0.02, 0.035, 0.02):  # within one tick: the next comes sooner
+        # If the delay is less than one tick, the next tick comes sooner.
+        for late_s in (0.02, 0.035, 0.02):
             mock_clock.jump(late_s)
             ticker.check()
             await trio.testing.wait_all_tasks_blocked()

@@ -1,4 +1,4 @@
-"""Members that prove their names to each other, and those that cannot."""
+"""Tests for mutual TLS authentication between members."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dledger_py.ledger.peer_frames import Hello, encode_hello
 from dledger_py.ledger.peer_listener import HELLO_TIMEOUT_S, PeerListener, open_listener
 from dledger_py.runtime.host import RealHost
 from dledger_py.runtime.tls import TlsFiles, TlsSocket
-from tests.ledger.test_admission import said
+from tests.ledger.test_admission import logged_events
 from tests.ledger.test_fetch_channel import hello_to
 from tests.ledger.test_group import closed_by_the_other_side, commands, commit_all
 from tests.ledger.test_peer_link import Inbox, link_to, running
@@ -38,7 +38,7 @@ FOREIGN_CA = trustme.CA()
 
 @pytest.fixture
 def certified(tmp_path):
-    """The TLS settings of a member: `certified("n0")`, with variations."""
+    """Return a function that creates a member's TLS settings, such as `certified("n0")`."""
 
     def settings(name, **how):
         files = write_files(tmp_path / "tls" / name, name, **how)
@@ -51,14 +51,15 @@ def credentials(name, settings):
     return PeerCredentials(name, TlsFiles(**{kind[4:]: file for kind, file in settings.items()}))
 
 
-# ---- members of one CA
+# ---- members with the same CA
 
 
 async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certified):
     async with open_group(3, own_settings=certified) as group:
         await group.start()
         leader = await group.wait_leader()
-        large = [b"%d" % n * 700_000 for n in range(6)]  # many records each, and some in part
+        # Each command spans many TLS records, some of which arrive in parts.
+        large = [b"%d" % n * 700_000 for n in range(6)]
         await commit_all(leader, [*commands(20), *large])
         await group.wait_applied(26)
         links = [link for m in group.members.values() for link in m.ledger.parts.links.all()]
@@ -84,7 +85,7 @@ async def test_a_member_repairs_itself_over_tls(open_group, certified, tmp_path,
         await group.wait_applied(40)
 
         assert commands(40) == group.members[name].machine.commands
-        assert said(logs, "log.repaired")
+        assert logged_events(logs, "log.repaired")
 
 
 async def test_the_fetch_channel_uses_tls_only_and_carries_the_log(open_group, certified):
@@ -96,22 +97,22 @@ async def test_the_fetch_channel_uses_tls_only_and_carries_the_log(open_group, c
         hello, address = hello_to(leader), leader.ledger.peer_address
         own = credentials(hello.sender, certified(hello.sender))
         async with open_fetch(hello, [address], HOST, own) as fetch:
-            told = await fetch.describe()
+            description = await fetch.describe()
             got = bytearray()
-            while len(got) < told.commit_position:
+            while len(got) < description.commit_position:
                 got += await fetch.read_log(len(got))
         async with open_fetch(hello, [address], HOST) as fetch:
             with pytest.raises(FetchFailed, match="the listening member requires TLS"):
                 await fetch.describe()
 
-        assert bytes(leader.ledger.log.read_bytes(0, told.commit_position)) == got
+        assert bytes(leader.ledger.log.read_bytes(0, description.commit_position)) == got
         assert len(got) > 1_200_000
 
 
-# ---- refusals
+# ---- rejected peers
 
 
-async def test_members_with_and_without_tls_refuse_each_other_and_say_why_once(
+async def test_members_with_and_without_tls_reject_each_other_and_log_the_reason_once(
     open_group, certified
 ):
     async with open_group(
@@ -123,8 +124,8 @@ async def test_members_with_and_without_tls_refuse_each_other_and_say_why_once(
             while any(link.statistics().dials < 5 for link in links):
                 await wait_next_poll()
 
-        refusals = [each["reason"] for each in said(logs, "peer.refused")]
-        dials = [each["reason"] for each in said(logs, "peer.dial_refused")]
+        refusals = [event["reason"] for event in logged_events(logs, "peer.refused")]
+        dials = [event["reason"] for event in logged_events(logs, "peer.dial_refused")]
         assert [
             "the connecting member uses TLS,"
             " but tls_certificate is not set on the listening member",
@@ -138,21 +139,28 @@ async def test_members_with_and_without_tls_refuse_each_other_and_say_why_once(
         assert "leader" not in {m.ledger.view.role for m in group.members.values()}
 
 
-async def test_a_member_of_a_foreign_ca_is_refused_and_both_sides_say_why(open_group, certified):
+async def test_member_with_a_foreign_ca_is_rejected_and_both_sides_log_the_reason(
+    open_group, certified
+):
     def own(name):
         return certified(name) if name == "n0" else certified(name, ca=FOREIGN_CA)
 
     async with open_group(2, own_settings=own, redial_max_ms=20) as group:
         with capture_logs() as logs:
             await group.start()
-            while len(said(logs, "peer.dial_refused")) < 2:
+            while len(logged_events(logs, "peer.dial_refused")) < 2:
                 await wait_next_poll()
-            # A dialling member without time left closes the connection, and is refused for that.
-            told = "the peer rejected the connection: unknown ca"
-            while told not in {each["reason"] for each in said(logs, "peer.refused")}:
+            # A dialling member that times out closes the connection, and is rejected for that
+            # reason instead.
+            expected_reason = "the peer rejected the connection: unknown ca"
+            while expected_reason not in {
+                event["reason"] for event in logged_events(logs, "peer.refused")
+            }:
                 await wait_next_poll()
 
-        dials = {each["peer"]: each["reason"] for each in said(logs, "peer.dial_refused")}
+        dials = {
+            event["peer"]: event["reason"] for event in logged_events(logs, "peer.dial_refused")
+        }
         foreign = (
             "the peer's certificate failed verification:"
             " self-signed certificate in certificate chain"
@@ -160,15 +168,15 @@ async def test_a_member_of_a_foreign_ca_is_refused_and_both_sides_say_why(open_g
         assert {"n0": foreign, "n1": foreign} == dials
 
 
-async def test_a_member_at_anothers_address_is_not_taken_for_it(open_group, certified):
+async def test_member_at_another_members_address_is_not_mistaken_for_it(open_group, certified):
     async with open_group(3, own_settings=certified, redial_max_ms=20) as group:
         await group.start("n1", "n2")
         wrong = group.peers | {"n1": group.peers["n2"]}
         with capture_logs() as logs:
             await group.start("n0", peers=wrong)
-            while not said(logs, "peer.dial_refused", peer="n1"):
+            while not logged_events(logs, "peer.dial_refused", peer="n1"):
                 await wait_next_poll()
-        (refused,) = said(logs, "peer.dial_refused", peer="n1")
+        (refused,) = logged_events(logs, "peer.dial_refused", peer="n1")
 
         assert "its certificate is for 'n2', not for 'n1'" == refused["reason"]
         assert group.peers["n2"] == refused["address"]
@@ -176,7 +184,7 @@ async def test_a_member_at_anothers_address_is_not_taken_for_it(open_group, cert
 
 @asynccontextmanager
 async def listening(certified):
-    """A listener of "b", the inbox of accepted peers, and its log."""
+    """Provide a listener for member "b", the inbox of its accepted peers, and its log events."""
     sock = open_listener("127.0.0.1", 0)
     inbox = Inbox()
     acceptor = PeerListener(sock, lambda hello: inbox, HOST, credentials("b", certified("b")))
@@ -191,7 +199,7 @@ HELLO = encode_hello(Hello(cluster="c", group="g", sender="a", receiver="b", inc
 
 
 async def dialled(listener, context):
-    """A dialling side that accepts any certificate, after its part of the handshake."""
+    """Connect, accept any certificate, and complete the client's part of the handshake."""
     sock = await HOST.dial(*listener.getsockname())
     tls = TlsSocket(sock, context, server_side=False)
     await tls.do_tls_handshake(HOST)
@@ -199,7 +207,10 @@ async def dialled(listener, context):
 
 
 async def answer_of(tls):
-    """What is received until the end; **raises** the error that ends it."""
+    """Return the bytes received until the connection closes.
+
+    **Raises** the connection's error if it closes with one.
+    """
     received = b""
     while True:
         await HOST.wait_readable(tls)
@@ -212,7 +223,7 @@ async def answer_of(tls):
         received += content
 
 
-def credulous(settings=None):
+def unverified_context(settings=None):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -242,24 +253,24 @@ def expired():
         ),
     ],
 )
-async def test_a_peer_that_proves_nothing_is_refused_before_its_hello_is_read(
+async def test_unauthenticated_peer_is_rejected_before_its_hello_is_read(
     certified, how, reason, told
 ):
     async with listening(certified) as (listener, inbox, logs):
-        tls = await dialled(listener, credulous(certified("a", **how()) if how else None))
+        tls = await dialled(listener, unverified_context(certified("a", **how()) if how else None))
         tls.send(HELLO)
         with pytest.raises(OSError, match=f"the peer rejected the connection: {told}"):
             await answer_of(tls)
         tls.close()
-        (refused,) = said(logs, "peer.refused")
+        (refused,) = logged_events(logs, "peer.refused")
 
     assert reason == refused["reason"]
     assert refused["remote"].startswith("('127.0.0.1', ")
     assert [] == inbox.events
 
 
-async def test_a_link_tells_the_alert_that_comes_after_its_handshake(certified):
-    """As when a member has a certificate of the next CA before all members know that CA."""
+async def test_link_reports_a_tls_alert_that_arrives_after_its_handshake(certified):
+    """This happens when a member has a certificate from a new CA that not all members trust yet."""
     settings = certified("a", ca=FOREIGN_CA)
     both = CA.cert_pem.bytes() + FOREIGN_CA.cert_pem.bytes()
     await trio.Path(settings["tls_ca"]).write_bytes(both)
@@ -268,64 +279,65 @@ async def test_a_link_tells_the_alert_that_comes_after_its_handshake(certified):
         async with running(link=link):
             while link.statistics().dials < 4:
                 await wait_next_poll()
-            # Before the link stops: a handshake that it abandons is refused for another reason.
-            (told,) = said(logs, "peer.dial_refused")
-            (refused,) = said(logs, "peer.refused")
+            # Check this before the link stops, because an abandoned handshake is rejected for
+            # another reason.
+            (dial_refused,) = logged_events(logs, "peer.dial_refused")
+            (refused,) = logged_events(logs, "peer.refused")
 
-    assert "the peer rejected the connection: unknown ca" == told["reason"]
+    assert "the peer rejected the connection: unknown ca" == dial_refused["reason"]
     assert refused["reason"].startswith("the peer's certificate failed verification: ")
 
 
-async def test_an_intercepted_hello_is_of_no_use(certified):
+async def test_intercepted_hello_cannot_be_replayed(certified):
     async with listening(certified) as (listener, inbox, logs):
-        tls = await dialled(listener, credulous(certified("c")))
+        tls = await dialled(listener, unverified_context(certified("c")))
         tls.send(HELLO)
         last_word = decode_refusal(await answer_of(tls))
         tls.close()
-        honest = await dialled(listener, credulous(certified("a")))
+        honest = await dialled(listener, unverified_context(certified("a")))
         honest.send(HELLO)
         await inbox.until(lambda: inbox.events)
         honest.close()
 
     assert "'a' presented a certificate for 'c'" == last_word
-    assert [last_word] == [each["reason"] for each in said(logs, "peer.refused")]
+    assert [last_word] == [event["reason"] for event in logged_events(logs, "peer.refused")]
     assert "found a" == inbox.events[0]
 
 
 async def test_a_peer_that_stalls_in_the_handshake_is_disconnected(certified, mock_clock):
-    """Other peers are served meanwhile."""
+    """Other peers are served in the meantime."""
     async with listening(certified) as (listener, inbox, logs):
         whole = ssl.MemoryBIO()
         with pytest.raises(ssl.SSLWantReadError):
-            credulous().wrap_bio(ssl.MemoryBIO(), whole).do_handshake()
+            unverified_context().wrap_bio(ssl.MemoryBIO(), whole).do_handshake()
         slow = await trio.open_tcp_stream(*listener.getsockname())
         await slow.send_all(whole.read()[:100])
-        honest = await dialled(listener, credulous(certified("a")))
+        honest = await dialled(listener, unverified_context(certified("a")))
         honest.send(HELLO)
         await inbox.until(lambda: inbox.events)
-        assert [] == said(logs, "peer.refused")
+        assert [] == logged_events(logs, "peer.refused")
         mock_clock.jump(HELLO_TIMEOUT_S)
         await closed_by_the_other_side(slow)
         honest.close()
 
     assert ["the peer did not send a hello within 5 s"] == [
-        each["reason"] for each in said(logs, "peer.refused")
+        event["reason"] for event in logged_events(logs, "peer.refused")
     ]
 
 
-async def test_a_peer_that_shakes_hands_and_is_silent_then_is_disconnected(certified, mock_clock):
+async def test_peer_that_is_silent_after_the_handshake_is_disconnected(certified, mock_clock):
     async with listening(certified) as (listener, _inbox, logs):
-        tls = await dialled(listener, credulous(certified("a")))
+        tls = await dialled(listener, unverified_context(certified("a")))
         mock_clock.jump(HELLO_TIMEOUT_S)
         assert b"" == await answer_of(tls)
         tls.close()
 
     assert ["the peer did not send a hello within 5 s"] == [
-        each["reason"] for each in said(logs, "peer.refused")
+        event["reason"] for event in logged_events(logs, "peer.refused")
     ]
 
 
-async def test_a_peer_that_never_shakes_hands_does_not_hold_the_dialler(certified):
+async def test_peer_that_never_completes_the_handshake_does_not_block_the_dialler(certified):
     sock = open_listener("127.0.0.1", 0)
     link = link_to(sock, [], connect_timeout_s=0.01, credentials=credentials("a", certified("a")))
     async with running(link=link):
@@ -344,7 +356,7 @@ async def test_groups_that_share_a_listener_share_its_tls(certified):
     peer_acceptor.open("g", lambda hello: inbox)
     async with running(peer_acceptor=peer_acceptor):
         with trio.fail_after(20):
-            tls = await dialled(sock, credulous(certified("a")))
+            tls = await dialled(sock, unverified_context(certified("a")))
             tls.send(HELLO)
             await inbox.until(lambda: inbox.events)
             tls.close()
@@ -370,22 +382,24 @@ def write_half(file):
 
 async def test_renewed_files_are_used_from_the_next_connection_on(certified, tmp_path):
     async with listening(certified) as (listener, inbox, logs):
-        context = credulous(certified("a"))
+        context = unverified_context(certified("a"))
         context.verify_mode = ssl.CERT_REQUIRED
         CA.configure_trust(context)
         first = await dialled(listener, context)
         again = await dialled(listener, context)
-        files = certified("b")  # written again, in place
+        files = certified("b")  # This overwrites the files in place.
         renewed = await dialled(listener, context)
         write_half(files["tls_certificate"])
         broken = await dialled(listener, context)
         still_broken = await dialled(listener, context)
-        serials = [serial(each) for each in (first, again, renewed, broken, still_broken)]
-        first.send(HELLO)  # open connections stay
+        serials = [
+            serial(connection) for connection in (first, again, renewed, broken, still_broken)
+        ]
+        first.send(HELLO)  # Existing connections stay open.
         await inbox.until(lambda: inbox.events)
-        for each in (first, again, renewed, broken, still_broken):
-            each.close()
-        failed = said(logs, "tls.not_loaded")
+        for connection in (first, again, renewed, broken, still_broken):
+            connection.close()
+        failed = logged_events(logs, "tls.not_loaded")
 
     assert serials[0] == serials[1] != serials[2]
     assert [serials[2]] * 2 == serials[3:]
@@ -393,13 +407,14 @@ async def test_renewed_files_are_used_from_the_next_connection_on(certified, tmp
     assert "are not a matching certificate and key" in failed[0]["reason"]
 
 
-async def test_a_dialler_shows_its_renewed_certificate(certified):
+async def test_dialler_presents_its_renewed_certificate(certified):
     a = certified("a", not_after=datetime.now(UTC) + timedelta(days=1))
     async with listening(certified) as (listener, inbox, _logs):
         own = credentials("a", a)
         sock = await HOST.dial(*listener.getsockname())
         (await own.connect_tls(sock, "b", HOST)).close()
-        certified("a", ca=FOREIGN_CA)  # refused by all, which shows that it is in use
+        # Every peer rejects this certificate, which shows that it is in use.
+        certified("a", ca=FOREIGN_CA)
         sock = await HOST.dial(*listener.getsockname())
         with pytest.raises(OSError, match="the peer's certificate failed verification"):
             await own.connect_tls(sock, "b", HOST)
@@ -408,20 +423,20 @@ async def test_a_dialler_shows_its_renewed_certificate(certified):
     assert [] == inbox.events
 
 
-async def test_a_member_without_new_connections_warns_of_its_expiry(certified, monkeypatch):
+async def test_certificate_expiry_is_logged_even_without_new_connections(certified, monkeypatch):
     monkeypatch.setattr("dledger_py.runtime.certificates.CHECK_INTERVAL_S", 0.01)
     soon = datetime.now(UTC) + timedelta(days=9, hours=12)
     async with listening(lambda name: certified(name, not_after=soon)) as (_, _, logs):
-        await until(lambda: any(each["event"] == "tls.certificate_expiring" for each in logs))
+        await until(lambda: any(event["event"] == "tls.certificate_expiring" for event in logs))
 
-    assert [9] == [each["days_left"] for each in logs if "days_left" in each]
+    assert [9] == [event["days_left"] for event in logs if "days_left" in event]
 
 
-# ---- what the documentation says
+# ---- commands in the manual
 
 
 @pytest.mark.e2e
-def test_the_commands_of_the_documentation_make_certificates_that_members_take(tmp_path):
+def test_commands_in_the_manual_create_certificates_that_members_accept(tmp_path):
     page = (Path(__file__).parents[2] / "docs/operations/tls.md").read_text()
     _, commands = re.findall(r"```sh\n(openssl .*?)```", page, re.DOTALL)
     subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)

@@ -1,19 +1,19 @@
-"""The log is trimmed behind a snapshot, and members go on."""
+"""Tests for trimming the part of the log that a snapshot covers."""
 
 import pytest
 
 from dledger_py.ledger.machine import Applied
 from dledger_py.storage.formats import segment_start
-from tests.ledger.test_snapshotter import Diary, commit_all, failed_start, often
+from tests.ledger.test_snapshotter import Diary, commit_all, failed_start, frequent_checks
 from tests.polling import wait_next_poll
 
-__all__ = ["often"]  # a fixture: the log's growth is checked all the time
+__all__ = ["frequent_checks"]  # This fixture checks the log's growth continuously.
 
 SMALL = {"segment_size_bytes": 2000, "snapshot_every_bytes": 1 << 30}
 
 
-class Trimmed(Diary):
-    """A diary that learns from a command which entries it needs no more."""
+class TrimmingDiary(Diary):
+    """A `Diary` with a command that specifies which entries can be trimmed."""
 
     def apply(self, committed):
         applied = super().apply(committed)
@@ -23,15 +23,15 @@ class Trimmed(Diary):
         return applied
 
 
-def told(group):
-    """Members whose effects trim their ledgers' logs."""
+def enable_trimming(group):
+    """Make each member trim its log when it performs a trim effect."""
     for member in group.members.values():
         performed = member.machine.performed
-        if not isinstance(performed, Performed):
-            member.machine.performed = Performed(member.ledger)
+        if not isinstance(performed, EffectList):
+            member.machine.performed = EffectList(member.ledger)
 
 
-class Performed(list):
+class EffectList(list):
     def __init__(self, ledger):
         super().__init__()
         self._ledger = ledger
@@ -59,13 +59,13 @@ async def wait_first_index(group, first, *names):
 
 @pytest.fixture
 def trimming_group(open_group):
-    return lambda size, **settings: open_group(size, machine=Trimmed, **{**SMALL, **settings})
+    return lambda size, **settings: open_group(size, machine=TrimmingDiary, **{**SMALL, **settings})
 
 
-async def test_all_members_trim_the_same_entries_and_go_on(trimming_group, tmp_path):
+async def test_all_members_trim_the_same_entries_and_keep_working(trimming_group, tmp_path):
     async with trimming_group(3) as group:
         await group.start()
-        told(group)
+        enable_trimming(group)
         leader = await group.wait_leader()
         await commit_all(leader, texts(60))
         boundary = leader.ledger.log.boundaries[-2]
@@ -83,7 +83,7 @@ async def test_all_members_trim_the_same_entries_and_go_on(trimming_group, tmp_p
         for name in group.names:
             await group.stop(name)
         await group.start()
-        told(group)
+        enable_trimming(group)
         leader = await group.wait_leader()
 
         assert 82 == await leader.ledger.commit(b"once more")
@@ -92,10 +92,10 @@ async def test_all_members_trim_the_same_entries_and_go_on(trimming_group, tmp_p
             assert boundary == group.members[name].ledger.log.start
 
 
-async def test_nothing_goes_before_a_snapshot_can_do_without_it(trimming_group, tmp_path):
+async def test_entries_are_not_trimmed_until_a_snapshot_covers_them(trimming_group, tmp_path):
     async with trimming_group(1) as group:
         await group.start()
-        told(group)
+        enable_trimming(group)
         leader = await group.wait_leader()
         await commit_all(leader, texts(60))
         boundary = leader.ledger.log.boundaries[-1]
@@ -113,12 +113,10 @@ async def test_nothing_goes_before_a_snapshot_can_do_without_it(trimming_group, 
         assert [True] == [index >= trim_index for index in written]
 
 
-async def test_a_log_without_a_beginning_and_without_a_snapshot_stops_the_member(
-    trimming_group, tmp_path
-):
+async def test_trimmed_log_without_a_snapshot_stops_the_member(trimming_group, tmp_path):
     async with trimming_group(1) as group:
         await group.start()
-        told(group)
+        enable_trimming(group)
         leader = await group.wait_leader()
         await commit_all(leader, texts(60))
         boundary = leader.ledger.log.boundaries[-1]
@@ -133,12 +131,12 @@ async def test_a_log_without_a_beginning_and_without_a_snapshot_stops_the_member
     assert "replaceMember -m n0" in message
 
 
-async def test_a_group_whose_members_changed_before_the_trim_still_knows_them(trimming_group):
+async def test_membership_changes_survive_trimming(trimming_group):
     async with trimming_group(4) as group:
         initial_members = {name: group.peers[name] for name in ("n0", "n1", "n2")}
         await group.start("n0", "n1", "n2", peers=initial_members)
         await group.start("n3", join=True, peers=group.peers)
-        told(group)
+        enable_trimming(group)
         leader = await group.wait_leader()
         await leader.ledger.add_member("n3", group.peers["n3"])
         while not all(

@@ -1,4 +1,4 @@
-"""The harness that plays golden scripts, and the option that rewrites them."""
+"""The harness that runs golden scripts, and the pytest option that regenerates them."""
 
 from collections.abc import Callable
 from itertools import count
@@ -57,8 +57,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @attrs.frozen
 class Disk:
-    """What one member has durably. The log starts behind entry `before`, which is of `term_before`
-    and was committed.
+    """The durable state of one member.
+
+    The log starts after the committed entry `before`, whose term is `term_before`.
     """
 
     hard: HardState = attrs.field(factory=HardState)
@@ -66,21 +67,21 @@ class Disk:
     before: int = 0
     term_before: int = 0
     configuration: tuple[int, Configuration] | None = None
-    """In force before the log starts, and its index."""
+    """The configuration that was in effect before the start of the log, and its index."""
 
     def log_view(self, *, in_memory: bool) -> LogView:
         runs: list[tuple[int, int]] = []
         for entry in self.entries:
             if not runs or runs[-1][1] != entry.term:
                 runs.append((entry.index, entry.term))
-        told = [self.configuration] if self.before and self.configuration else []
+        initial = [self.configuration] if self.before and self.configuration else []
         return LogView(
             first_index=self.before + 1,
             last_index=self.before + len(self.entries),
             terms=runs,
             previous_term=self.term_before,
             tail=self.entries if in_memory else (),
-            configurations=told
+            configurations=initial
             + [
                 (entry.index, decode(entry.payload))
                 for entry in self.entries
@@ -89,7 +90,7 @@ class Disk:
         )
 
     def dropped(self, before: int) -> "Disk":
-        """Without the entries up to `before`."""
+        """Return a copy without the entries up to `before`."""
         gone = self.entries[: before - self.before]
         configuration = self.configuration
         for entry in gone:
@@ -105,7 +106,10 @@ class Disk:
 
 
 class Harness:
-    """Cores, a network and disks on which nothing moves by itself. Each method is a command."""
+    """Raft cores with a simulated network and disks, where nothing happens without a command.
+
+    Each method is a script command.
+    """
 
     def __init__(self) -> None:
         self.cores: dict[str, Raft] = {}
@@ -120,13 +124,13 @@ class Harness:
         self._settings: dict[str, int] = {}
 
     def play(self, line: str) -> None:
-        """Play one command: its name, then words; `key=value` words are keywords."""
+        """Run one command: a name followed by arguments, where `key=value` is a keyword."""
         name, *words = line.split()
         keywords = dict(word.split("=") for word in words if "=" in word)
         getattr(self, name.replace("-", "_"))(*[w for w in words if "=" not in w], **keywords)
 
     def cluster(self, *names: str, **settings: str) -> None:
-        """Members with empty logs; settings are fields of RaftConfig."""
+        """Create members with empty logs. The settings are fields of `RaftConfig`."""
         self.wires.clear()
         self.cut_off.clear()
         self._settings = {"election_timeout_ticks": 10, "heartbeat_ticks": 2}
@@ -143,12 +147,12 @@ class Harness:
         return Disk(configuration=(0, Configuration(voters=self.founders)))
 
     def joiner(self, name: str) -> None:
-        """A node that is no member yet."""
+        """Create a node that is not a member yet."""
         self.disks[name] = self._empty_disk()
         self.restart(name)
 
     def log(self, name: str, *spots: str, term: str = "0", commit: str = "0") -> None:
-        """Restart a member with a log such as `1@1 2@1 3@4`, written index@term."""
+        """Restart a member with a log such as `1@1 2@1 3@4`, where each entry is `index@term`."""
         entries = entries_at(*spots)
         last = entries[-1].term if entries else 0
         hard = HardState(term=max(int(term), last), vote=None, commit=int(commit))
@@ -156,7 +160,7 @@ class Harness:
         self.restart(name)
 
     def restart(self, name: str) -> None:
-        """Start from the disk; what was not synced is gone."""
+        """Restart a member from its disk. Writes that were not synced are lost."""
         in_memory = self._settings.get("tail_bytes_max") != 0
         self.written[name] = []
         self.reads[name] = []
@@ -183,11 +187,11 @@ class Harness:
         self.step(name, ReadBarrier(ticket=next(self._tickets)))
 
     def stall(self, name: str) -> None:
-        """A member finds that its clock stood still."""
+        """Notify a member that its clock has stalled."""
         self.step(name, ClockStalled())
 
     def transfer(self, name: str, to: str) -> None:
-        """Ask a member to hand its leadership over."""
+        """Ask a member to transfer its leadership."""
         self.step(name, TransferLeadership(ticket=next(self._tickets), to=NodeId(to)))
 
     def change(self, name: str, verb: str, *nodes: str) -> None:
@@ -202,7 +206,7 @@ class Harness:
         self.step(name, ChangeMembers(ticket=ticket, change=changes[verb](*nodes)))
 
     def members(self, *names: str) -> None:
-        """Show which configuration is in force."""
+        """Show the configuration that is in effect."""
         for name in names:
             core = self.cores[name]
             shown = brief_configuration(core.configuration)
@@ -217,7 +221,10 @@ class Harness:
         self.step(name, ElectableChanged(electable=value == "yes"))
 
     def sync(self, *names: str, up_to: str = "0") -> None:
-        """Writes (only those up to number `up_to`) become durable; of all if none is named."""
+        """Make writes durable on the named members, or on all members if none are named.
+
+        If `up_to` is given, only writes up to that number become durable.
+        """
         for name in names or tuple(self.cores):
             last = int(up_to) or 1 << 30
             due = [persist for persist in self.written[name] if persist.write <= last]
@@ -233,22 +240,23 @@ class Harness:
                 self.step(name, Persisted(write=due[-1].write))
 
     def load(self, name: str) -> None:
-        """Answer what a leader wants to read from its disk."""
+        """Complete the disk reads that a leader has requested."""
         wanted, self.reads[name] = self.reads[name], []
-        for each in wanted:
+        for request in wanted:
             disk = self.disks[name]
-            at = each.first - 1 - disk.before
+            at = request.first - 1 - disk.before
             entries = disk.entries[at : at + 2] if at >= 0 else ()
-            self.step(name, EntriesRead(peer=each.peer, first=each.first, entries=entries))
+            self.step(name, EntriesRead(peer=request.peer, first=request.first, entries=entries))
 
     def trim_before(self, name: str, first: str) -> None:
-        """A member's disk drops what it has applied, up to `first`."""
+        """Trim the applied entries before `first` from a member's disk."""
         self.disks[name] = self.disks[name].dropped(int(first) - 1)
         self.step(name, Trimmed(first_index=int(first)))
 
     def copy(self, source: str, name: str) -> None:
-        """Stop a member and start it with a copy of what another knows to be committed, if its own
-        log may be replaced by that.
+        """Restart a member with a copy of the committed part of the log of `source`.
+
+        The copy is installed only if it is allowed to replace the member's own log.
         """
         given = self.disks[source]
         commit = self.cores[source].commit
@@ -265,7 +273,10 @@ class Harness:
         self.restart(name)
 
     def deliver(self, *names: str) -> None:
-        """Deliver what is on the wires now, to those named or to all; what it causes waits."""
+        """Deliver the messages in flight to the named members, or to all members.
+
+        Messages that are sent in response stay in flight.
+        """
         wires, self.wires = self.wires, []
         for to, sender, message in wires:
             if names and to not in names:
@@ -274,38 +285,38 @@ class Harness:
                 self.step(to, Received(sender=NodeId(sender), message=message))
 
     def drop(self, *names: str) -> None:
-        """Lose what is on the wires, to the members named or to all."""
+        """Drop the messages in flight to the named members, or to all members."""
         self.wires = [wire for wire in self.wires if names and wire[0] not in names]
 
     def repeat(self) -> None:
-        """Everything on the wires arrives twice."""
+        """Duplicate every message in flight."""
         self.wires = [wire for wire in self.wires for _ in range(2)]
 
     def reverse(self) -> None:
         self.wires.reverse()
 
     def cut(self, *names: str) -> None:
-        """Cut members off: nothing gets through to or from them."""
+        """Isolate these members, so that they can neither send nor receive messages."""
         self.cut_off |= dict.fromkeys(names)
 
     def join(self) -> None:
         self.cut_off.clear()
 
     def run_until_idle(self) -> None:
-        """Sync and deliver until nothing moves."""
+        """Sync and deliver until nothing is left to do."""
         while self.wires or any(self.written.values()):
             self.sync()
             self.deliver()
 
     def quiet(self, command: str, *words: str) -> None:
-        """Play a command and show nothing."""
+        """Run a command without showing its output."""
         shown = len(self.lines)
         self.play(" ".join((command, *words)))
         del self.lines[shown:]
 
     def inject(self, to: str, sender: str, kind: str, **fields: str) -> None:
-        """Hand a message made here to a member; `entry=2@3` puts an entry into an append."""
-        types = {each.__name__: each for each in MESSAGES}
+        """Deliver a made-up message to a member. `entry=2@3` adds an entry to an append."""
+        types = {message_type.__name__: message_type for message_type in MESSAGES}
         spots = fields.pop("entry", "")
         values: dict[str, object] = {name: int(value) for name, value in fields.items()}
         if kind == "AppendEntries":
@@ -332,7 +343,7 @@ class Harness:
             )
 
     def step(self, name: str, event: Event) -> list[Effect]:
-        """Take a step, perform its effects, and show them."""
+        """Pass an event to a member, then perform and show the effects."""
         core = self.cores[name]
         effects = core.step(event)
         for effect in effects:
@@ -347,13 +358,13 @@ class Harness:
         return effects
 
     def leader(self) -> Raft:
-        """The one core that leads the highest term."""
+        """Return the core that is the leader in the highest term."""
         cores = [core for core in self.cores.values() if type(core.role) is Leader]
         return max(cores, key=lambda core: core.term)
 
 
 def brief(effect: Effect) -> str:
-    """One line per effect, for scripts."""
+    """Format an effect as one line of script output."""
     match effect:
         case Send(to=to, message=message):
             return f"-> {to} {brief_message(message)}"
@@ -387,7 +398,9 @@ def entries_at(*spots: str) -> tuple[Entry, ...]:
 
 
 def spots(entries: tuple[Entry, ...]) -> str:
-    """`index@term`, and for a configuration `(new voters / old voters + learners)`."""
+    """Format entries as `index@term`, adding `(new voters / old voters + learners)` to
+    configurations.
+    """
     words = []
     for entry in entries:
         word = f"{entry.index}@{entry.term}"
@@ -410,7 +423,7 @@ def harness() -> Harness:
 
 @pytest.fixture
 def led() -> Callable[..., Harness]:
-    """Build a harness whose n1 leads term 1 and whose no-op is committed everywhere."""
+    """Build a harness in which n1 is the leader in term 1 and its no-op is committed everywhere."""
 
     def build(members: int = 3, **settings: str) -> Harness:
         harness = Harness()

@@ -1,4 +1,4 @@
-"""Logs that begin later than 1, followers that lack what was dropped, and copies of logs."""
+"""Tests for trimmed logs, followers that need trimmed entries, and log copies."""
 
 from collections.abc import Callable
 from typing import Any
@@ -49,17 +49,17 @@ def core_on(log: LogView, **hard: Any) -> Raft:
     return Raft(config=config, log=log, hard=HardState(**hard), random=lambda n: 0)
 
 
-def test_what_lies_before_the_log_is_committed_and_not_announced() -> None:
+def test_entries_before_the_log_start_are_committed_and_not_announced() -> None:
     raft = core_on(trimmed(5, 7), term=1, commit=0)
 
-    assert [] == [each for each in raft.step(Tick()) if isinstance(each, Commit)]
+    assert [] == [effect for effect in raft.step(Tick()) if isinstance(effect, Commit)]
     assert 4 == raft.commit
 
 
-def test_what_the_hard_state_knows_beyond_the_log_start_is_announced() -> None:
+def test_persisted_commit_index_beyond_the_log_start_is_announced() -> None:
     raft = core_on(trimmed(5, 7), term=1, commit=6)
 
-    assert [6] == [each.up_to for each in raft.step(Tick()) if isinstance(each, Commit)]
+    assert [6] == [effect.up_to for effect in raft.step(Tick()) if isinstance(effect, Commit)]
 
 
 def test_only_announced_entries_may_be_trimmed() -> None:
@@ -71,15 +71,15 @@ def test_only_announced_entries_may_be_trimmed() -> None:
         raft.step(Trimmed(first_index=8))
 
 
-def test_trimming_what_is_gone_changes_nothing() -> None:
+def test_trimming_already_trimmed_entries_changes_nothing() -> None:
     raft = core_on(trimmed(5, 7), term=1, commit=6)
     raft.step(Trimmed(first_index=2))
 
     assert 5 == raft.log.first_index
 
 
-def test_a_log_may_be_trimmed_whole() -> None:
-    """And goes on behind its last entry."""
+def test_log_may_be_trimmed_completely() -> None:
+    """The log then continues after its last entry."""
     raft = core_on(trimmed(5, 7), term=1, commit=7)
     raft.step(Tick())
     raft.step(Trimmed(first_index=8))
@@ -91,7 +91,7 @@ def test_a_log_may_be_trimmed_whole() -> None:
 def test_a_broken_connection_does_not_make_a_follower_too_far_behind(
     led: Callable[..., Any],
 ) -> None:
-    """Probing starts no lower than the log does: a follower with all of it needs no copy."""
+    """Probing never starts before the log does, so a follower with the whole log needs no copy."""
     harness = led()
     for _ in range(3):
         harness.propose("n1")
@@ -102,13 +102,15 @@ def test_a_broken_connection_does_not_make_a_follower_too_far_behind(
     raft = harness.cores["n1"]
     role = raft.role
     assert type(role) is Leader
-    role.match[N2] = 0  # as if it had not answered in this term yet
+    role.match[N2] = 0  # Pretend that the follower has not responded in this term yet.
     raft.step(PeerUnreachable(peer=N2))
 
     assert (ProgressState.PROBING, 3) == (role.followers[N2].state, role.followers[N2].next)
 
 
-def test_a_read_that_comes_back_for_trimmed_entries_is_not_sent(led: Callable[..., Any]) -> None:
+def test_disk_read_that_completes_after_its_entries_were_trimmed_is_not_sent(
+    led: Callable[..., Any],
+) -> None:
     harness = led(tail_bytes_max="0", append_entries_max="2")
     harness.cut("n3")
     for _ in range(4):
@@ -117,9 +119,9 @@ def test_a_read_that_comes_back_for_trimmed_entries_is_not_sent(led: Callable[..
     harness.join()
     harness.tick("n1", "2")
     harness.deliver("n3")
-    harness.deliver("n1")  # refused; probed lower
+    harness.deliver("n1")  # The append was rejected, so n1 probes a lower index.
     harness.deliver("n3")
-    harness.deliver("n1")  # accepted; n1 asks its disk
+    harness.deliver("n1")  # The append was accepted, so n1 reads from its disk.
     (wanted,) = harness.reads["n1"]
     assert isinstance(wanted, ReadEntries)
     entries = harness.disks["n1"].entries[wanted.first - 1 : wanted.first + 1]
@@ -132,10 +134,10 @@ def test_a_read_that_comes_back_for_trimmed_entries_is_not_sent(led: Callable[..
     assert "too-far-behind" == peer.state
 
 
-def test_answers_of_a_follower_too_far_behind_count_as_contact(
+def test_responses_from_a_follower_too_far_behind_count_as_contact(
     led: Callable[..., Any],
 ) -> None:
-    """Its refusals are answers: with them the leader has a majority, and readers are confirmed."""
+    """Rejections count as responses, so the leader keeps its majority and can confirm reads."""
     harness = led()
     harness.cut("n3")
     for _ in range(3):
@@ -160,17 +162,17 @@ def test_answers_of_a_follower_too_far_behind_count_as_contact(
 def test_a_follower_reports_once_per_term_that_it_fell_behind() -> None:
     raft = core_on(LogView(), term=1)
 
-    def told(term: int, round: int) -> list[FellBehind]:
+    def reports(term: int, round: int) -> list[FellBehind]:
         message = TooFarBehind(term=term, first_index=9, previous_term=1, round=round)
         effects = raft.step(Received(sender=N2 if term == 1 else N3, message=message))
         return [effect for effect in effects if isinstance(effect, FellBehind)]
 
-    assert [FellBehind(leader=N2, first_index=9)] == told(1, 1)
-    assert [] == told(1, 2)
-    assert [FellBehind(leader=N3, first_index=9)] == told(2, 1)
+    assert [FellBehind(leader=N2, first_index=9)] == reports(1, 1)
+    assert [] == reports(1, 2)
+    assert [FellBehind(leader=N3, first_index=9)] == reports(2, 1)
 
 
-def test_being_far_behind_is_no_reason_to_campaign() -> None:
+def test_follower_that_is_far_behind_does_not_campaign() -> None:
     raft = core_on(LogView(), term=1)
     for round in range(40):
         raft.step(Tick())
@@ -188,7 +190,7 @@ def test_being_far_behind_is_no_reason_to_campaign() -> None:
 def test_a_follower_that_reaches_the_start_of_the_leaders_log_acknowledges_it(
     commit: int, first_index: int, match: int
 ) -> None:
-    """As far as they are committed: what a leader drops is."""
+    """It acknowledges only committed entries. Entries that a leader has trimmed are committed."""
     raft = core_on(trimmed(5, 7), term=1, commit=commit)
     message = TooFarBehind(term=1, first_index=first_index, previous_term=1, round=3)
     effects = raft.step(Received(sender=N2, message=message))
@@ -202,23 +204,23 @@ def test_a_follower_that_reaches_the_start_of_the_leaders_log_acknowledges_it(
 @pytest.mark.parametrize(
     "first_index,previous_term,last_index,may",
     (
-        (8, 1, 20, False),  # ours ends right before it: it is only to be continued
-        (9, 1, 20, True),  # ours ends before that
+        (8, 1, 20, False),  # Our log ends just before the copy, so it only needs to be continued.
+        (9, 1, 20, True),  # Our log ends earlier than that.
         (7, 1, 20, False),
-        (7, 2, 20, True),  # another entry there: ours is not committed from there on
+        (7, 2, 20, True),  # The entries conflict, so ours are uncommitted from there on.
         (7, 2, 6, True),
-        (7, 2, 5, False),  # no log at all
-        (3, 1, 20, False),  # before our start, where all is committed
+        (7, 2, 5, False),  # We have no log at all.
+        (3, 1, 20, False),  # The copy starts before our log, where everything is committed.
         (3, 9, 20, False),
     ),
 )
-def test_a_copy_may_replace_a_log_that_does_not_reach_or_contradicts_it(
+def test_copy_may_replace_a_log_that_ends_before_it_or_conflicts_with_it(
     first_index: int, previous_term: int, last_index: int, may: bool
 ) -> None:
     assert may == may_replace(trimmed(5, 7), first_index, previous_term, last_index)
 
 
-def test_a_copy_takes_no_vote_back() -> None:
+def test_installing_a_copy_preserves_the_vote() -> None:
     hard = HardState(term=4, vote=N2, commit=3)
 
     assert HardState(term=4, vote=N2, commit=9) == hard_state_with(hard, 9, 4)

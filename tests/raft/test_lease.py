@@ -1,4 +1,4 @@
-"""Leases: when a leader answers readers at once, and what others owe it for that."""
+"""Tests for leases: when a leader may serve reads immediately, and what followers must promise."""
 
 from collections.abc import Callable
 from typing import Any
@@ -36,13 +36,13 @@ Build = Callable[..., Any]
 
 @pytest.fixture
 def leased(led: Build) -> Any:
-    """n1 leads, and may read by lease for 8 ticks of 20."""
+    """Return a harness in which n1 is the leader, with a lease that lasts 8 of 20 ticks."""
     return led(election_timeout_ticks="20", lease_ticks="8")
 
 
 @pytest.fixture
 def led(led: Build) -> Build:
-    """In the first ticks no member may campaign."""
+    """Extend `led` to skip the first ticks, during which no member may campaign."""
 
     def build(**settings: str) -> Any:
         harness = led(**settings)
@@ -61,32 +61,32 @@ def led(led: Build) -> Build:
     return build
 
 
-def reads_at_once(harness: Any) -> bool:
+def reads_immediately(harness: Any) -> bool:
     harness.lines.clear()
     harness.read("n1")
     return any("ReadReady" in line for line in harness.lines)
 
 
-def test_a_fresh_answer_of_a_majority_lets_readers_pass_at_once(leased: Any) -> None:
+def test_recent_responses_from_a_majority_allow_immediate_reads(leased: Any) -> None:
     leased.tick("n1", "2")
     leased.run_until_idle()
 
-    assert reads_at_once(leased)
+    assert reads_immediately(leased)
     assert [] == leased.wires, "no round was needed"
 
 
-def test_a_lease_ends_with_its_ticks(leased: Any) -> None:
+def test_lease_expires_after_its_ticks(leased: Any) -> None:
     while not leased.wires:
         leased.tick("n1")
     leased.run_until_idle()
     leased.tick("n1", "7")
 
-    assert reads_at_once(leased)
+    assert reads_immediately(leased)
     leased.tick("n1")
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
 
 
-def test_a_lease_begins_when_the_round_was_sent_not_when_it_was_answered(leased: Any) -> None:
+def test_lease_starts_when_the_round_is_sent_not_when_it_is_acknowledged(leased: Any) -> None:
     while not leased.wires:
         leased.tick("n1")
     leased.deliver()
@@ -96,20 +96,20 @@ def test_a_lease_begins_when_the_round_was_sent_not_when_it_was_answered(leased:
     leased.deliver()
     leased.tick("n1", "2")
 
-    assert reads_at_once(leased)
+    assert reads_immediately(leased)
     leased.tick("n1")
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
 
 
-def test_without_leases_every_reader_takes_a_round(led: Build) -> None:
+def test_without_leases_every_read_needs_a_round(led: Build) -> None:
     harness = led(election_timeout_ticks="20")
     harness.tick("n1", "2")
     harness.run_until_idle()
 
-    assert not reads_at_once(harness)
+    assert not reads_immediately(harness)
 
 
-def test_a_clock_that_stood_still_ends_the_lease_and_old_answers_do_not_renew_it(
+def test_clock_stall_ends_the_lease_and_old_responses_do_not_renew_it(
     leased: Any,
 ) -> None:
     leased.tick("n1", "2")
@@ -118,30 +118,30 @@ def test_a_clock_that_stood_still_ends_the_lease_and_old_answers_do_not_renew_it
     leased.deliver("n2", "n3")
     leased.stall("n1")
 
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
     leased.deliver("n1")
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
     leased.tick("n1", "2")
     leased.run_until_idle()
-    assert reads_at_once(leased)
+    assert reads_immediately(leased)
 
 
 def test_a_leader_that_sent_timeout_now_has_no_lease_for_the_rest_of_the_term(leased: Any) -> None:
-    """Even when the transfer fails: the call may arrive late."""
+    """This applies even if the transfer fails, because the message may arrive late."""
     leased.tick("n1", "2")
     leased.run_until_idle()
     leased.cut("n2")
     leased.transfer("n1", "n2")
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
 
     for _ in range(12):
         leased.tick("n1", "2")
         leased.run_until_idle()
     assert leased.cores["n1"].transfer is None
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
 
 
-def test_no_lease_before_an_entry_of_the_own_term_is_committed(leased: Any) -> None:
+def test_no_lease_before_an_entry_of_the_current_term_is_committed(leased: Any) -> None:
     leased.tick("n1", "2")
     leased.run_until_idle()
     raft = leased.cores["n1"]
@@ -149,7 +149,7 @@ def test_no_lease_before_an_entry_of_the_own_term_is_committed(leased: Any) -> N
     assert type(leader) is Leader
     leader.start_index = raft.commit + 1
 
-    assert not reads_at_once(leased)
+    assert not reads_immediately(leased)
 
 
 def follower(**settings: int) -> Raft:
@@ -163,7 +163,7 @@ def follower(**settings: int) -> Raft:
     return Raft(config=config, log=LogView(), hard=HardState(term=1), random=lambda n: 0)
 
 
-def said(raft: Raft, event: Any) -> list[Any]:
+def sent_types(raft: Raft, event: Any) -> list[Any]:
     effects = raft.step(event)
     if raft._writes:
         effects += raft.step(Persisted(write=raft._writes.issued))
@@ -171,7 +171,9 @@ def said(raft: Raft, event: Any) -> list[Any]:
 
 
 def after_the_start(raft: Raft) -> Raft:
-    """Past the time for which a member that starts is bound, hearing n2 in the end."""
+    """Advance past the startup period in which a member may not vote, ending with a message from
+    n2.
+    """
     for _ in range(21):
         raft.step(Tick())
         raft.step(Received(sender=N2, message=HEARTBEAT))
@@ -185,19 +187,19 @@ def test_a_member_sticks_to_its_leader_after_a_broken_connection() -> None:
     raft = after_the_start(follower())
     raft.step(PeerUnreachable(peer=N2))
 
-    assert [] == said(
+    assert [] == sent_types(
         raft, Received(sender=N3, message=RequestVote(term=2, last_index=9, last_term=1))
     )
-    assert PreVoteGranted not in said(raft, Received(sender=N3, message=PRE_VOTE))
+    assert PreVoteGranted not in sent_types(raft, Received(sender=N3, message=PRE_VOTE))
     for _ in range(20):
-        assert PreVote not in said(raft, Tick()), "nor does it stand itself"
+        assert PreVote not in sent_types(raft, Tick()), "nor does it stand itself"
 
 
-def test_without_leases_a_broken_connection_is_enough() -> None:
+def test_without_leases_a_broken_connection_ends_leader_stickiness() -> None:
     raft = after_the_start(follower(lease_ticks=0))
     raft.step(PeerUnreachable(peer=N2))
 
-    assert [PreVoteGranted] == said(raft, Received(sender=N3, message=PRE_VOTE))
+    assert [PreVoteGranted] == sent_types(raft, Received(sender=N3, message=PRE_VOTE))
 
 
 def test_a_member_sticks_to_its_leader_when_it_hears_of_a_newer_term() -> None:
@@ -206,54 +208,54 @@ def test_a_member_sticks_to_its_leader_when_it_hears_of_a_newer_term() -> None:
     request = RequestVote(term=5, last_index=9, last_term=1)
 
     assert 5 == raft.term
-    assert [VoteRefused] == said(raft, Received(sender=N3, message=request))
+    assert [VoteRefused] == sent_types(raft, Received(sender=N3, message=request))
 
 
 def test_leader_stickiness_ends_an_election_timeout_after_the_leader_was_heard() -> None:
     raft = after_the_start(follower())
     for _ in range(20):
         raft.step(Tick())
-        assert PreVoteGranted not in said(raft, Received(sender=N3, message=PRE_VOTE))
+        assert PreVoteGranted not in sent_types(raft, Received(sender=N3, message=PRE_VOTE))
     raft.step(Tick())
 
-    assert [PreVoteGranted] == said(raft, Received(sender=N3, message=PRE_VOTE))
+    assert [PreVoteGranted] == sent_types(raft, Received(sender=N3, message=PRE_VOTE))
 
 
-def test_a_member_that_starts_votes_for_no_member_for_an_election_timeout() -> None:
-    """It may have bound itself before it stopped, and does not know to whom."""
+def test_member_does_not_vote_for_one_election_timeout_after_startup() -> None:
+    """It may have made a lease promise before it stopped, and does not know to which leader."""
     raft = follower()
     for _ in range(20):
-        assert PreVote not in said(raft, Tick())
-        assert PreVoteGranted not in said(raft, Received(sender=N3, message=PRE_VOTE))
+        assert PreVote not in sent_types(raft, Tick())
+        assert PreVoteGranted not in sent_types(raft, Received(sender=N3, message=PRE_VOTE))
     raft.step(Tick())
 
-    assert [PreVoteGranted] == said(raft, Received(sender=N3, message=PRE_VOTE))
+    assert [PreVoteGranted] == sent_types(raft, Received(sender=N3, message=PRE_VOTE))
 
 
-def test_timeout_now_ends_the_stickiness_of_its_followers() -> None:
+def test_timeout_now_ends_leader_stickiness() -> None:
     called = after_the_start(follower())
-    assert RequestVoteNow in said(called, Received(sender=N2, message=TimeoutNow(term=1)))
+    assert RequestVoteNow in sent_types(called, Received(sender=N2, message=TimeoutNow(term=1)))
 
     asked = after_the_start(follower())
     request = RequestVoteNow(term=2, last_index=9, last_term=1)
-    assert [VoteGranted] == said(asked, Received(sender=N3, message=request))
+    assert [VoteGranted] == sent_types(asked, Received(sender=N3, message=request))
 
 
 def test_followers_vote_for_their_own_leader_in_another_term() -> None:
-    """It does not lead any more, or it would not ask."""
+    """A member that requests votes has stopped being the leader."""
     raft = after_the_start(follower())
     request = RequestVote(term=2, last_index=9, last_term=1)
 
-    assert [VoteGranted] == said(raft, Received(sender=N2, message=request))
+    assert [VoteGranted] == sent_types(raft, Received(sender=N2, message=request))
 
 
-def test_leases_longer_than_leader_stickiness_are_refused() -> None:
+def test_leases_longer_than_leader_stickiness_are_rejected() -> None:
     for ticks in (9, -1):
         with pytest.raises(ValueError, match="must be between 0 and 8"):
             follower(lease_ticks=ticks)
 
 
-def test_rounds_from_before_a_clock_stall_renew_no_lease(leased: Any) -> None:
+def test_rounds_from_before_a_clock_stall_do_not_renew_the_lease(leased: Any) -> None:
     raft = leased.cores["n1"]
     leader = raft.role
     assert type(leader) is Leader

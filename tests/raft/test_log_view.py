@@ -1,4 +1,4 @@
-"""Terms, tail and truncations of the log view, against a plain list of entries."""
+"""Compares the log view's terms, tail and truncations with a plain list of entries."""
 
 import pytest
 from hypothesis import given
@@ -39,7 +39,7 @@ def test_a_truncated_and_extended_log_knows_every_term(
 
 
 @given(TERMS, st.integers(0, 14), st.integers(0, 5))
-def test_last_index_up_to_term_is_the_last_place_where_logs_could_agree(
+def test_last_index_up_to_term_is_the_last_index_where_logs_could_agree(
     terms: list[int], index: int, term: int
 ) -> None:
     log = LogView()
@@ -54,7 +54,7 @@ def test_last_index_up_to_term_is_the_last_place_where_logs_could_agree(
     assert oracle == log.last_index_up_to_term(index, term)
 
 
-def test_entries_are_bounded_by_count_and_bytes_but_never_none() -> None:
+def test_entries_are_limited_by_count_and_bytes_but_at_least_one_is_returned() -> None:
     log = LogView()
     for index in range(1, 6):
         log.append(Entry(index=index, term=1, kind=1, payload=bytes(10)))
@@ -64,7 +64,7 @@ def test_entries_are_bounded_by_count_and_bytes_but_never_none() -> None:
     assert [2] == [entry.index for entry in log.entries(2, 9, 1)]
 
 
-def test_shrinking_the_tail_keeps_what_is_not_durable() -> None:
+def test_shrinking_the_tail_keeps_entries_that_are_not_durable() -> None:
     log = LogView()
     for index in range(1, 11):
         log.append(Entry(index=index, term=1, kind=1, payload=b""))
@@ -75,7 +75,7 @@ def test_shrinking_the_tail_keeps_what_is_not_durable() -> None:
     assert 1 == log.term_at(2)
 
 
-def test_a_recovered_log_must_make_sense() -> None:
+def test_recovered_log_must_be_consistent() -> None:
     with pytest.raises(ValueError, match="must start at first_index"):
         LogView(last_index=3, terms=[(2, 1)])
     with pytest.raises(ValueError, match="must increase"):
@@ -91,10 +91,10 @@ def test_appending_out_of_order_stops_the_process() -> None:
 
 
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=12).map(sorted), st.data())
-def test_a_trimmed_log_knows_the_rest_and_the_term_before_it(
+def test_trimmed_log_keeps_the_remaining_terms_and_the_preceding_term(
     terms: list[int], data: st.DataObject
 ) -> None:
-    """Dropped, truncated and appended to in any order, against the plain list."""
+    """Trim, truncate and append in any order, and compare the result with a plain list."""
     log = LogView()
     model = entries_of(terms)
     for entry in model:
@@ -135,7 +135,7 @@ def test_a_trimmed_log_knows_the_rest_and_the_term_before_it(
                 )
 
 
-def test_below_its_start_a_log_has_no_hint_to_give() -> None:
+def test_log_gives_no_hint_below_its_start() -> None:
     log = LogView(first_index=10, last_index=12, previous_term=3, terms=[(10, 4)])
 
     assert (4, 9, 9, 12) == tuple(
@@ -143,21 +143,21 @@ def test_below_its_start_a_log_has_no_hint_to_give() -> None:
     )
 
 
-def test_entries_behind_the_log_cannot_be_trimmed() -> None:
+def test_entries_beyond_the_end_of_the_log_cannot_be_trimmed() -> None:
     log = LogView(last_index=3, terms=[(1, 5)])
     with pytest.raises(AssertionError, match="trim before 5"):
         log.trim_before(5)
 
 
-def test_a_trimmed_log_needs_the_configuration_in_force_before_it() -> None:
-    """One of the dropped entries may have been a configuration."""
+def test_trimmed_log_needs_the_configuration_in_effect_before_its_start() -> None:
+    """One of the trimmed entries may have been a configuration."""
     log = LogView(first_index=4, last_index=4, terms=[(4, 2)], previous_term=1)
     with pytest.raises(ValueError, match="must be given"):
         log.set_initial_configuration(Configuration(voters=(NodeId("n1"),)))
 
 
-def test_the_latest_committed_configuration_is_what_a_trimmed_log_must_keep() -> None:
-    """A later one may be truncated again, an earlier one is not in force any more."""
+def test_trimmed_log_keeps_the_latest_committed_configuration() -> None:
+    """A later configuration may still be truncated, and an earlier one has been superseded."""
     one, two = (Configuration(voters=(NodeId(name),)) for name in ("n1", "n2"))
     log = LogView()
     log.set_initial_configuration(one)

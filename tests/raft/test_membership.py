@@ -1,4 +1,4 @@
-"""Claims of §6 and of thesis chapter 4 about changing who is a member."""
+"""Tests for membership changes, following §6 of the Raft paper and chapter 4 of Ongaro's thesis."""
 
 from collections.abc import Callable
 from itertools import combinations, pairwise
@@ -74,7 +74,7 @@ def config_entry(index: int, term: int, configuration: Configuration) -> Entry:
 
 
 @given(CONFIGURATIONS)
-def test_a_configuration_survives_its_bytes(configuration: Configuration) -> None:
+def test_configuration_round_trips(configuration: Configuration) -> None:
     data = encode(configuration)
 
     assert configuration == decode(data)
@@ -86,8 +86,8 @@ def test_a_configuration_survives_its_bytes(configuration: Configuration) -> Non
         decode(data + b"\0")
 
 
-def test_a_configuration_keeps_its_bytes() -> None:
-    """They are on disks."""
+def test_configuration_encoding_is_stable() -> None:
+    """These bytes are stored on existing disks."""
     joint = Configuration(
         voters=(N2,), learners=(N3,), voters_old=(N1, N2), details=((N3, b"\x07\x08"),)
     )
@@ -98,10 +98,10 @@ def test_a_configuration_keeps_its_bytes() -> None:
 
 
 @given(CONFIGURATIONS, st.sets(st.sampled_from(NAMES)))
-def test_a_joint_decision_takes_both_majorities_and_learners_count_for_nothing(
+def test_joint_decision_needs_both_majorities_and_ignores_learners(
     configuration: Configuration, granted: set[NodeId]
 ) -> None:
-    """§6."""
+    """See §6."""
     groups = [group for group in (configuration.voters, configuration.voters_old) if group]
     oracle = all(2 * len(granted & set(group)) > len(group) for group in groups)
     reached = {name: 7 if name in granted else 3 for name in configuration.members}
@@ -124,18 +124,19 @@ CHANGES = [
 
 
 @pytest.mark.parametrize("change", CHANGES, ids=str)
-def test_at_every_step_of_a_change_majorities_meet(change: Change) -> None:
-    """§6: the old and the joint configuration share a member in any two majorities, and so do
-    the joint and the new. Without that there could be two leaders.
+def test_majorities_overlap_at_every_step_of_a_change(change: Change) -> None:
+    """§6: Any majority of the old configuration overlaps any majority of the joint configuration.
+
+    The same is true of the joint and the new configuration. Otherwise there could be two leaders.
     """
     before = Configuration(voters=(N1, N2, N3), learners=(N4,))
     middle = before.changed(change)
     steps = [before, middle, middle.left()]
     subsets = [set(group) for size in range(1, 6) for group in combinations(NAMES[:5], size)]
-    for one, next_one in pairwise(steps):
+    for earlier, later in pairwise(steps):
         for group in subsets:
             rest = set(NAMES) - group
-            assert not (one.is_majority(group) and next_one.is_majority(rest))
+            assert not (earlier.is_majority(group) and later.is_majority(rest))
     assert not middle.left().is_joint
     assert middle.is_joint == (middle.voters != before.voters)
 
@@ -156,18 +157,20 @@ def test_at_every_step_of_a_change_majorities_meet(change: Change) -> None:
     ],
     ids=str,
 )
-def test_a_change_that_makes_no_sense_is_forbidden(change: Change, reason: str) -> None:
+def test_invalid_change_is_forbidden(change: Change, reason: str) -> None:
     with pytest.raises(Forbidden, match=reason):
         Configuration(voters=(N1, N2, N3), learners=(N4,)).changed(change)
 
 
 def test_details_of_a_member_are_removed_with_it() -> None:
-    """In a joint configuration the old voters still have to be reached."""
-    told = THREE.changed(Describe(details=((N1, b"1"), (N2, b"2"))))
-    more = told.changed(AddLearner(node=N4, details=b"4")).changed(Describe(details=((N2, b"b"),)))
+    """In a joint configuration, the old voters must still be reachable."""
+    described = THREE.changed(Describe(details=((N1, b"1"), (N2, b"2"))))
+    more = described.changed(AddLearner(node=N4, details=b"4")).changed(
+        Describe(details=((N2, b"b"),))
+    )
     joint = more.changed(Replace(old=N1, new=N4))
 
-    assert {N1: b"1", N2: b"2"} == dict(told.details)
+    assert {N1: b"1", N2: b"2"} == dict(described.details)
     assert {N1: b"1", N2: b"b", N4: b"4"} == dict(joint.details)
     assert {N2: b"b", N4: b"4"} == dict(joint.left().details)
     assert {N1: b"1", N2: b"b"} == dict(more.changed(Remove(node=N4)).details)
@@ -177,7 +180,7 @@ def test_details_of_a_member_are_removed_with_it() -> None:
         Configuration(voters=(N1,), details=((N2, b""),))
 
 
-def test_the_last_voter_stays_and_joint_configurations_cannot_be_stacked() -> None:
+def test_last_voter_cannot_be_removed_and_joint_configurations_cannot_be_nested() -> None:
     with pytest.raises(Forbidden, match="last voter"):
         Configuration(voters=(N1,)).changed(Remove(node=N1))
     with pytest.raises(Forbidden, match="in progress"):
@@ -191,8 +194,8 @@ def test_the_last_voter_stays_and_joint_configurations_cannot_be_stacked() -> No
 # --------------------------------------------------------------------------------------- in the log
 
 
-def test_the_latest_configuration_in_the_log_is_in_force_until_it_is_truncated() -> None:
-    """§6: the latest in the log, committed or not."""
+def test_latest_configuration_in_the_log_applies_until_it_is_truncated() -> None:
+    """§6: The latest configuration in the log applies, whether or not it is committed."""
     log = LogView()
     log.set_initial_configuration(THREE)
     second = THREE.changed(AddLearner(node=N4))
@@ -221,7 +224,7 @@ def test_configurations_before_the_latest_committed_one_are_forgotten() -> None:
     assert 97 == log.configuration_index
 
 
-def test_a_restart_goes_by_the_configuration_in_the_log() -> None:
+def test_restarted_member_uses_the_configuration_in_the_log() -> None:
     second = Configuration(voters=(N1, N2, N3, N4))
     raft = Raft(
         config=RaftConfig(node=N1, members=(N1, N2, N3)),
@@ -234,7 +237,7 @@ def test_a_restart_goes_by_the_configuration_in_the_log() -> None:
     assert (N2, N3, N4) == raft.peers
 
 
-def test_configurations_must_fit_their_log() -> None:
+def test_configurations_must_be_consistent_with_the_log() -> None:
     with pytest.raises(
         ValueError, match=r"must increase and must not exceed 2, but they are \[3\]"
     ):
@@ -243,13 +246,13 @@ def test_configurations_must_fit_their_log() -> None:
         LogView(last_index=2, terms=[(1, 1)], configurations=[(2, THREE), (1, THREE)])
 
 
-def test_without_configuration_entries_the_settings_are_in_force(led: Build) -> None:
+def test_settings_apply_if_the_log_has_no_configuration_entries(led: Build) -> None:
     seen = led().cores["n1"].statistics()
 
     assert ((N1, N2, N3), (), ()) == (seen.voters, seen.voters_old, seen.learners)
 
 
-def test_only_a_joining_member_may_be_missing_among_the_founders() -> None:
+def test_only_a_joining_member_may_be_absent_from_the_initial_members() -> None:
     RaftConfig(node=N4, members=(N1, N2, N3), joining=True)
     with pytest.raises(ValueError, match="cannot join"):
         RaftConfig(node=N1, members=(N1, N2, N3), joining=True)
@@ -259,7 +262,7 @@ def test_only_a_joining_member_may_be_missing_among_the_founders() -> None:
 
 
 def test_a_member_without_a_vote_does_not_campaign(harness: Any) -> None:
-    """Thesis §4.2.1. Not when time passes, nor when told to."""
+    """Thesis §4.2.1: It campaigns neither after a timeout nor on request."""
     harness.play("cluster n1 n2 n3")
     harness.play("joiner n4")
     raft = harness.cores["n4"]
@@ -271,7 +274,7 @@ def test_a_member_without_a_vote_does_not_campaign(harness: Any) -> None:
 
 
 def test_a_learner_votes_when_asked(harness: Any) -> None:
-    """Thesis §4.1: the candidate's log may make this member a voter, whose vote it needs."""
+    """Thesis §4.1: In the candidate's log, this member may be a voter whose vote is needed."""
     harness.play("cluster n1 n2 n3")
     harness.play("joiner n4")
     raft = harness.cores["n4"]
@@ -280,8 +283,8 @@ def test_a_learner_votes_when_asked(harness: Any) -> None:
     assert N5 == raft.vote
 
 
-def test_answers_of_non_members_are_ignored(led: Build) -> None:
-    """Thesis §4.2.3: a removed member may be in any term, and must not end ours."""
+def test_responses_from_non_members_are_ignored(led: Build) -> None:
+    """Thesis §4.2.3: A removed member may be in any term, and must not end the current term."""
     raft = led().cores["n1"]
     for message in (VoteRefused(term=9), AppendAccepted(term=1, match=1, round=99)):
         assert [] == raft.step(Received(sender=N6, message=message))
@@ -291,7 +294,7 @@ def test_answers_of_non_members_are_ignored(led: Build) -> None:
 
 
 def test_votes_of_non_members_and_learners_do_not_count() -> None:
-    """Thesis §4.2.1; and they are not even asked."""
+    """Thesis §4.2.1: Their votes are not even requested."""
     raft = Raft(
         config=RaftConfig(node=N1, members=(N1, N2, N3)),
         log=LogView(
@@ -314,7 +317,7 @@ def test_votes_of_non_members_and_learners_do_not_count() -> None:
 
 
 def test_a_learner_is_promoted_only_once_it_has_caught_up(led: Build) -> None:
-    """Thesis §4.2.1: or commitment would wait for it."""
+    """Thesis §4.2.1: Otherwise commits would have to wait for it."""
     harness = led()
     raft = harness.cores["n1"]
     added = harness.step("n1", ChangeMembers(ticket=1, change=AddLearner(node=N4)))
@@ -335,7 +338,7 @@ def test_a_learner_is_promoted_only_once_it_has_caught_up(led: Build) -> None:
     assert Configuration(voters=(N1, N2, N3, N4)) == raft.configuration
 
 
-def test_a_leader_that_loses_its_leadership_does_not_know_how_a_change_ends(led: Build) -> None:
+def test_outcome_of_a_change_is_unknown_if_the_leader_loses_leadership(led: Build) -> None:
     raft = led().cores["n1"]
     raft.step(ChangeMembers(ticket=1, change=Remove(node=N3)))
     effects = raft.step(Received(sender=N2, message=VoteRefused(term=9)))

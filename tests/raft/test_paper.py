@@ -1,4 +1,7 @@
-"""Claims of the paper (sections in the names' docstrings) and of the traps others fell into."""
+"""Tests for the claims of the Raft paper, and for bugs that other implementations have had.
+
+The docstrings cite sections of the paper, or of Ongaro's thesis where they say so.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -50,7 +53,7 @@ Build = Callable[..., Any]
 
 
 def core(*terms: int, term: int = 0, vote: NodeId | None = None, **settings: Any) -> Raft:
-    """n1 of three, with a durable log of entries of these terms."""
+    """Return n1 of three members, with a durable log whose entries have these terms."""
     entries = tuple(entry(index, term) for index, term in enumerate(terms, 1))
     runs = [(e.index, e.term) for e in entries if e.index == 1 or terms[e.index - 2] != e.term]
     return Raft(
@@ -78,20 +81,20 @@ def append(term: int, prev: tuple[int, int], *entries: Entry, commit: int = 0) -
 
 
 def receive(raft: Raft, sender: NodeId, message: Message) -> list[Effect]:
-    """Deliver a message and let every write become durable at once."""
+    """Deliver a message and make every resulting write durable immediately."""
     effects = raft.step(Received(sender=sender, message=message))
     writes = [effect.write for effect in effects if isinstance(effect, Persist)]
     return effects + (raft.step(Persisted(write=writes[-1])) if writes else [])
 
 
-def said(effects: list[Effect]) -> list[Message]:
+def sent_messages(effects: list[Effect]) -> list[Message]:
     return [effect.message for effect in effects if isinstance(effect, Send)]
 
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 @pytest.mark.parametrize("role", ("follower", "pre-candidate", "candidate", "leader"))
 def test_messages_of_an_older_term_change_nothing(kind: Any, role: str, led: Build) -> None:
-    """§5.1: a stale request is rejected with the newer term; a stale answer is ignored."""
+    """§5.1: A stale request is rejected with the newer term, and a stale response is ignored."""
     harness = led()
     raft = harness.cores["n1"]
     if role != "leader":
@@ -111,38 +114,38 @@ def test_messages_of_an_older_term_change_nothing(kind: Any, role: str, led: Bui
     effects = raft.step(Received(sender=N2, message=message))
 
     assert before == raft.statistics()
-    answers = said(effects)
+    answers = sent_messages(effects)
     assert len(effects) == len(answers) == (kind in REQUESTS and kind is not TimeoutNow)
     assert all(answer.term == raft.term for answer in answers)
 
 
-def test_a_newer_term_makes_a_follower_and_is_durable_before_it_is_sent() -> None:
-    """§5.1."""
+def test_newer_term_makes_a_member_a_follower_and_is_durable_before_it_is_sent() -> None:
+    """See §5.1."""
     raft = core(1)
     effects = raft.step(Received(sender=N2, message=append(7, (9, 7))))
 
     assert (7, RoleName.FOLLOWER) == (raft.term, raft.role.name)
-    assert [] == said(effects)
+    assert [] == sent_messages(effects)
     assert [7] == [effect.term for effect in effects if isinstance(effect, Persist)]
 
 
 def test_at_most_one_vote_per_term_first_come_first_served() -> None:
-    """§5.2."""
+    """See §5.2."""
     raft = core()
     first = receive(raft, N2, RequestVote(term=1, last_index=0, last_term=0))
     second = receive(raft, N3, RequestVote(term=1, last_index=9, last_term=0))
     again = receive(raft, N2, RequestVote(term=1, last_index=0, last_term=0))
 
-    assert [VoteGranted(term=1)] == said(first) == said(again)
-    assert [VoteRefused(term=1)] == said(second)
+    assert [VoteGranted(term=1)] == sent_messages(first) == sent_messages(again)
+    assert [VoteRefused(term=1)] == sent_messages(second)
 
 
 def test_a_vote_survives_a_restart() -> None:
-    """§5.2, figure 2: votedFor is persistent."""
+    """§5.2 and figure 2: votedFor is persistent."""
     raft = core(term=4, vote=N2)
     effects = receive(raft, N3, RequestVote(term=4, last_index=9, last_term=4))
 
-    assert [VoteRefused(term=4)] == said(effects)
+    assert [VoteRefused(term=4)] == sent_messages(effects)
 
 
 @pytest.mark.parametrize(
@@ -152,24 +155,24 @@ def test_a_vote_survives_a_restart() -> None:
 def test_votes_go_to_logs_at_least_as_up_to_date(
     last_index: int, last_term: int, granted: bool
 ) -> None:
-    """§5.4.1."""
+    """See §5.4.1."""
     raft = core(1, 1, 2)
     message = RequestVote(term=5, last_index=last_index, last_term=last_term)
-    answer = said(receive(raft, N2, message))
+    answer = sent_messages(receive(raft, N2, message))
 
     assert [VoteGranted(term=5) if granted else VoteRefused(term=5)] == answer
 
 
-def test_a_vote_waits_for_the_disk_and_is_dropped_with_its_term() -> None:
+def test_vote_is_sent_only_once_durable_and_is_dropped_if_the_term_changes() -> None:
     raft = core()
     raft.step(Received(sender=N2, message=RequestVote(term=1, last_index=0, last_term=0)))
     raft.step(Received(sender=N3, message=RequestVote(term=2, last_index=0, last_term=0)))
 
-    assert [VoteGranted(term=2)] == said(raft.step(Persisted(write=4)))
+    assert [VoteGranted(term=2)] == sent_messages(raft.step(Persisted(write=4)))
 
 
 def test_a_member_that_hears_a_leader_ignores_vote_requests() -> None:
-    """§6, thesis §4.2.3 and §9.6."""
+    """See §6, and thesis §4.2.3 and §9.6."""
     raft = core(1)
     receive(raft, N2, append(1, (1, 1)))
     vote = receive(raft, N3, RequestVote(term=8, last_index=9, last_term=7))
@@ -177,11 +180,11 @@ def test_a_member_that_hears_a_leader_ignores_vote_requests() -> None:
 
     assert [] == vote
     assert 1 == raft.term
-    assert ["PreVoteRefused"] == [type(message).__name__ for message in said(ask)]
+    assert ["PreVoteRefused"] == [type(message).__name__ for message in sent_messages(ask)]
 
 
-def test_a_leader_that_hears_no_answers_falls_silent(led: Build) -> None:
-    """Its heartbeats would keep the others from electing one whose writes can be acknowledged."""
+def test_leader_that_receives_no_responses_stops_sending_heartbeats(led: Build) -> None:
+    """Its heartbeats would prevent the election of a leader whose writes can be acknowledged."""
     harness = led()
     for _ in range(12):
         for name in ("n1", "n2", "n3"):
@@ -206,16 +209,16 @@ def test_a_leader_that_hears_no_answers_falls_silent(led: Build) -> None:
     assert "leader" in (harness.cores["n2"].role.name, harness.cores["n3"].role.name)
 
 
-def test_a_leader_that_asks_for_votes_is_no_reason_to_refuse_them() -> None:
+def test_leader_stickiness_does_not_apply_to_the_leaders_own_vote_request() -> None:
     raft = core(1)
     receive(raft, N2, append(1, (1, 1)))
     answer = receive(raft, N2, PreVote(term=1, last_index=1, last_term=1))
 
-    assert ["PreVoteGranted"] == [type(message).__name__ for message in said(answer)]
+    assert ["PreVoteGranted"] == [type(message).__name__ for message in sent_messages(answer)]
 
 
-def test_a_refused_question_does_not_restart_the_election_timer() -> None:
-    """Else a member that only raises terms could keep all others passive."""
+def test_rejected_vote_request_does_not_reset_the_election_timer() -> None:
+    """Otherwise a member that keeps raising its term could stop all others from campaigning."""
     raft = core(1, 1)
     receive(raft, N2, append(1, (2, 1)))
     for number in range(10):
@@ -227,7 +230,7 @@ def test_a_refused_question_does_not_restart_the_election_timer() -> None:
 
 
 def test_a_leader_of_the_same_term_ends_a_candidacy() -> None:
-    """§5.2."""
+    """See §5.2."""
     raft = core()
     for _ in range(10):
         raft.step(Tick())
@@ -238,8 +241,8 @@ def test_a_leader_of_the_same_term_ends_a_candidacy() -> None:
     assert N2 == raft.leader
 
 
-def test_after_a_split_vote_candidates_ask_again_soon() -> None:
-    """§5.2: the others wait as long as this candidate would."""
+def test_candidates_retry_soon_after_a_split_vote() -> None:
+    """§5.2: The other members wait as long as this candidate would."""
     raft = core()
     for _ in range(10):
         raft.step(Tick())
@@ -249,11 +252,11 @@ def test_after_a_split_vote_candidates_ask_again_soon() -> None:
 
     assert RoleName.PRE_CANDIDATE == raft.role.name
     assert 1 == raft.term
-    assert [] == said(effects)  # Its own vote is not durable yet.
+    assert [] == sent_messages(effects)  # Its own vote is not durable yet.
 
 
 def test_two_leaders_in_one_term_stop_the_process(led: Build) -> None:
-    """§5.2, election safety."""
+    """See §5.2 on election safety."""
     raft = led().cores["n1"]
     with pytest.raises(Impossible):
         raft.step(Received(sender=N2, message=append(1, (0, 0))))
@@ -264,7 +267,7 @@ def test_two_leaders_in_one_term_stop_the_process(led: Build) -> None:
 
 
 def test_candidates_seldom_split_votes_because_timeouts_differ() -> None:
-    """§5.2: drawn from one to two election timeouts, where nothing gives members an order."""
+    """§5.2: Unless the members have an order, each waits between one and two election timeouts."""
     asked: list[int] = []
 
     def random(n: int) -> int:
@@ -283,8 +286,10 @@ def test_candidates_seldom_split_votes_because_timeouts_differ() -> None:
 
 
 def test_members_without_a_leader_ask_for_votes_in_order() -> None:
-    """At a start, and when the leader's connection broke, silence need not be waited for; in turns,
-    so that two of them do not split the vote."""
+    """At startup, or after the leader's connection breaks, there is no need to wait for a timeout.
+
+    The members campaign in turn, so that they do not split the vote.
+    """
     first_asks = {}
     for lost in (None, N1):
         for node in (N2, N3):
@@ -295,16 +300,18 @@ def test_members_without_a_leader_ask_for_votes_in_order() -> None:
                 raft.step(Persisted(write=1))
                 raft.step(PeerUnreachable(peer=lost))
             ticks = 1
-            while not said(raft.step(Tick())):
+            while not sent_messages(raft.step(Tick())):
                 ticks += 1
             first_asks[lost, node] = ticks
 
     assert {(None, N2): 6, (None, N3): 10, (N1, N2): 2, (N1, N3): 6} == first_asks
 
 
-def test_followers_of_a_silent_leader_ask_in_order_after_one_election_timeout() -> None:
-    """They all began to count when they heard it last: with chance alone they would sit out more,
-    and might still ask at one time."""
+def test_followers_of_a_silent_leader_campaign_in_order_after_one_election_timeout() -> None:
+    """All followers started their timers at the leader's last message.
+
+    With random timeouts alone they would wait longer, and might still campaign at the same time.
+    """
     first_asks = {}
     for node in (N2, N3):
         config = RaftConfig(node=node, members=(N1, N2, N3))
@@ -314,14 +321,14 @@ def test_followers_of_a_silent_leader_ask_in_order_after_one_election_timeout() 
             raft.step(Tick())
         receive(raft, N1, append(1, (0, 0)))
         ticks = 1
-        while not said(raft.step(Tick())):
+        while not sent_messages(raft.step(Tick())):
             ticks += 1
         first_asks[node] = ticks - config.election_timeout_ticks
 
     assert {N2: 2, N3: 6} == first_asks
 
 
-def test_a_member_is_alone_after_an_election_timeout_without_messages() -> None:
+def test_member_counts_as_isolated_after_an_election_timeout_without_messages() -> None:
     raft = core(1)
     for _ in range(10):
         raft.step(Tick())
@@ -334,16 +341,16 @@ def test_a_member_is_alone_after_an_election_timeout_without_messages() -> None:
     assert [False, True, False] == alone
 
 
-def test_asking_early_does_not_disturb_a_leader_that_is_heard() -> None:
+def test_early_campaign_does_not_disrupt_a_live_leader() -> None:
     follower = core(1)
     receive(follower, N2, append(1, (1, 1)))
 
     answer = receive(follower, N3, PreVote(term=1, last_index=1, last_term=1))
 
-    assert ["PreVoteRefused"] == [type(message).__name__ for message in said(answer)]
+    assert ["PreVoteRefused"] == [type(message).__name__ for message in sent_messages(answer)]
 
 
-def test_one_member_leads_itself_once_its_vote_is_durable() -> None:
+def test_single_member_becomes_leader_once_its_vote_is_durable() -> None:
     config = RaftConfig(node=N1, members=(N1,), election_timeout_ticks=10, heartbeat_ticks=2)
     raft = Raft(config=config, log=LogView(), hard=HardState(), random=lambda n: 0)
     raft.step(Tick())
@@ -366,10 +373,10 @@ FIGURE_7 = (
 
 
 @pytest.mark.parametrize("name,terms", FIGURE_7, ids=[name for name, _ in FIGURE_7])
-def test_every_follower_of_figure_7_is_brought_to_the_leaders_log(
+def test_every_follower_in_figure_7_converges_to_the_leaders_log(
     name: str, terms: tuple[int, ...], harness: Any
 ) -> None:
-    """§5.3."""
+    """See §5.3."""
     leader = " ".join(f"{i}@{t}" for i, t in enumerate((1, 1, 1, 4, 4, 5, 5, 6, 6, 6), 1))
     harness.play("cluster n1 n2 n3")
     harness.play(f"log n1 {leader} term=7")
@@ -380,7 +387,7 @@ def test_every_follower_of_figure_7_is_brought_to_the_leaders_log(
     harness.play("tick n1 2")
     harness.run_until_idle()
     logs = [
-        [(each.index, each.term) for each in harness.disks[member].entries]
+        [(stored.index, stored.term) for stored in harness.disks[member].entries]
         for member in ("n1", "n2")
     ]
 
@@ -390,25 +397,25 @@ def test_every_follower_of_figure_7_is_brought_to_the_leaders_log(
 
 
 def test_a_late_or_repeated_append_truncates_nothing() -> None:
-    """§5.3: only a conflict deletes."""
+    """§5.3: Entries are deleted only if they conflict."""
     raft = core()
     receive(raft, N2, append(1, (0, 0), entry(1, 1), entry(2, 1), entry(3, 1)))
     effects = receive(raft, N2, append(1, (0, 0), entry(1, 1)))
 
     assert 3 == raft.log.last_index
-    assert [AppendAccepted(term=1, match=1, round=1)] == said(effects)
+    assert [AppendAccepted(term=1, match=1, round=1)] == sent_messages(effects)
 
 
-def test_a_conflict_with_what_is_committed_stops_the_process() -> None:
-    """State machine safety, figure 3."""
+def test_conflict_with_a_committed_entry_stops_the_process() -> None:
+    """See state machine safety in figure 3."""
     raft = core()
     receive(raft, N2, append(1, (0, 0), entry(1, 1), commit=1))
     with pytest.raises(Impossible, match="conflicts with a committed entry"):
         receive(raft, N3, append(2, (0, 0), entry(1, 2)))
 
 
-def test_a_follower_commits_only_what_was_verified() -> None:
-    """Figure 2, AppendEntries rule 5: the last *new* entry, not the last entry."""
+def test_follower_commits_only_verified_entries() -> None:
+    """Figure 2, AppendEntries rule 5: The limit is the last *new* entry, not the last entry."""
     raft = core(1, 1, 1)
     effects = receive(raft, N2, append(4, (1, 1), commit=3))
 
@@ -416,7 +423,7 @@ def test_a_follower_commits_only_what_was_verified() -> None:
     assert 1 == raft.commit
 
 
-def test_commit_never_runs_ahead_of_the_own_disk(led: Build) -> None:
+def test_commit_never_runs_ahead_of_the_local_disk(led: Build) -> None:
     harness = led()
     raft = harness.cores["n1"]
     raft.step(Propose(ticket=1, payload=b"x"))
@@ -429,7 +436,7 @@ def test_commit_never_runs_ahead_of_the_own_disk(led: Build) -> None:
 
 
 def test_a_leader_counts_itself_only_when_durable(led: Build) -> None:
-    """Thesis §10.2.1: the leader may write in parallel, if it counts itself afterwards."""
+    """Thesis §10.2.1: The leader may write in parallel if it counts itself only after the write."""
     raft = led(members=3).cores["n1"]
     raft.step(Propose(ticket=1, payload=b"x"))
     raft.step(Received(sender=N2, message=AppendAccepted(term=1, match=2, round=9)))
@@ -439,13 +446,13 @@ def test_a_leader_counts_itself_only_when_durable(led: Build) -> None:
     assert 2 == raft.commit
 
 
-def test_an_acknowledgement_of_the_impossible_stops_the_process(led: Build) -> None:
+def test_acknowledgement_of_a_nonexistent_entry_stops_the_process(led: Build) -> None:
     raft = led().cores["n1"]
     with pytest.raises(Impossible, match="the leader's log ends at 1"):
         raft.step(Received(sender=N2, message=AppendAccepted(term=1, match=2, round=9)))
 
 
-def test_proposals_are_refused_lost_or_left_to_the_applier(led: Build) -> None:
+def test_proposal_is_accepted_rejected_as_busy_or_not_leader_or_reported_lost(led: Build) -> None:
     harness = led(uncommitted_bytes_max=300)
     raft = harness.cores["n1"]
     follower = harness.cores["n2"]
@@ -460,8 +467,8 @@ def test_proposals_are_refused_lost_or_left_to_the_applier(led: Build) -> None:
     assert Complete(ticket=2, outcome=Lost(index=2, term=1)) in lost
 
 
-def test_what_is_known_to_be_committed_is_not_lost(led: Build) -> None:
-    """Committed, but not yet on this disk: the driver completes it when it applies the entry."""
+def test_proposal_known_to_be_committed_is_not_reported_as_lost(led: Build) -> None:
+    """The entry is committed but not yet on this disk. The driver completes it on applying it."""
     raft = led().cores["n1"]
     raft.step(Propose(ticket=1, payload=b""))
     for peer in (N2, N3):
@@ -483,8 +490,10 @@ def test_committed_bytes_make_room_for_proposals(led: Build) -> None:
         assert 0 == raft.statistics().uncommitted_bytes
 
 
-def test_acknowledgements_of_an_older_term_confirm_no_reader_and_match_nothing(led: Build) -> None:
-    """Rounds and matches are counted per term; a former term's answers must not enter."""
+def test_acknowledgements_from_an_older_term_confirm_no_reads_and_match_no_entries(
+    led: Build,
+) -> None:
+    """Rounds and matches are counted per term, so responses from an earlier term must not count."""
     harness = led()
     raft = harness.cores["n1"]
     harness.step("n1", Received(sender=N2, message=VoteRefused(term=4)))
@@ -503,8 +512,11 @@ def test_acknowledgements_of_an_older_term_confirm_no_reader_and_match_nothing(l
     assert [] == [effect for effect in effects if isinstance(effect, Complete)]
 
 
-def test_a_read_from_disk_that_was_overtaken_is_not_sent(harness: Any) -> None:
-    """Asked for, deposed, overwritten, elected again: equal indices, other entries."""
+def test_stale_disk_read_is_not_sent(harness: Any) -> None:
+    """During the read, the leader is deposed, has its entries overwritten, and is re-elected.
+
+    The same indices then refer to different entries.
+    """
     harness.play("cluster n1 n2 n3 tail_bytes_max=0")
     harness.play("log n1 1@1 2@1 3@1 term=1")
     harness.play("log n2 1@1 2@1 3@1 term=1")
@@ -520,7 +532,7 @@ def test_a_read_from_disk_that_was_overtaken_is_not_sent(harness: Any) -> None:
     assert [wanted] == effects
 
 
-def test_settings_that_cannot_work_are_refused() -> None:
+def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="not among the members"):
         RaftConfig(node=N1, members=(N2, N3))
     with pytest.raises(ValueError, match="duplicate name"):
@@ -531,7 +543,7 @@ def test_settings_that_cannot_work_are_refused() -> None:
         RaftConfig(node=N1, members=(N1,), window_messages=0)
 
 
-def test_a_core_does_not_start_from_a_contradiction() -> None:
+def test_core_does_not_start_from_inconsistent_state() -> None:
     config = RaftConfig(node=N1, members=(N1, N2, N3))
     log = LogView(last_index=2, terms=[(1, 3)])
     with pytest.raises(ValueError, match="the log ends at index 2"):
@@ -540,7 +552,7 @@ def test_a_core_does_not_start_from_a_contradiction() -> None:
         Raft(config=config, log=log, hard=HardState(term=2), random=lambda n: 0)
 
 
-def test_what_was_committed_before_a_restart_is_announced_first() -> None:
+def test_entries_committed_before_a_restart_are_announced_first() -> None:
     config = RaftConfig(node=N1, members=(N1, N2, N3))
     log = LogView(last_index=2, terms=[(1, 3)])
     raft = Raft(config=config, log=log, hard=HardState(term=3, commit=2), random=lambda n: 1)
@@ -548,7 +560,7 @@ def test_what_was_committed_before_a_restart_is_announced_first() -> None:
     assert [Commit(up_to=2)] == raft.step(Tick())
 
 
-def test_messages_of_unknown_peers_are_ignored(led: Build) -> None:
+def test_messages_from_unknown_peers_are_ignored(led: Build) -> None:
     raft = led().cores["n1"]
 
     assert [] == raft.step(Received(sender=NodeId("n9"), message=VoteRefused(term=99)))

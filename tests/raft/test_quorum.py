@@ -1,4 +1,4 @@
-"""Majorities against an oracle that tries every subset."""
+"""Compares the majority calculations with an oracle that tries every subset."""
 
 from itertools import combinations
 

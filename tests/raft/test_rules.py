@@ -1,4 +1,4 @@
-"""The rule tables are complete, and docs/development/consensus.md shows them as they are."""
+"""The rule tables are complete, and docs/development/consensus.md matches them."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ def test_every_message_of_an_older_term_has_a_rule() -> None:
     assert set(MESSAGES) == set(STALE)
 
 
-def test_the_table_in_the_docs_is_fresh() -> None:
+def test_table_in_the_manual_is_up_to_date() -> None:
     page = (Path(__file__).parents[2] / "docs/development/consensus.md").read_text()
     shown = page.split("<!-- rules -->\n")[1]
 

@@ -1,4 +1,8 @@
-"""Golden scripts: commands above `---`, what they caused below, blank line, next block."""
+"""Runs the golden scripts.
+
+A script consists of blocks separated by blank lines. Each block has commands above a `---` line and
+their expected output below it.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -9,7 +13,9 @@ SCRIPTS = Path(__file__).parent / "scripts"
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.txt")))
-def test_script(name: str, harness: Any, request: pytest.FixtureRequest) -> None:
+def test_golden_script_produces_the_recorded_output(
+    name: str, harness: Any, request: pytest.FixtureRequest
+) -> None:
     path = SCRIPTS / f"{name}.txt"
     written = path.read_text()
     actual = "\n".join(played(harness, block) for block in written.strip().split("\n\n"))
@@ -21,7 +27,7 @@ def test_script(name: str, harness: Any, request: pytest.FixtureRequest) -> None
 
 
 def played(harness: Any, block: str) -> str:
-    """Play one block and return it with what it caused."""
+    """Run one block, and return it with its actual output."""
     commands = block.split("\n---")[0].splitlines()
     harness.lines.clear()
     for command in commands:

@@ -1,4 +1,4 @@
-"""Claims of thesis §3.10 about handing leadership over, and of the traps others fell into."""
+"""Tests for leadership transfer (Ongaro's thesis, §3.10), including bugs that others have had."""
 
 from collections.abc import Callable
 from typing import Any
@@ -33,24 +33,24 @@ def outcomes(effects: list[Effect]) -> list[Outcome]:
 
 
 def test_a_transfer_repeats_timeout_now_once_per_heartbeat(led: Build) -> None:
-    """The message may get lost; but one acknowledgement in must not mean one message out."""
+    """The message may be lost, but it must not be resent for every acknowledgement."""
     harness = led()
     raft = harness.cores["n1"]
-    told = [e for e in raft.step(ASK) if isinstance(e, Send)]
+    sends = [e for e in raft.step(ASK) if isinstance(e, Send)]
     for _ in range(4):
-        told += [
+        sends += [
             effect
             for effect in raft.step(Tick())
             if isinstance(effect, Send) and type(effect.message) is TimeoutNow
         ]
 
-    assert [Send(to=N2, message=TimeoutNow(term=1))] * 3 == told
+    assert [Send(to=N2, message=TimeoutNow(term=1))] * 3 == sends
 
 
-def test_members_that_hear_a_leader_vote_only_in_a_campaign_it_asked_for(
+def test_members_with_a_live_leader_vote_only_in_a_campaign_that_it_requested(
     led: Build,
 ) -> None:
-    """Thesis §4.2.3."""
+    """See thesis §4.2.3."""
     harness = led()
     raft = harness.cores["n3"]
     raft.step(Received(sender=N2, message=RequestVote(term=2, last_index=9, last_term=9)))
@@ -61,7 +61,7 @@ def test_members_that_hear_a_leader_vote_only_in_a_campaign_it_asked_for(
 
 
 def test_a_campaign_after_timeout_now_cannot_win_with_a_worse_log(led: Build) -> None:
-    """§5.4.1 holds for it too."""
+    """§5.4.1 also applies to this campaign."""
     harness = led()
     raft = harness.cores["n3"]
     raft.step(Received(sender=N2, message=RequestVoteNow(term=2, last_index=0, last_term=0)))
@@ -80,7 +80,7 @@ def test_a_late_timeout_now_does_no_harm_in_a_newer_term(led: Build) -> None:
 
 
 def test_a_silent_target_does_not_block_for_longer_than_an_election_timeout(led: Build) -> None:
-    """hashicorp/raft 1.6.0 could refuse proposals for ever."""
+    """hashicorp/raft 1.6.0 could reject proposals indefinitely in this case."""
     harness = led()
     raft = harness.cores["n1"]
     harness.step("n1", ASK)
@@ -100,7 +100,7 @@ def test_a_silent_target_does_not_block_for_longer_than_an_election_timeout(led:
     assert raft.statistics().transferring_to is None
 
 
-def test_leadership_that_went_elsewhere_is_a_failure(led: Build) -> None:
+def test_transfer_fails_if_another_member_becomes_leader(led: Build) -> None:
     harness = led()
     harness.step("n1", ASK)
     harness.step("n1", Received(sender=N3, message=RequestVote(term=2, last_index=9, last_term=9)))
@@ -113,7 +113,7 @@ def test_leadership_that_went_elsewhere_is_a_failure(led: Build) -> None:
     assert "n1@2 complete 7 TransferFailed(reason='n3 was elected instead of n2')" in harness.lines
 
 
-def test_a_former_leader_waits_for_news_no_longer_than_an_election_timeout(led: Build) -> None:
+def test_former_leader_waits_at_most_one_election_timeout_for_the_outcome(led: Build) -> None:
     harness = led()
     raft = harness.cores["n1"]
     raft.step(ASK)
@@ -125,7 +125,9 @@ def test_a_former_leader_waits_for_news_no_longer_than_an_election_timeout(led: 
     assert [TransferFailed(reason="n2 did not take over in time")] == completed
 
 
-def test_only_a_leader_hands_over_and_to_itself_at_once(led: Build) -> None:
+def test_only_a_leader_can_transfer_and_a_transfer_to_itself_completes_immediately(
+    led: Build,
+) -> None:
     harness = led()
 
     assert [NotLeader(leader=N1)] == outcomes(harness.cores["n3"].step(ASK))

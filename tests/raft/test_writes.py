@@ -1,4 +1,4 @@
-"""Durability by write number, and messages that wait for it."""
+"""Tests for tracking durability by write number, and for messages that wait for a write."""
 
 from dledger_py.raft.types import AppendAccepted, NodeId, VoteGranted
 from dledger_py.raft.writes import HELD_MESSAGES_MAX, HeldMessages, Writes
@@ -10,7 +10,7 @@ def acknowledged(match: int, round: int) -> AppendAccepted:
     return AppendAccepted(term=1, match=match, round=round)
 
 
-def test_a_late_write_does_not_vouch_for_what_replaced_it() -> None:
+def test_late_write_does_not_mark_replacement_entries_as_durable() -> None:
     writes = Writes(durable_index=4)
     writes.issue(last_index=6, now=0)
     writes.truncate(first=5)
@@ -40,7 +40,7 @@ def test_finishing_a_write_finishes_all_before_it() -> None:
     assert 2 == writes.waiting_ticks(now=5)
 
 
-def test_acknowledgements_that_become_durable_together_leave_as_one() -> None:
+def test_acknowledgements_that_become_durable_together_are_merged() -> None:
     held = HeldMessages()
     held.add(1, LEADER, acknowledged(1, 1))
     held.add(2, LEADER, acknowledged(3, 2))
@@ -51,7 +51,7 @@ def test_acknowledgements_that_become_durable_together_leave_as_one() -> None:
     assert [(LEADER, acknowledged(4, 4))] == held.due(3)
 
 
-def test_a_flood_of_repeated_messages_is_held_once() -> None:
+def test_repeated_messages_are_queued_only_once() -> None:
     held = HeldMessages()
     for round in range(100):
         held.add(1, LEADER, acknowledged(5, round))
@@ -61,7 +61,7 @@ def test_a_flood_of_repeated_messages_is_held_once() -> None:
     assert 2 == len(held)
 
 
-def test_what_waits_for_a_hung_disk_is_bounded() -> None:
+def test_messages_waiting_for_a_hung_disk_are_bounded() -> None:
     held = HeldMessages()
     for number in range(2 * HELD_MESSAGES_MAX):
         held.add(number, LEADER, VoteGranted(term=number))
