@@ -1,4 +1,4 @@
-"""What any file system under the log must make possible: the conformance suite, as a function."""
+"""The conformance suite that every file system implementation under the log must pass."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,7 +12,7 @@ from tests.storage.log_harness import CONFIGURATION, Entry, all_entries, entries
 
 
 def check_log_store(make_files: Callable[[], tuple[FileSystem, str]]) -> None:
-    """`make_files` gives a file system and an unused directory in it, anew at each call."""
+    """Run the suite. Each `make_files` call returns a file system and an unused directory."""
     for check in (
         _check_files,
         _check_append_and_reopen,
@@ -206,7 +206,7 @@ def _check_drop(files: FileSystem, directory: str) -> None:
 
 
 def firsts_of_segments(files: FileSystem, directory: str) -> list[int]:
-    """The first index of each segment file, from their headers."""
+    """Return the first index of each segment file, as recorded in its header."""
     found = []
     for name in files.list(directory):
         if name.endswith(".log"):
@@ -284,7 +284,7 @@ def _check_scrub(files: FileSystem, directory: str) -> None:
         passed_over.start_position,
         passed_over.stop_position,
     )
-    damaged = ends[24] + 77  # in entry 26
+    damaged = ends[24] + 77  # This position is in entry 26.
     start = max(
         int(n[:20]) for n in files.list(directory) if n[:1] == "0" and int(n[:20]) < damaged
     )

@@ -1,4 +1,4 @@
-"""What storage tests share: entries, a directory that is opened, and a scripted life of a log."""
+"""Shared helpers for storage tests: entries, opening a log, and scripts of log operations."""
 
 from collections.abc import Callable, Iterator, Sequence
 
@@ -27,7 +27,7 @@ Entries = tuple[Entry, ...]
 
 
 def payload_of(index: int, term: int, size: int) -> bytes:
-    """Never the same for two (index, term): mixed-up entries show."""
+    """Return a payload that is unique to the index and term, so that mix-ups are detected."""
     return (f"<{index}@{term}>" * (size // 4 + 1)).encode()[:size]
 
 
@@ -40,7 +40,7 @@ def entries_after(log: Log, term: int, sizes: Sequence[int]) -> Entries:
 
 
 def all_entries(log: Log) -> Entries:
-    """From first_index on."""
+    """Return all entries from `first_index` on."""
     found: list[Entry] = []
     while log.first_index + len(found) <= log.last_index:
         part = log.read(log.first_index + len(found), 10_000)
@@ -52,17 +52,18 @@ def all_entries(log: Log) -> Entries:
 def open_log(
     files: FileSystem, directory: str = DIRECTORY, segment_size_bytes: int = 700
 ) -> RecoveryResult:
-    """Small segments, so that short tests roll."""
+    """Open a log with small segments, so that even short tests roll over to new segments."""
     return recover(files, directory, ME, segment_size_bytes)
 
 
 @define
 class Life:
-    """A log with its model: `states` are the logs a crash right now may leave a prefix of.
+    """A log together with a model of what may survive a crash.
 
-    The first of `states` is what was durable when the last synced step was completed; what it
-    shares with all later ones must survive. States begin at entry 1, whatever was dropped since:
-    a log may begin anywhere from `starts[0]` to `starts[1]`.
+    A crash at this moment may leave a prefix of any log in `states`. The first state is what was
+    durable when the last synced step completed, and the prefix that it shares with all later states
+    must survive. States start at entry 1 even if entries were trimmed. The actual log may start
+    anywhere from `starts[0]` to `starts[1]`.
     """
 
     files: FaultyFiles
@@ -76,7 +77,7 @@ class Life:
         self.check(self.opened)
 
     def check(self, opened: RecoveryResult) -> None:
-        """What was recovered is allowed; from here on it is what is known to be durable."""
+        """Check that the model allows the recovered log, and record that log as durable."""
         log = opened.log
         first = log.first_index
         shared = common_prefix(self.states)
@@ -103,7 +104,7 @@ class Life:
             self.states = self.states[-1:]
 
     def truncate(self, first_index: int, term: int, *sizes: int) -> None:
-        """A negative first_index counts from the end: -1 truncates the last entry."""
+        """Truncate the log and append entries. A negative `first_index` counts from the end."""
         log = self.opened.log
         if first_index < 0:
             first_index += log.last_index + 1
@@ -112,13 +113,13 @@ class Life:
         entries = entries_after(log, term, sizes)
         self.states.append(self.states[-1] + entries)
         log.write([], truncation, sync=False)
-        self.states = self.states[-2:]  # a truncation is durable even so
+        self.states = self.states[-2:]  # The truncation is durable regardless.
         if entries:
             log.write([log.encode(entries)])
         self.states = self.states[-1:]
 
     def drop(self, index: int) -> None:
-        """A negative index counts from the end: -1 may drop all but the last entry."""
+        """Trim the log. A negative index counts from the end, so -1 keeps the last entry."""
         log = self.opened.log
         if index < 0:
             index += log.last_index + 1
@@ -146,30 +147,36 @@ Step = Callable[[Life], None]
 
 
 def script() -> Iterator[Step]:
-    """Appends, rolls (also within a group, and several in one), truncations (within a segment, over
-    segments, to a segment's start, of what was never synced, to nothing), votes, reopening."""
+    """Yield steps that append, roll segments, truncate, vote and reopen the log.
+
+    Segments also roll within a write group, sometimes more than once. The truncations cover part of
+    a segment, several segments, exactly one segment, unsynced entries, and the whole log.
+    """
     yield lambda life: life.open()
     yield lambda life: life.save(1, "n0")
     yield lambda life: life.append(1, 0)
     yield lambda life: life.append(1, 800, 10)
-    yield lambda life: life.truncate(1, 1, 20)  # nothing is left
+    yield lambda life: life.truncate(1, 1, 20)  # This empties the log.
     yield lambda life: life.append(1, 10, 20, 600)
-    yield lambda life: life.append(1, 300, 300, 300, 5)  # rolls in the middle of the group
+    # The segment rolls in the middle of the group.
+    yield lambda life: life.append(1, 300, 300, 300, 5)
     yield lambda life: life.idle()
     yield lambda life: life.append(2, 100, groups=3)
     yield lambda life: life.save(3, None)
-    yield lambda life: life.truncate(9, 3, 40)  # behind the start of the last segment
-    yield lambda life: life.append(3, 900, 900, 900)  # each fills a segment
-    yield lambda life: life.truncate(7, 4, 50, 60)  # over several segments
+    # This truncates after the start of the last segment.
+    yield lambda life: life.truncate(9, 3, 40)
+    yield lambda life: life.append(3, 900, 900, 900)  # Each entry fills a segment.
+    yield lambda life: life.truncate(7, 4, 50, 60)  # This truncates several segments.
     yield lambda life: life.append(4, 30, sync=False)
-    yield lambda life: life.append(4, 700, 31, sync=False)  # rolls without a sync of its own
-    yield lambda life: life.truncate(10, 5)  # what was never synced
+    # The segment rolls without an explicit sync.
+    yield lambda life: life.append(4, 700, 31, sync=False)
+    yield lambda life: life.truncate(10, 5)  # This truncates entries that were never synced.
     yield lambda life: life.append(5, 7)
     yield lambda life: life.reopen()
     yield lambda life: life.append(5, 8, 9)
     yield lambda life: life.append(5, 11)
     yield lambda life: life.idle()
-    yield lambda life: life.truncate(-2, 6, 30)  # below the watermark in this segment
+    yield lambda life: life.truncate(-2, 6, 30)  # This is below the watermark in this segment.
     yield lambda life: life.append(6, 12)
     yield lambda life: life.append(6, 13)
     yield lambda life: life.truncate(-2, 6)
@@ -182,30 +189,34 @@ def script() -> Iterator[Step]:
 
 
 def retention_script() -> Iterator[Step]:
-    """Drops: of nothing, of one and of several segments, of all but an active one that is empty
-    or was never synced; and truncations, rolls and votes behind them."""
+    """Yield steps that trim the log, followed by truncations, segment rolls and votes.
+
+    The trims remove nothing, one segment, several segments, or everything except an active segment
+    that is empty or was never synced.
+    """
     yield lambda life: life.open()
     yield lambda life: life.drop(1)
     yield lambda life: life.append(1, 300, 300, 300, 5)
     yield lambda life: life.save(2, "n0")
-    yield lambda life: life.drop(2)  # in the middle of the first segment
-    yield lambda life: life.append(2, 900, 900)  # each fills a segment
-    yield lambda life: life.drop(5)  # one segment
+    yield lambda life: life.drop(2)  # This index is in the middle of the first segment.
+    yield lambda life: life.append(2, 900, 900)  # Each entry fills a segment.
+    yield lambda life: life.drop(5)  # This trims one segment.
     yield lambda life: life.truncate(-1, 3, 50)
     yield lambda life: life.append(3, 800, 10, sync=False)
-    yield lambda life: life.drop(-1)  # several; the active one was never synced
+    # This trims several segments. The active segment was never synced.
+    yield lambda life: life.drop(-1)
     yield lambda life: life.append(4, 700, 20)
     yield lambda life: life.truncate(-2, 5, 700, 700, 30)
     yield lambda life: life.reopen()
     yield lambda life: life.drop(-1)
-    yield lambda life: life.truncate(-1, 6)  # nothing is left
+    yield lambda life: life.truncate(-1, 6)  # This empties the log.
     yield lambda life: life.append(6, 40)
     yield lambda life: life.truncate(-1, 7, 41)
     yield lambda life: life.save(7, "n2")
     yield lambda life: life.append(7, 30, 20)
     yield lambda life: life.append(8, 700, 701, 702, 8)
     yield lambda life: life.drop(-3)
-    yield lambda life: life.drop(-1)  # again, before anything else
+    yield lambda life: life.drop(-1)  # Trim again before any other operation.
     yield lambda life: life.idle()
     yield lambda life: life.reopen()
 

@@ -1,4 +1,4 @@
-"""A backup is the committed log, whatever the member writes, truncates or trims meanwhile."""
+"""A backup contains the committed log, even if the member writes, truncates or trims meanwhile."""
 
 import pytest
 
@@ -32,10 +32,11 @@ TAKEN = "2031-05-06T07:08:09+00:00"
 
 
 def life_of(*, commit: int, snapshot: int = 0, stop: bool = False) -> Life:
-    """Eleven entries in four segments, of which so many are known to be committed."""
+    """Create eleven entries in four segments, of which `commit` are known to be committed."""
     life = Life(FaultyFiles())
     life.open()
-    life.files.put(f"{DIRECTORY}/LOCK", b"")  # as real files have it once it was taken
+    # A real directory has this file once it has been locked.
+    life.files.put(f"{DIRECTORY}/LOCK", b"")
     life.append(1, 100, 0, 700)
     life.append(2, 30, 750)
     life.append(2, 60)
@@ -69,7 +70,7 @@ def end_at(life: Life, index: int) -> End:
     return End(index, entry.term, entry.position + len(entry.raw), crc)
 
 
-def taken(life: Life, **more) -> BackupResult:
+def take_backup(life: Life, **more) -> BackupResult:
     options = {"taken": TAKEN, "members_of": lambda payload: ("n0", "n1")} | more
     return back_up(life.files, DIRECTORY, TO, **options)
 
@@ -85,11 +86,11 @@ def segments_of(files: FaultyFiles, directory: str) -> list[str]:
 
 @pytest.mark.parametrize("commit", range(1, 12))
 @pytest.mark.parametrize("stop", [False, True])
-def test_a_backup_holds_committed_entries_only(commit: int, stop: bool) -> None:
+def test_backup_contains_only_committed_entries(commit: int, stop: bool) -> None:
     life = life_of(commit=commit, stop=stop)
     end = End(0, 0, 0, 0) if stop else end_at(life, commit)
     life.files.trace.clear()
-    made = taken(life)
+    made = take_backup(life)
     manifest = made.manifest
 
     assert (commit, 11 - commit) == (manifest.end.index, made.left_out)
@@ -104,30 +105,32 @@ def test_a_backup_holds_committed_entries_only(commit: int, stop: bool) -> None:
     assert [] == [line for line in life.files.trace if f" {DIRECTORY}" in line]
     assert list(range(1, commit + 1)) == indices(life.files)
     for path in segments_of(life.files, TO):
-        copy, whole = (life.files.content(each) for each in (path, path.replace(TO, DIRECTORY)))
+        copy, whole = (
+            life.files.content(file_path) for file_path in (path, path.replace(TO, DIRECTORY))
+        )
         assert whole[4096:].startswith(copy[4096:])
     found = check_backup(life.files, TO)
     assert ((), manifest) == (found.damage, found.manifest)
 
 
-def test_no_member_starts_on_a_backup() -> None:
+def test_member_cannot_start_on_a_backup_directory() -> None:
     life = life_of(commit=9)
-    taken(life)
+    take_backup(life)
 
     with pytest.raises(Corrupt, match="the file with the term and vote is missing"):
         recover(life.files, TO, ME, 700)
 
 
-def test_a_snapshot_proves_how_far_the_log_is_committed_and_comes_along() -> None:
+def test_snapshot_proves_the_commit_index_and_is_included_in_the_backup() -> None:
     life = life_of(commit=3, snapshot=8)
-    manifest = taken(life).manifest
+    manifest = take_backup(life).manifest
 
     assert (8, 8, 8) == (manifest.end.index, manifest.committed, manifest.snapshot)
     copy = open_snapshots(life.files, f"{TO}/snapshots", ME).read(8)
     assert (b"state" * 300, 8) == (copy.body, copy.place.index)
 
 
-def test_a_running_member_is_waited_for_until_all_it_had_is_known_to_be_committed() -> None:
+def test_backup_waits_until_a_running_members_entries_are_known_to_be_committed() -> None:
     life = life_of(commit=3)
     waits = []
 
@@ -137,7 +140,7 @@ def test_a_running_member_is_waited_for_until_all_it_had_is_known_to_be_committe
             save(life, 11)
         return True
 
-    assert 11 == taken(life, keep_waiting=keep_waiting).manifest.end.index
+    assert 11 == take_backup(life, keep_waiting=keep_waiting).manifest.end.index
     assert 3 == len(waits)
 
 
@@ -147,22 +150,22 @@ def test_a_stopped_member_is_not_waited_for() -> None:
     def keep_waiting() -> bool:
         raise AssertionError("a stopped member must not be waited for")
 
-    assert 3 == taken(life, keep_waiting=keep_waiting).manifest.end.index
+    assert 3 == take_backup(life, keep_waiting=keep_waiting).manifest.end.index
 
 
 def test_the_whole_log_of_a_stopped_member_can_be_copied() -> None:
     life = life_of(commit=3, stop=True)
-    made = taken(life, whole=True)
+    made = take_backup(life, whole=True)
 
     assert (11, 3, 0) == (made.manifest.end.index, made.manifest.committed, made.left_out)
     assert list(range(1, 12)) == indices(life.files)
 
 
-def test_the_whole_log_of_a_running_member_is_refused() -> None:
+def test_copying_the_whole_log_of_a_running_member_is_rejected() -> None:
     life = life_of(commit=3)
 
     with pytest.raises(NotBackedUp, match="a running member has the directory open"):
-        taken(life, whole=True)
+        take_backup(life, whole=True)
     assert TO not in life.files._directories
 
 
@@ -176,12 +179,12 @@ def test_truncations_and_writes_during_a_backup_do_not_matter() -> None:
         if len(files) == 1:
             life.truncate(8, 5, 900, 901, 902)
 
-    assert 7 == taken(life, on_file=on_file).manifest.end.index
+    assert 7 == take_backup(life, on_file=on_file).manifest.end.index
     joined = b"".join(life.files.content(path)[4096:] for path in segments_of(life.files, TO))
     assert b"".join(wanted) == joined
 
 
-def test_a_backup_starts_anew_when_the_log_is_trimmed_meanwhile() -> None:
+def test_backup_restarts_if_the_log_is_trimmed_meanwhile() -> None:
     life = life_of(commit=9, snapshot=9)
     dropped = []
 
@@ -190,31 +193,36 @@ def test_a_backup_starts_anew_when_the_log_is_trimmed_meanwhile() -> None:
             life.drop(6)
             dropped.append(life.opened.log.first_index)
 
-    manifest = taken(life, on_file=on_file).manifest
+    manifest = take_backup(life, on_file=on_file).manifest
 
     assert 1 < dropped[0] == manifest.start.index + 1
     assert list(range(dropped[0], 10)) == indices(life.files)
     assert () == check_backup(life.files, TO).damage
-    assert ("n0", "n1") == manifest.members  # from the file that stands for what was dropped
+    # The members come from the file that replaces the trimmed entries.
+    assert ("n0", "n1") == manifest.members
     assert f"configuration-{CONFIGURATION[0]:020d}" in [file.name for file in manifest.files]
 
 
-def test_the_members_are_those_at_the_end_of_the_backup() -> None:
+def test_manifest_lists_the_members_as_of_the_last_backed_up_entry() -> None:
     life = Life(FaultyFiles())
     life.open()
     log = life.opened.log
     for index in range(1, 9):
         kind = KIND_CONFIG if index in (3, 6) else 1
         log.write([log.encode([Entry(index, 1, kind, b"of %d" % index)])])
-    told = []
+    memberships = []
     for commit in (2, 5, 6, 8):
         save(life, commit)
         made = back_up(
-            life.files, DIRECTORY, f"to {commit}", taken=TAKEN, members_of=lambda p: (p.decode(),)
+            life.files,
+            DIRECTORY,
+            f"to {commit}",
+            taken=TAKEN,
+            members_of=lambda p: (p.decode(),),
         )
-        told.append(made.manifest.members)
+        memberships.append(made.manifest.members)
 
-    assert [(), ("of 3",), ("of 6",), ("of 6",)] == told
+    assert [(), ("of 3",), ("of 6",), ("of 6",)] == memberships
 
 
 def test_a_backup_of_a_trimmed_log_needs_a_snapshot() -> None:
@@ -222,7 +230,7 @@ def test_a_backup_of_a_trimmed_log_needs_a_snapshot() -> None:
     life.drop(6)
 
     with pytest.raises(NotBackedUp, match="no snapshot that covers the earlier entries"):
-        taken(life)
+        take_backup(life)
 
 
 @pytest.mark.parametrize("path", [f"{DIRECTORY}/{0:020d}.log", f"{DIRECTORY}/hard-state"])
@@ -232,18 +240,18 @@ def test_a_damaged_log_is_not_backed_up(path: str) -> None:
         life.files.flip_bit(path, offset)
 
     with pytest.raises(Corrupt):
-        taken(life)
+        take_backup(life)
     with pytest.raises((NoLog, BadBackup)):
         read_manifest(life.files, TO)
 
 
-def test_a_log_that_lacks_what_was_committed_is_damaged() -> None:
+def test_log_with_missing_committed_entries_is_corrupt() -> None:
     life = life_of(commit=11, stop=True)
     last = segments_of(life.files, DIRECTORY)[-1]
     life.files.put(last, life.files.content(last)[:-3])
 
     with pytest.raises(Corrupt, match="the log ends with entry 10, but 11 is committed"):
-        taken(life)
+        take_backup(life)
 
 
 def test_a_damaged_snapshot_is_not_copied() -> None:
@@ -251,25 +259,26 @@ def test_a_damaged_snapshot_is_not_copied() -> None:
     life.files.flip_bit(f"{DIRECTORY}/snapshots/{9:020d}.snapshot", 4096 + 700)
 
     with pytest.raises(Corrupt, match="CRC of the snapshot body"):
-        taken(life)
+        take_backup(life)
 
 
 def test_any_flipped_bit_of_a_backup_is_found() -> None:
     life = life_of(commit=9, snapshot=8)
-    manifest = taken(life).manifest
-    for told in manifest.files:
-        for offset in range(0, told.size_bytes, 97):
+    manifest = take_backup(life).manifest
+    for listed in manifest.files:
+        for offset in range(0, listed.size_bytes, 97):
             files = life.files.copy(offset)
-            files.flip_bit(f"{TO}/{told.name}", offset)
+            files.flip_bit(f"{TO}/{listed.name}", offset)
             (line,) = check_backup(files, TO).damage
             assert (
-                f"{TO}/{told.name}: its content does not match the checksum in the manifest" == line
+                f"{TO}/{listed.name}: its content does not match the checksum in the manifest"
+                == line
             )
 
 
 def test_missing_and_short_files_of_a_backup_are_reported() -> None:
     life = life_of(commit=9)
-    first, second, *_more = [file.name for file in taken(life).manifest.files]
+    first, second, *_more = [file.name for file in take_backup(life).manifest.files]
     life.files.forget(f"{TO}/{first}")
     content = life.files.content(f"{TO}/{second}")
     life.files.put(f"{TO}/{second}", content[:-1])
@@ -280,9 +289,9 @@ def test_missing_and_short_files_of_a_backup_are_reported() -> None:
     ) == check_backup(life.files, TO).damage
 
 
-def test_a_changed_manifest_is_no_manifest() -> None:
+def test_modified_manifest_is_rejected() -> None:
     life = life_of(commit=9)
-    taken(life)
+    take_backup(life)
     path = f"{TO}/{MANIFEST_NAME}"
     content = life.files.content(path)
     for old, new, reason in [
@@ -308,7 +317,7 @@ def test_an_unfinished_backup_is_not_a_backup() -> None:
             life = Life(files)
             files.stop_after(changes)
             try:
-                taken(life)
+                take_backup(life)
             except PowerCut:
                 files.crash()
                 done = False
@@ -327,7 +336,7 @@ def test_an_unfinished_backup_is_not_a_backup() -> None:
 
 
 def check_stopped(files: FaultyFiles) -> bool:
-    """Whether there is a backup, which is then all of it."""
+    """Return whether a backup exists, and check that it is complete if it does."""
     try:
         found = check_backup(files, TO)
     except (NoLog, BadBackup):
@@ -339,13 +348,13 @@ def check_stopped(files: FaultyFiles) -> bool:
 
 def test_a_backup_needs_a_new_or_empty_directory() -> None:
     life = life_of(commit=9)
-    taken(life)
+    take_backup(life)
     with pytest.raises(NotEmpty, match="backup: it is not empty"):
-        taken(life)
+        take_backup(life)
 
     life.files.rename(f"{TO}/{MANIFEST_NAME}", f"{TO}/{UNFINISHED_NAME}")
     with pytest.raises(NotEmpty, match="an unfinished backup; remove it"):
-        taken(life)
+        take_backup(life)
     with pytest.raises(BadBackup, match="the backup was not finished"):
         read_manifest(life.files, TO)
     assert is_backup(life.files, TO)
@@ -356,7 +365,7 @@ def test_a_log_without_committed_entries_is_not_backed_up() -> None:
     life = life_of(commit=0)
 
     with pytest.raises(NotBackedUp, match="no entry is known to be committed"):
-        taken(life)
+        take_backup(life)
     with pytest.raises(NoLog, match="no such directory"):
         back_up(life.files, "nowhere", TO, taken=TAKEN, members_of=lambda payload: ())
     life.files.make_directory("empty")
@@ -366,7 +375,7 @@ def test_a_log_without_committed_entries_is_not_backed_up() -> None:
 
 def test_a_backup_does_not_change_the_member() -> None:
     life = life_of(commit=9)
-    taken(life)
+    take_backup(life)
     life.append(5, 300)
     life.opened.close()
     again = open_log(life.files)

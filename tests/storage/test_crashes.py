@@ -1,7 +1,7 @@
-"""Crash points of scripted lives on a fault-injecting disk; and what a failed sync leaves.
+"""Tests for crashes and failed syncs during scripted log operations on a fault-injecting disk.
 
-A crash at change number n means: n writes, syncs and names happened, then the power went; what
-was not synced is kept, lost or torn as the seed has it.
+A crash at change n means that the power fails after n writes, syncs and directory changes. The seed
+determines whether unsynced data is kept, lost or torn.
 """
 
 import errno
@@ -24,7 +24,7 @@ SCRIPTS: dict[str, Script] = {"ends": script, "starts": retention_script}
 
 
 def run_until_stopped(life: Life, changes: int, script: Script) -> bool:
-    """True when the script came to its end before the armed power cut."""
+    """Run the script, and return True if it finished before the scheduled power cut."""
     life.files.stop_after(changes)
     try:
         for step in script():
@@ -69,14 +69,17 @@ def test_the_script_reaches_every_kind_of_change() -> None:
 def test_a_power_cut_anywhere_loses_nothing_that_was_synced(
     name: str, seed: int, sample: Sample
 ) -> None:
-    """And nothing unknown appears, the term never goes back, recovery is stable, work goes on."""
+    """Also check that no unknown entries appear, the term never decreases, recovery is stable, and
+    the log remains writable.
+    """
     for changes in sample(range(CHANGES[name]), POINTS):
         life = Life(FaultyFiles(seed=f"{seed}/{changes}"))
         assert not run_until_stopped(life, changes, SCRIPTS[name])
         life.files.crash()
         life.open()
         once = all_entries(life.opened.log)
-        life.files.crash()  # right after recovery: what it returned was durable
+        # Crash right after recovery, to show that the recovered state was durable.
+        life.files.crash()
         life.open()
 
         assert once == all_entries(life.opened.log)
@@ -94,7 +97,9 @@ def test_a_power_cut_anywhere_loses_nothing_that_was_synced(
 def test_a_power_cut_during_recovery_changes_nothing(
     name: str, killed: bool, sample: Sample
 ) -> None:
-    """Recovery after a power cut finds what is on disk; after a kill, what was never synced too."""
+    """After a power cut, recovery finds only what is on disk. After a kill, it also finds unsynced
+    data.
+    """
     for changes in sample(range(1, CHANGES[name], 2), POINTS // 6):
         for nested in itertools.count():
             life = Life(FaultyFiles(seed=f"{killed}/{changes}/{nested}"))
@@ -116,10 +121,10 @@ def test_a_power_cut_during_recovery_changes_nothing(
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_killed_process_leaves_nothing_that_a_later_power_cut_takes(
+def test_entries_recovered_after_a_kill_survive_a_later_power_cut(
     name: str, seed: int, sample: Sample
 ) -> None:
-    """What recovery found in the page cache only, it has to sync before the ledger relies on it."""
+    """Recovery must sync data that is only in the page cache before the ledger relies on it."""
     for changes in sample(range(CHANGES[name]), POINTS):
         life = Life(FaultyFiles(seed=f"{seed}/{changes}"))
         run_until_stopped(life, changes, SCRIPTS[name])
@@ -135,10 +140,10 @@ def test_a_killed_process_leaves_nothing_that_a_later_power_cut_takes(
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("operation", ["fdatasync", "fsync", "fsync_directory", "pwrite", "remove"])
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_failed_write_or_sync_stops_the_log_and_the_next_start_trusts_nothing(
+def test_failed_write_or_sync_stops_the_log_and_recovery_distrusts_the_page_cache(
     name: str, operation: str
 ) -> None:
-    """EIO at the nth such call: the dropped pages are still readable, and are not believed."""
+    """The nth call fails with EIO. The dropped pages stay readable, but must not be trusted."""
     for count in itertools.count():
         life = Life(FaultyFiles(seed=f"{operation}/{count}"))
         life.files.fail(operation, errno.EIO, after=count)
@@ -209,12 +214,13 @@ def test_a_full_disk_stops_the_log_and_keeps_what_was_synced(spare_bytes: int) -
     life.open()
 
 
-def test_a_read_error_while_opening_is_refused() -> None:
+def test_read_error_while_opening_prevents_startup() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 10)
     life.opened.close()
-    for count in range(5):  # hard state; header, whether it is the end, entries, rewriting
+    # The reads are for the hard state, the header, the end check, the entries and the rewrite.
+    for count in range(5):
         life.files.fail("pread", errno.EIO, after=count)
         with pytest.raises(Corrupt, match="reading from the disk failed"):
             open_log(life.files)

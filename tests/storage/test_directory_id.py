@@ -1,5 +1,7 @@
-"""The data directory id: there before anything is acknowledged, the same for ever, and different
-once the directory is emptied."""
+"""Tests for the data directory id.
+
+The id exists before anything is acknowledged, and changes only if the directory is emptied.
+"""
 
 import pytest
 from crc32c import crc32c
@@ -38,7 +40,7 @@ def test_an_emptied_data_directory_gets_another_id() -> None:
     assert DirectoryId(9, older=False) == opened(files, 8).directory_id
 
 
-def test_a_data_directory_older_than_directory_ids_gets_one_that_says_so() -> None:
+def test_directory_that_predates_ids_gets_an_id_that_marks_it_as_old() -> None:
     files = FaultyFiles()
     opened(files).close()
     files.remove(f"data/{DIRECTORY_ID_NAME}")
@@ -48,7 +50,7 @@ def test_a_data_directory_older_than_directory_ids_gets_one_that_says_so() -> No
 
 
 @pytest.mark.parametrize("corrupt", [0, SECTOR_BYTES])
-def test_one_corrupt_sector_is_survived(corrupt: int) -> None:
+def test_one_corrupt_sector_is_tolerated(corrupt: int) -> None:
     files = FaultyFiles()
     opened(files).close()
     content = bytearray(files.content(f"data/{DIRECTORY_ID_NAME}"))
@@ -63,7 +65,7 @@ def test_two_corrupt_sectors_stop_the_member() -> None:
         decode_directory_id(bytes(2 * SECTOR_BYTES), "birth")
 
 
-def test_a_newer_version_is_refused_and_not_replaced() -> None:
+def test_newer_version_is_rejected_and_not_replaced() -> None:
     newer = bytearray(encode_directory_id(DirectoryId(5, older=False)))
     newer[9] = 2
     newer[-4:] = crc32c(bytes(newer[:-4])).to_bytes(4, "big")
@@ -72,8 +74,8 @@ def test_a_newer_version_is_refused_and_not_replaced() -> None:
         decode_directory_id(bytes(newer), "birth")
 
 
-def test_wherever_the_power_fails_no_directory_passes_for_one_older_than_directory_ids() -> None:
-    """The directory id is durable before the hard state, that before the log."""
+def test_power_failure_never_makes_a_new_directory_look_like_it_predates_ids() -> None:
+    """The directory id becomes durable first, then the hard state, and then the log."""
     changes = 0
     while True:
         files = FaultyFiles(seed=changes)

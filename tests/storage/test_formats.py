@@ -1,4 +1,4 @@
-"""Layouts round trip, and the walk accepts nothing but what was encoded."""
+"""The on-disk layouts round-trip, and the entry walker accepts only what was encoded."""
 
 import pytest
 from hypothesis import given, settings
@@ -38,7 +38,7 @@ identities = st.builds(Identity, cluster=ids, group=ids, member=ids)
 ends = st.builds(End, numbers, numbers, numbers, st.integers(0, 2**32 - 1))
 
 
-@settings(deadline=None)  # the machine may be busy
+@settings(deadline=None)  # The machine may be busy.
 @given(identities, ends, st.integers(0, 2**64 - 2), numbers, numbers, numbers)
 def test_header_blocks_round_trip(
     identity: Identity, before: End, seq: int, position: int, index: int, term: int
@@ -54,9 +54,9 @@ def test_header_blocks_round_trip(
     } == set(decode_watermarks(block))
 
 
-@settings(deadline=None)  # the machine may be busy
+@settings(deadline=None)  # The machine may be busy.
 @given(identities, st.lists(st.tuples(numbers, st.none() | ids, numbers), min_size=2, max_size=5))
-def test_the_newest_hard_state_counts(
+def test_newest_hard_state_is_used(
     identity: Identity, saves: list[tuple[int, str | None, int]]
 ) -> None:
     slots = [b"", b""]
@@ -67,7 +67,7 @@ def test_the_newest_hard_state_counts(
     assert record == decode_hard_state(b"".join(slots), "file")
 
 
-@settings(deadline=None)  # the machine may be busy
+@settings(deadline=None)  # The machine may be busy.
 @given(
     st.lists(
         st.tuples(st.integers(0, 3), st.integers(0, 2), st.binary(max_size=30)),
@@ -75,7 +75,7 @@ def test_the_newest_hard_state_counts(
         max_size=6,
     )
 )
-def test_encoded_entries_are_walked_whole_and_in_any_pieces(
+def test_encoded_entries_can_be_walked_whole_or_split_anywhere(
     steps: list[tuple[int, int, bytes]],
 ) -> None:
     term, entries = 1, []
@@ -104,7 +104,7 @@ def test_encoded_entries_are_walked_whole_and_in_any_pieces(
         assert walked.end == rest.end
 
 
-def test_an_entry_of_another_place_is_not_taken() -> None:
+def test_misplaced_entry_is_rejected() -> None:
     first = batch.encode(EMPTY, [Entry(1, 1, 1, b"abc")])
     second = batch.encode(first.end, [Entry(2, 1, 1, b"abc")])
     end = first.end
@@ -118,7 +118,7 @@ def test_an_entry_of_another_place_is_not_taken() -> None:
         assert walk(second.data, other).bad is not None
 
 
-def test_a_batch_knows_where_its_entries_lie() -> None:
+def test_batch_knows_the_positions_of_its_entries() -> None:
     end = batch.encode(EMPTY, [Entry(1, 1, 1, b"abc")]).end
     encoded = batch.encode(end, [Entry(2, 1, 1, b"d"), Entry(3, 2, 1, b"ef"), Entry(4, 2, 0, b"")])
 
@@ -152,7 +152,7 @@ def test_ids_fit_their_fields(name: str) -> None:
             encode_hard_slot(HardRecord(identity=ME, seq=0, state=HardState(1, name, 0)))
 
 
-def test_segment_names_sort_as_positions_do() -> None:
+def test_segment_names_sort_in_position_order() -> None:
     for position in (0, 1, 4096, 2**64 - 1):
         assert position == segment_start(segment_name(position))
     for name in ("LOCK", "hard-state", "1.log", segment_name(1) + ".bak", "0" * 20):
@@ -161,7 +161,7 @@ def test_segment_names_sort_as_positions_do() -> None:
         decode_segment_header(b"short", "file")
 
 
-def test_start_marks_keep_their_bytes() -> None:
+def test_start_mark_encoding_is_stable() -> None:
     mark = bytes.fromhex(
         "57a27006" "0000000000000000" "0000000000000bfe" "0000000000000009" "0000000000000003"
         "a9eafbce"

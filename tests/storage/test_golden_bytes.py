@@ -1,7 +1,7 @@
-"""Bytes that must stay readable for ever, and that this version still writes.
+"""Golden files that must always stay readable, and that this version still writes.
 
-tests/golden/storage/ holds one member's directory after `write_golden` below: add new ones for
-new versions, never change these.
+tests/golden/storage/ contains a member's directory as written by `write_golden` below. Add new
+files for new versions, and never change the existing files.
 """
 
 from pathlib import Path
@@ -49,7 +49,7 @@ def golden_files() -> FaultyFiles:
 def test_golden_bytes_are_read(summarised: bool, checked_bytes: int) -> None:
     files = golden_files()
     if not summarised:
-        files.remove(f"golden/{SUMMARY}")  # the first version wrote none
+        files.remove(f"golden/{SUMMARY}")  # The first version wrote no summaries.
     opened = recover(files, "golden", WHOSE, 120)
 
     assert checked_bytes == opened.checked_bytes
@@ -62,7 +62,7 @@ def test_golden_bytes_are_read(summarised: bool, checked_bytes: int) -> None:
     assert opened.torn_tail is None
 
 
-def test_golden_bytes_are_what_is_written() -> None:
+def test_written_bytes_match_the_golden_files() -> None:
     files = FaultyFiles()
     write_golden(files, "golden")
 

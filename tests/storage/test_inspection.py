@@ -1,4 +1,4 @@
-"""What `inspect` says is what the next start does; and it changes nothing."""
+"""`inspect` predicts what the next startup will do, without changing anything."""
 
 from itertools import islice
 from pathlib import Path
@@ -26,7 +26,7 @@ HARD_STATE = f"{DIRECTORY}/hard-state"
 
 
 def life_of(*, persisted: bool, dropped: bool = False) -> Life:
-    """Segments of several entries; with `persisted`, a watermark covers the last group."""
+    """Create multi-entry segments. If `persisted`, a watermark covers the last group."""
     life = Life(FaultyFiles())
     life.open()
     life.save(4, "n1")
@@ -54,7 +54,7 @@ def opened_or_refused(files: FaultyFiles) -> RecoveryResult | Corrupt:
 
 
 def check_verdict(files: FaultyFiles, what: object) -> Severity | None:
-    """Compare with what opening does; the worst severity found."""
+    """Compare the inspection with the result of opening the log, and return the worst severity."""
     files.trace.clear()
     found = inspect(files, DIRECTORY)
     assert [] == files.trace, "looking changes nothing"
@@ -84,7 +84,7 @@ def check_verdict(files: FaultyFiles, what: object) -> Severity | None:
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("dropped", [False, True])
 @pytest.mark.parametrize("persisted", [False, True])
-def test_a_flipped_bit_anywhere_is_judged_as_the_next_start_does(
+def test_inspect_agrees_with_startup_on_a_flipped_bit_anywhere(
     persisted: bool, dropped: bool
 ) -> None:
     life = life_of(persisted=persisted, dropped=dropped)
@@ -108,9 +108,7 @@ def interesting_offsets(path: str, size: int) -> list[int]:
 
 
 @pytest.mark.parametrize("persisted", [False, True])
-def test_a_file_truncated_anywhere_is_judged_as_the_next_start_does(
-    persisted: bool, sample
-) -> None:
+def test_inspect_agrees_with_startup_on_a_file_truncated_anywhere(persisted: bool, sample) -> None:
     life = life_of(persisted=persisted)
     for path in [*segments_of(life.files), HARD_STATE]:
         content = life.files.content(path)
@@ -120,7 +118,7 @@ def test_a_file_truncated_anywhere_is_judged_as_the_next_start_does(
             check_verdict(files, (path, size))
 
 
-def test_missing_files_are_judged_as_the_next_start_does() -> None:
+def test_inspect_agrees_with_startup_on_missing_files() -> None:
     for dropped in (False, True):
         names = [*segments_of(life_of(persisted=True, dropped=dropped).files), HARD_STATE]
         for bits in range(1, 2 ** len(names) - 1):
@@ -131,7 +129,7 @@ def test_missing_files_are_judged_as_the_next_start_does() -> None:
             assert Severity.DAMAGE is check_verdict(files, (dropped, bits))
 
 
-def test_every_crash_while_a_directory_is_created_is_sound() -> None:
+def test_crash_while_creating_a_directory_is_never_reported_as_damage() -> None:
     for name, content in [("hard-state", b""), ("hard-state", bytes(9000))]:
         files = FaultyFiles()
         files.make_directory(DIRECTORY)
@@ -152,7 +150,7 @@ def test_every_crash_while_a_directory_is_created_is_sound() -> None:
         assert Severity.DAMAGE is check_verdict(life.files, content)
 
 
-def test_what_the_next_start_repairs_without_a_loss_is_a_note_or_nothing() -> None:
+def test_problems_that_startup_repairs_without_loss_are_at_most_notes() -> None:
     life = life_of(persisted=True)
     first, last = segments_of(life.files)[0], segments_of(life.files)[-1]
     zeros = life.files.copy("zeros")
@@ -172,7 +170,7 @@ def test_what_the_next_start_repairs_without_a_loss_is_a_note_or_nothing() -> No
     assert first not in segments_of(dropped)
 
 
-def test_a_file_that_continues_nothing_is_damage_even_if_it_is_empty() -> None:
+def test_file_that_does_not_continue_the_log_is_damage_even_if_it_is_empty() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.files.kill()
@@ -213,7 +211,7 @@ def test_damage_in_the_middle_names_the_entry_and_does_not_hide_what_follows() -
     assert first.advice.startswith("Keep a copy")
 
 
-def test_a_sound_directory_is_summarised() -> None:
+def test_intact_directory_is_summarised() -> None:
     life = life_of(persisted=True, dropped=True)
     found = inspect(life.files, DIRECTORY)
 
@@ -247,7 +245,7 @@ def test_a_directory_in_use_or_without_a_log_is_not_inspected(tmp_path: Path) ->
     assert [] == list((tmp_path / "empty").iterdir())
 
 
-def test_a_dump_shows_every_entry_from_any_on() -> None:
+def test_dump_shows_every_entry_from_any_start_index() -> None:
     for dropped in (False, True):
         life = life_of(persisted=False, dropped=dropped)
         log = open_log(life.files.copy(1)).log
@@ -255,7 +253,7 @@ def test_a_dump_shows_every_entry_from_any_on() -> None:
         for first in range(1, 10):
             found = list(dump(life.files, DIRECTORY, first, preview_bytes=5))
 
-            assert [each for each in expected if each[0] >= first] == [
+            assert [row for row in expected if row[0] >= first] == [
                 (e.index, e.term, e.kind, e.size_bytes) for e in found
             ]
             for entry in found:

@@ -1,4 +1,4 @@
-"""A copy of another member's log takes the place of this one's: whole, or not at all."""
+"""A copy of another member's log replaces the local log atomically."""
 
 import pytest
 from attrs import evolve
@@ -30,7 +30,7 @@ BODY = b"state of the machine|" * 200
 
 
 class Source:
-    """Another member: its log begins late, and it has a snapshot in the middle of it."""
+    """A source member with a trimmed log and a snapshot in the middle of that log."""
 
     def __init__(self) -> None:
         life = Life(FaultyFiles())
@@ -62,7 +62,7 @@ SOURCE = Source()
 
 
 def behind(seed: int | str = 0) -> FaultyFiles:
-    """A member that has five entries, two of them on no other member, and a vote."""
+    """Create a member that has a vote and five entries, two of which no other member has."""
     life = Life(FaultyFiles(seed=seed))
     life.open()
     life.save(2, "n2")
@@ -77,7 +77,7 @@ def behind(seed: int | str = 0) -> FaultyFiles:
 
 
 def install(files: FaultyFiles, source: Source = SOURCE, piece_bytes: int = 333) -> int:
-    """Go on with a copy, or begin one, and finish it; how many bytes of it were copied."""
+    """Resume or start a copy and finish it. Return the number of bytes that were copied."""
     copied = 0
     incoming = open_incoming(files, DIRECTORY, ME, 700)
     if incoming is None:
@@ -91,7 +91,7 @@ def install(files: FaultyFiles, source: Source = SOURCE, piece_bytes: int = 333)
         incoming.take_body(at, BODY[at : at + 1000])
     try:
         incoming.finish_body(source.snapshot)
-    except BadSnapshot:  # a crash can leave anything of the body
+    except BadSnapshot:  # A crash can leave the snapshot body in any state.
         incoming.close()
         return copied + install(files, source)
     incoming.finish(source.snapshot.place.index)
@@ -114,7 +114,7 @@ def check_installed(files: FaultyFiles) -> None:
     opened.close()
 
 
-def test_a_member_that_is_behind_becomes_a_copy_and_goes_on() -> None:
+def test_lagging_member_installs_a_copy_and_can_append_to_it() -> None:
     files = behind()
     directory_id = files.content(f"{DIRECTORY}/birth")
     copied = install(files)
@@ -125,7 +125,7 @@ def test_a_member_that_is_behind_becomes_a_copy_and_goes_on() -> None:
     assert 31 == open_log(files).log.last_index
 
 
-def test_until_the_copy_is_whole_the_old_log_is_there() -> None:
+def test_old_log_is_kept_until_the_copy_is_complete() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
     incoming.take(SOURCE.raw[:2000])
@@ -182,7 +182,7 @@ def test_a_power_cut_anywhere_leaves_the_old_log_or_the_copy(
     assert new > 5
 
 
-def test_an_interrupted_copy_continues_where_it_was() -> None:
+def test_interrupted_copy_resumes() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
     incoming.take(SOURCE.raw[:3000])
@@ -195,7 +195,7 @@ def test_an_interrupted_copy_continues_where_it_was() -> None:
     assert copied <= len(SOURCE.raw) - 3000 + 200
 
 
-def test_wrong_bytes_are_refused() -> None:
+def test_wrong_bytes_are_rejected() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
     for wrong in (SOURCE.raw[1:500], SOURCE.raw[:100] + b"\1" + SOURCE.raw[101:500]):
@@ -219,7 +219,7 @@ def test_wrong_bytes_are_refused() -> None:
     check_installed(files)
 
 
-def test_a_corrupt_copy_starts_anew() -> None:
+def test_corrupt_copy_is_restarted() -> None:
     files = behind()
     incoming = begin_incoming(files, DIRECTORY, ME, SOURCE.start, BEFORE, 700)
     incoming.take(SOURCE.raw[:3000])
@@ -266,7 +266,7 @@ def test_a_damaged_marker_stops_the_member() -> None:
     st.lists(st.integers(0, 2**60), min_size=4, max_size=4),
     st.lists(st.integers(0, 2**60), max_size=5),
 )
-def test_a_marker_survives_the_disk(phase, numbers, starts) -> None:
+def test_marker_round_trips(phase, numbers, starts) -> None:
     index, term, snapshot, configuration = numbers
     marker = Marker(
         phase=phase,
@@ -290,7 +290,7 @@ def test_every_flipped_bit_and_every_missing_byte_of_the_marker_is_found() -> No
                 decode_marker(wrong, "f")
 
 
-def test_the_bytes_of_an_entry_stay_the_same() -> None:
+def test_marker_encoding_is_stable() -> None:
     marker = Marker(
         phase=Phase.SWITCHING,
         last_index=9,

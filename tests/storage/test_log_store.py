@@ -1,4 +1,4 @@
-"""The conformance suite on both file systems, and what only one of them can show."""
+"""Runs the conformance suite on both file systems, plus tests that need a specific file system."""
 
 import itertools
 import threading
@@ -59,7 +59,7 @@ def test_an_idle_log_writes_its_watermark_once() -> None:
     assert changes == life.files.changes
 
 
-def test_a_read_during_a_truncation_is_repeated_and_not_taken_for_damage() -> None:
+def test_read_during_a_truncation_is_retried_and_not_mistaken_for_corruption() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 50, 50, 50)
@@ -76,7 +76,7 @@ def test_a_read_during_a_truncation_is_repeated_and_not_taken_for_damage() -> No
 
 
 class _Shadow:
-    """Segments with another read_into."""
+    """A wrapper around the segments that replaces `read_into`."""
 
     def __init__(self, segments: segment.Segments, read_into: object) -> None:
         self._segments = segments
@@ -86,7 +86,7 @@ class _Shadow:
         return getattr(self._segments, name)
 
 
-def test_damage_found_by_a_read_is_reported_with_its_place() -> None:
+def test_corruption_found_by_a_read_is_reported_with_its_position() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 50, 50)
@@ -119,7 +119,7 @@ def test_the_sparse_index_forgets_truncated_entries() -> None:
     assert [2] * 10 == [log.read(index, 1)[0].term for index in range(3, 13)]
 
 
-def test_a_descriptor_is_not_closed_under_its_readers() -> None:
+def test_descriptor_is_not_closed_while_readers_use_it() -> None:
     life = Life(FaultyFiles())
     life.open()
     for _segment in range(3):

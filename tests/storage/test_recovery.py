@@ -1,4 +1,4 @@
-"""What may be truncated and what is refused: damage of every kind, at every byte."""
+"""Tests for which corruption recovery truncates and which it rejects, at every byte."""
 
 import re
 
@@ -32,7 +32,7 @@ def path_of(start: int) -> str:
 
 
 def small_life(*, persisted: bool) -> Life:
-    """Three segments; with `persisted`, a watermark covers the last group."""
+    """Create a log with three segments. If `persisted`, a watermark covers the last group."""
     life = Life(FaultyFiles())
     life.open()
     life.save(4, "n1")
@@ -71,7 +71,7 @@ def test_small_life_has_three_segments_and_a_group_above_the_watermark() -> None
 def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
     persisted: bool, sample, exhaustive: bool
 ) -> None:
-    """Every byte of every kind: headers, payloads, watermarks, hard state."""
+    """Flip bits in every kind of data: headers, payloads, watermarks and the hard state."""
     life = small_life(persisted=persisted)
     whole = life.states[-1]
     watermark = whole if persisted else whole[:-2]
@@ -87,7 +87,8 @@ def test_a_flipped_bit_never_silently_loses_entries_below_the_watermark(
                 refused += 1
                 assert damaged == files.content(path)
                 continue
-            # A corrupt watermark leaves the older one, which covers one group less.
+            # If the watermark is corrupt, recovery uses the older one, which covers one group
+            # fewer.
             assert found[: len(watermark)] == watermark, (path, offset)
             assert whole[: len(found)] == found
     assert refused > (1000 if exhaustive else 20)
@@ -123,14 +124,14 @@ def test_a_truncated_file_never_silently_loses_entries_below_the_watermark(
     assert ({True} if persisted else {True, False}) == outcomes
 
 
-@settings(deadline=None)  # the machine may be busy
+@settings(deadline=None)  # The machine may be busy.
 @given(
     st.lists(st.lists(st.integers(0, 900), min_size=1, max_size=5), min_size=1, max_size=8),
     st.integers(0, 2**32),
     st.binary(min_size=1, max_size=700),
     st.booleans(),
 )
-def test_garbage_written_anywhere_is_refused_or_removed_above_the_watermark(
+def test_garbage_anywhere_is_rejected_or_removed_if_above_the_watermark(
     groups: list[list[int]], place: int, garbage: bytes, persisted: bool
 ) -> None:
     life = Life(FaultyFiles())
@@ -175,7 +176,7 @@ def test_a_torn_tail_is_removed_and_reported() -> None:
     assert "inside an entry" in opened.torn_tail.reason
 
 
-def test_zeros_behind_the_last_entry_are_no_torn_tail() -> None:
+def test_zeros_after_the_last_entry_are_not_a_torn_tail() -> None:
     life = small_life(persisted=True)
     path = segments_of(life)[-1]
     content = life.files.content(path)
@@ -194,7 +195,7 @@ def test_a_committed_entry_above_the_watermark_is_never_removed() -> None:
     opened = open_log(opened_files)
     opened.hard_state_file.save(4, "n1", opened.log.last_index)
     opened_files.kill()
-    # Roll the slots back to where nothing speaks for the last group, then tear it.
+    # Roll the slots back so that no watermark covers the last group, and then tear that group.
     path = segments_of(life)[-1]
     old = small_life(persisted=False).files.content(path)
     opened_files.put(path, old[:-1])
@@ -203,7 +204,7 @@ def test_a_committed_entry_above_the_watermark_is_never_removed() -> None:
         open_log(opened_files)
 
 
-def test_a_missing_file_is_named_and_refused() -> None:
+def test_missing_file_is_reported_by_name() -> None:
     names = segments_of(small_life(persisted=True))
     for missing, reason in [
         (names[0], "starts at position 9"),
@@ -227,7 +228,7 @@ def test_a_damaged_header_of_a_last_file_with_entries_is_corrupt() -> None:
     assert path == raised.value.file
 
 
-def test_a_file_begun_elsewhere_than_where_the_log_ends_is_a_gap() -> None:
+def test_file_that_does_not_start_at_the_end_of_the_log_is_a_gap() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 10)
@@ -241,7 +242,7 @@ def test_a_file_begun_elsewhere_than_where_the_log_ends_is_a_gap() -> None:
         open_log(life.files)
 
 
-def test_a_file_must_continue_the_very_log_before_it() -> None:
+def test_file_must_continue_exactly_the_preceding_log() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 700)
@@ -272,7 +273,7 @@ def test_a_successor_mark_erased_by_an_interrupted_truncation_is_set_again() -> 
     assert content[SUCCESSOR_OFFSET:end] == life.files.content(second)[SUCCESSOR_OFFSET:end]
 
 
-def test_a_log_that_was_deleted_beside_its_votes_is_refused() -> None:
+def test_directory_with_votes_but_a_deleted_log_is_rejected() -> None:
     life = small_life(persisted=True)
     for path in segments_of(life):
         life.files.forget(path)
@@ -281,8 +282,10 @@ def test_a_log_that_was_deleted_beside_its_votes_is_refused() -> None:
         open_log(life.files)
 
 
-def test_an_older_version_of_the_same_length_is_refused() -> None:
-    """A disk that brings back what a truncation had replaced: same positions, older term."""
+def test_older_file_version_of_the_same_length_is_rejected() -> None:
+    """The disk brings back entries that a truncation replaced, with the same positions but an older
+    term.
+    """
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 10)
@@ -300,7 +303,7 @@ def test_an_older_version_of_the_same_length_is_refused() -> None:
         open_log(life.files)
 
 
-def test_entries_of_a_newer_version_are_refused_and_never_removed() -> None:
+def test_entries_from_a_newer_version_are_rejected_and_never_removed() -> None:
     life = small_life(persisted=False)
     path = segments_of(life)[-1]
     from dledger_py.storage import formats
@@ -329,7 +332,7 @@ def test_entries_of_a_newer_version_are_refused_and_never_removed() -> None:
 
 
 @pytest.mark.parametrize("field", ["cluster", "group", "member"])
-def test_a_directory_of_another_member_is_refused(field: str) -> None:
+def test_another_members_directory_is_rejected(field: str) -> None:
     life = small_life(persisted=True)
     life.files.trace.clear()
     names = {"cluster": ME.cluster, "group": ME.group, "member": ME.member}
@@ -350,7 +353,7 @@ def test_a_directory_belongs_to_one_process() -> None:
     open_log(life.files)
 
 
-def test_a_refused_directory_is_left_as_it_was_and_unlocked() -> None:
+def test_rejected_directory_is_left_unchanged_and_unlocked() -> None:
     life = small_life(persisted=True)
     path = segments_of(life)[0]
     life.files.flip_bit(path, HEADER_BLOCK_BYTES + 50)
@@ -362,7 +365,7 @@ def test_a_refused_directory_is_left_as_it_was_and_unlocked() -> None:
     assert before == {name: life.files.content(name) for name in before}
 
 
-def test_one_corrupt_copy_of_term_and_vote_is_repaired_two_in_a_slot_are_refused() -> None:
+def test_one_corrupt_hard_state_copy_is_repaired_but_two_in_a_slot_are_rejected() -> None:
     life = small_life(persisted=True)
     assert HARD_FILE_BYTES == len(life.files.content(HARD_STATE))
     for slot in (0, 4096):

@@ -1,4 +1,4 @@
-"""Repairing corrupt entries with the bytes of other members: all come back, or nothing changes."""
+"""Repairing a log from other members either restores all corrupt entries or changes nothing."""
 
 import pytest
 
@@ -17,13 +17,13 @@ HARD_STATE = f"{DIRECTORY}/hard-state"
 
 
 def log_bytes(files: FaultyFiles) -> bytes:
-    """What an intact member would hand out: here, all of its log is committed."""
+    """Return the bytes that an intact member would serve, assuming its whole log is committed."""
     opened = open_log(files.copy("bytes"))
     return bytes(opened.log.read_bytes(0, opened.log.end_position))
 
 
 def repair_all(files: FaultyFiles, raw: bytes, piece_bytes: int = 97) -> int:
-    """Repair from `raw`, in small pieces; how many bytes were asked for."""
+    """Repair the log from `raw` in small pieces, and return the number of bytes requested."""
     asked = 0
     repair = open_repair(files, DIRECTORY, ME)
     try:
@@ -41,7 +41,7 @@ def repair_all(files: FaultyFiles, raw: bytes, piece_bytes: int = 97) -> int:
 
 
 def contents(files: FaultyFiles) -> dict[str, bytes]:
-    """The entries of all segments: what must be the same on every member."""
+    """Return the entry bytes of all segments, which must be the same on every member."""
     names = (name for name in files.list(DIRECTORY) if name.endswith(".log"))
     return {name: files.content(f"{DIRECTORY}/{name}")[HEADER_BLOCK_BYTES:] for name in names}
 
@@ -55,12 +55,12 @@ def refuses(files: FaultyFiles) -> Corrupt | None:
 
 
 @pytest.mark.parametrize("persisted", [False, True])
-def test_a_flipped_bit_in_any_entry_is_repaired_byte_by_byte(persisted: bool) -> None:
+def test_flipped_bit_in_any_entry_is_repaired_exactly(persisted: bool) -> None:
     life = small_life(persisted=persisted)
     raw, whole = log_bytes(life.files), contents(life.files)
     repaired = 0
     for path in segments_of(life):
-        # 7 and 40 have no common factor: every byte of an entry's header comes up.
+        # 7 and 40 are coprime, so every byte of the entry header is covered.
         for offset in range(HEADER_BLOCK_BYTES, len(life.files.content(path)), 7):
             files = life.files.copy(offset)
             files.flip_bit(path, offset, offset % 8)
@@ -96,7 +96,7 @@ def test_damage_in_several_places_is_repaired_and_good_entries_are_not_fetched()
 
 
 @pytest.mark.parametrize("what", ["header", "gone", "short", "empty"])
-def test_a_lost_file_in_the_middle_becomes_part_of_the_one_before(what: str) -> None:
+def test_lost_middle_file_is_repaired_by_extending_the_previous_file(what: str) -> None:
     life = small_life(persisted=True)
     files, raw = life.files, log_bytes(life.files)
     first, middle, last = segments_of(life)
@@ -118,7 +118,7 @@ def test_a_lost_file_in_the_middle_becomes_part_of_the_one_before(what: str) -> 
 
 
 @pytest.mark.parametrize("damage", ["entry", "header"])
-def test_a_power_cut_at_any_point_leaves_what_can_be_repaired_again(damage: str) -> None:
+def test_repair_can_be_repeated_after_a_power_cut_at_any_point(damage: str) -> None:
     life = small_life(persisted=True)
     raw = log_bytes(life.files)
     first, middle, last = segments_of(life)
@@ -146,7 +146,7 @@ def test_a_power_cut_at_any_point_leaves_what_can_be_repaired_again(damage: str)
     assert cuts > 40
 
 
-def test_wrong_bytes_are_refused_and_the_right_ones_taken_afterwards() -> None:
+def test_wrong_bytes_are_rejected_and_correct_bytes_are_accepted_afterwards() -> None:
     life = small_life(persisted=True)
     files, raw, whole = life.files, log_bytes(life.files), contents(life.files)
     files.flip_bit(segments_of(life)[1], HEADER_BLOCK_BYTES + 70)
@@ -159,7 +159,8 @@ def test_wrong_bytes_are_refused_and_the_right_ones_taken_afterwards() -> None:
             segment_repair.take(wrong)
         assert at == segment_repair.wanted
     segment_repair.take(b"\0" + raw[at + 1 : at + 7])
-    with pytest.raises(BadBatch):  # the beginning was wrong, which shows only with the rest
+    # The first piece was wrong, which is detected only when the rest arrives.
+    with pytest.raises(BadBatch):
         segment_repair.take(raw[at + 7 :])
     assert at == segment_repair.wanted
     segment_repair.take(raw[at : at + 7])
@@ -195,7 +196,7 @@ def test_the_last_file_must_reach_the_durable_watermark() -> None:
 
 
 def of_another_term(term: int, *sizes: int) -> bytes:
-    """The first two entries of `small_life`, and then others."""
+    """Return the first two entries of `small_life`, followed by entries from another term."""
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 100, 0)
@@ -203,8 +204,8 @@ def of_another_term(term: int, *sizes: int) -> bytes:
     return log_bytes(life.files)
 
 
-def test_a_committed_entry_of_a_later_term_ends_a_tail_that_never_was() -> None:
-    """The entries below the watermark contradict it, so they were not committed."""
+def test_committed_entry_from_a_later_term_replaces_an_uncommitted_tail() -> None:
+    """The entries below the watermark conflict with it, so they were not committed."""
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 100, 0, 200, 90, 80)
@@ -221,7 +222,7 @@ def test_a_committed_entry_of_a_later_term_ends_a_tail_that_never_was() -> None:
 
 
 def test_entries_of_a_later_term_raise_the_term() -> None:
-    """A member whose log were ahead of its term would refuse to start, for good."""
+    """A member whose log is ahead of its term would never be able to start again."""
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 100, 0, 200, 90, 80)
@@ -237,7 +238,7 @@ def test_entries_of_a_later_term_raise_the_term() -> None:
     assert HardState(7, None, 2) == open_log(files).hard_state
 
 
-def test_a_vote_is_kept_where_the_term_is_not_raised() -> None:
+def test_vote_is_kept_if_the_term_is_not_raised() -> None:
     life = small_life(persisted=True)
     raw, files = log_bytes(life.files), life.files
     before = open_log(files.copy("look")).hard_state
@@ -264,7 +265,7 @@ def test_committed_entries_that_do_not_lead_to_the_next_file_are_a_contradiction
 
 
 @pytest.mark.parametrize("what", ["hard state", "first header", "last header", "last file"])
-def test_damage_that_other_members_cannot_repair_is_refused(what: str) -> None:
+def test_damage_that_other_members_cannot_repair_is_rejected(what: str) -> None:
     life = small_life(persisted=True)
     files = life.files
     first, _middle, last = segments_of(life)
@@ -284,7 +285,7 @@ def test_damage_that_other_members_cannot_repair_is_refused(what: str) -> None:
 
     assert "Nothing was changed" in str(refused.value)
     assert before == {path: files.content(path) for path in segments_of(life)}
-    files.lock(f"{DIRECTORY}/LOCK").release()  # it was released
+    files.lock(f"{DIRECTORY}/LOCK").release()  # The lock was released.
 
 
 def test_a_trimmed_log_is_repaired_too() -> None:
@@ -306,7 +307,7 @@ def test_a_trimmed_log_is_repaired_too() -> None:
     assert whole == contents(files)
 
 
-def test_a_sound_log_needs_nothing_and_a_foreign_or_used_one_is_left_alone() -> None:
+def test_intact_foreign_and_locked_logs_are_left_unchanged() -> None:
     life = small_life(persisted=True)
     repair = open_repair(life.files, DIRECTORY, ME)
     with pytest.raises(DirectoryInUse):
@@ -325,7 +326,7 @@ def test_an_unreadable_sector_is_repaired_like_a_corrupt_one() -> None:
     middle = segments_of(life)[1]
 
     class Failing:
-        """Reads of the middle file's entries fail; the file that replaces it is another one."""
+        """A file system on which reading the middle file's entries fails until it is replaced."""
 
         broken = True
 

@@ -1,4 +1,4 @@
-"""What is restored has the log of the backup, one configuration more, and another identity."""
+"""A restored directory has the backup's log, one additional configuration, and a new identity."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from dledger_py.storage.manifest import BadBackup, Manifest
 from dledger_py.storage.restore import restore
 from dledger_py.storage.snapshots import open_snapshots
 from tests.storage.log_harness import CONFIGURATION, ME, Entries, Entry, all_entries
-from tests.storage.test_backup import TO, life_of, segments_of, taken
+from tests.storage.test_backup import TO, life_of, segments_of, take_backup
 
 FOLDER = "new"
 NEW = Identity(cluster="another", group="group-9", member="n7")
@@ -25,7 +25,7 @@ def backed_up(
     if drop:
         life.drop(drop)
     entries = all_entries(life.opened.log)[: commit + 1 - life.opened.log.first_index]
-    manifest = taken(life).manifest
+    manifest = take_backup(life).manifest
     life.opened.close()
     return life.files, manifest, entries
 
@@ -35,14 +35,14 @@ def opened(files: FaultyFiles, folder: str = FOLDER, identity: Identity = NEW) -
 
 
 @pytest.mark.parametrize("commit", range(1, 12))
-def test_a_restored_log_is_that_of_the_backup_and_one_configuration(commit: int) -> None:
+def test_restored_log_is_the_backup_plus_one_configuration(commit: int) -> None:
     files, _manifest, entries = backed_up(commit=commit)
     end = restore(files, TO, FOLDER, NEW, PAYLOAD, 77)
     found = opened(files)
 
-    # The member it was taken from had heard of term 4.
-    told = Entry(commit + 1, 5, KIND_CONFIG, PAYLOAD)
-    assert (*entries, told) == all_entries(found.log)
+    # The member that was backed up had seen term 4.
+    config_entry = Entry(commit + 1, 5, KIND_CONFIG, PAYLOAD)
+    assert (*entries, config_entry) == all_entries(found.log)
     assert (commit + 1, 5, found.log.end_position) == (end.index, end.term, end.position)
     assert HardState(5, None, commit + 1) == found.hard_state
     assert (77, False) == (found.directory_id.number, found.directory_id.older)
@@ -50,7 +50,7 @@ def test_a_restored_log_is_that_of_the_backup_and_one_configuration(commit: int)
     assert (None, False) == (found.torn_tail, found.created)
 
 
-def test_the_logs_of_all_members_are_the_same_bytes() -> None:
+def test_restored_logs_are_identical_on_all_members() -> None:
     files, _manifest, _entries = backed_up(snapshot=8)
     for number in range(3):
         identity = Identity(cluster="c", group="g", member=f"n{number}")
@@ -59,13 +59,13 @@ def test_the_logs_of_all_members_are_the_same_bytes() -> None:
 
     assert len(first) > 2
     for other in others:
-        assert [each[SEGMENT_HEADER_BYTES:] for each in first] == [
-            each[SEGMENT_HEADER_BYTES:] for each in other
+        assert [content[SEGMENT_HEADER_BYTES:] for content in first] == [
+            content[SEGMENT_HEADER_BYTES:] for content in other
         ]
-        assert first != other  # whose it is
+        assert first != other  # The headers identify the member.
 
 
-def test_inspecting_a_restored_directory_finds_nothing() -> None:
+def test_inspecting_a_restored_directory_finds_no_problems() -> None:
     files, _manifest, _entries = backed_up(snapshot=8)
     restore(files, TO, FOLDER, NEW, PAYLOAD, 77)
     found = inspect(files, FOLDER)
@@ -77,7 +77,7 @@ def test_inspecting_a_restored_directory_finds_nothing() -> None:
     assert b"state" * 300 == body
 
 
-def test_a_restored_log_goes_on_and_rolls() -> None:
+def test_restored_log_accepts_appends_and_rolls_segments() -> None:
     files, _manifest, entries = backed_up()
     restore(files, TO, FOLDER, NEW, PAYLOAD, 77)
     found = opened(files)
@@ -99,19 +99,20 @@ def test_a_trimmed_log_is_restored_with_its_snapshot_and_configuration() -> None
     assert (CONFIGURATION, (10, PAYLOAD)) == found.configurations
 
 
-def test_a_damaged_backup_is_refused_before_anything_is_made() -> None:
+def test_corrupt_backup_is_rejected_before_anything_is_created() -> None:
     files, manifest, _entries = backed_up(snapshot=8)
-    for told in manifest.files:
-        damaged = files.copy(told.name)
-        damaged.flip_bit(f"{TO}/{told.name}", told.size_bytes // 2)
+    for listed in manifest.files:
+        damaged = files.copy(listed.name)
+        damaged.flip_bit(f"{TO}/{listed.name}", listed.size_bytes // 2)
         with pytest.raises(
-            BadBackup, match=f"{told.name}: its content does not match the checksum in the manifest"
+            BadBackup,
+            match=f"{listed.name}: its content does not match the checksum in the manifest",
         ):
             restore(damaged, TO, FOLDER, NEW, PAYLOAD, 77)
         assert FOLDER not in damaged._directories
 
 
-def test_a_directory_in_use_is_not_restored_to() -> None:
+def test_restore_into_a_directory_in_use_is_rejected() -> None:
     files, _manifest, _entries = backed_up()
     restore(files, TO, FOLDER, NEW, PAYLOAD, 77)
     before = {name: files.content(f"{FOLDER}/{name}") for name in files.list(FOLDER)}
@@ -122,7 +123,7 @@ def test_a_directory_in_use_is_not_restored_to() -> None:
 
 
 def test_an_interrupted_restore_is_never_opened() -> None:
-    """It is refused, or still nothing, or all there: whenever the power goes."""
+    """Whenever the power fails, the directory is either rejected, still empty, or complete."""
     whole, _manifest, entries = backed_up(snapshot=8)
     seen = {"refused": 0, "nothing": 0, "whole": 0}
     for seed in range(6):
@@ -145,7 +146,7 @@ def test_an_interrupted_restore_is_never_opened() -> None:
             changes += 1
 
     assert seen["refused"] > 100
-    assert seen["whole"] > 6  # some crashes come behind the last step
+    assert seen["whole"] > 6  # Some crashes happen after the last step.
 
 
 def check_restored(files: FaultyFiles, entries: Entries) -> str:
@@ -154,9 +155,9 @@ def check_restored(files: FaultyFiles, entries: Entries) -> str:
         found = opened(files)
     except Corrupt:
         assert looked is not None
-        assert Severity.DAMAGE in {each.severity for each in looked.findings}
+        assert Severity.DAMAGE in {finding.severity for finding in looked.findings}
         return "refused"
-    if found.created:  # the first file had no header yet: the folder is as good as empty
+    if found.created:  # The first file had no header yet, so the directory is effectively empty.
         assert 0 == found.log.last_index
         return "nothing"
     assert (*entries, Entry(10, 5, KIND_CONFIG, PAYLOAD)) == all_entries(found.log)
@@ -168,7 +169,7 @@ def any_log(files: FaultyFiles) -> bool:
     return FOLDER in files._directories and bool(segments_of(files, FOLDER))
 
 
-def test_the_member_that_was_backed_up_is_another_one() -> None:
+def test_restored_member_has_a_different_identity_from_the_original() -> None:
     files, _manifest, _entries = backed_up()
     restore(files, TO, FOLDER, ME, PAYLOAD, 77)
     old = recover(files, "data", ME, 700)

@@ -1,5 +1,8 @@
-"""What a dropped front of the log means to readers in the middle of it, and what damage means
-there. Crash points: test_crashes; the ordinary case on both file systems: check_log_store."""
+"""Tests for how trimming affects concurrent readers, and for corruption at the start of the log.
+
+See also: test_crashes for crash points, and check_log_store for ordinary trimming on both file
+systems.
+"""
 
 import threading
 from contextlib import suppress
@@ -26,7 +29,7 @@ def path_of(start: int) -> str:
 
 
 def shortened_life() -> Life:
-    """Entries 1 to 4, each in a segment of 740 bytes; 1 and 2 are dropped."""
+    """Create entries 1 to 4, each in a segment of 740 bytes, and trim entries 1 and 2."""
     life = Life(FaultyFiles())
     life.open()
     life.save(1, "n0")
@@ -36,7 +39,7 @@ def shortened_life() -> Life:
     return life
 
 
-def test_a_trim_costs_three_writes_and_four_syncs_however_many_files_go() -> None:
+def test_trim_costs_three_writes_and_four_syncs_however_many_files_are_deleted() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, *[700] * 10)
@@ -46,7 +49,8 @@ def test_a_trim_costs_three_writes_and_four_syncs_however_many_files_go() -> Non
     kinds = [line.split()[0] for line in life.files.trace]
     members = ["create", "pwrite", "fsync", "fsync_directory"]
     start = ["pwrite", "pwrite", "fdatasync"]
-    assert [*members, *start, *["remove"] * 16, "fsync_directory"] == kinds  # logs and summaries
+    # Both segments and summaries are removed.
+    assert [*members, *start, *["remove"] * 16, "fsync_directory"] == kinds
 
 
 def test_a_corrupt_copy_of_the_start_mark_is_repaired() -> None:
@@ -57,14 +61,14 @@ def test_a_corrupt_copy_of_the_start_mark_is_repaired() -> None:
             life.files.flip_bit(path_of(1480), copy + 15)
             life.open()
             life.files.kill()
-            if other != copy:  # whole, if the first start has repaired the other
+            if other != copy:  # This succeeds only if the first startup repaired the other copy.
                 life.files.flip_bit(path_of(1480), other + 15)
                 life.open()
 
             assert 3 == life.opened.log.first_index
 
 
-def test_a_first_file_without_a_start_mark_has_lost_one_before_it() -> None:
+def test_first_file_without_a_start_mark_means_that_an_earlier_file_was_lost() -> None:
     life = shortened_life()
     life.files.kill()
     for copy in START_OFFSETS:
@@ -81,8 +85,8 @@ def test_a_lost_first_file_is_noticed_although_its_start_mark_is_lost_too() -> N
         open_log(life.files)
 
 
-def test_a_start_mark_that_belongs_to_another_file_is_none() -> None:
-    """A block that was written to the wrong place."""
+def test_start_mark_that_belongs_to_another_file_is_ignored() -> None:
+    """This simulates a block that was written to the wrong place."""
     life = shortened_life()
     life.files.kill()
     mark = life.files.content(path_of(1480))[START_OFFSETS[0] : START_OFFSETS[1] + 512]
@@ -93,7 +97,7 @@ def test_a_start_mark_that_belongs_to_another_file_is_none() -> None:
     assert 3 == life.opened.log.first_index
 
 
-def test_a_damaged_header_of_an_empty_first_file_is_no_crash_while_it_was_created() -> None:
+def test_corrupt_header_of_an_empty_first_file_is_not_mistaken_for_a_crash() -> None:
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 700, 20)
@@ -110,7 +114,7 @@ def test_a_damaged_header_of_an_empty_first_file_is_no_crash_while_it_was_create
         assert damage == life.files.content(path_of(740))
 
 
-def test_files_that_are_back_behind_a_mark_are_not_even_read() -> None:
+def test_trimmed_files_that_reappear_before_the_start_mark_are_not_read() -> None:
     life = shortened_life()
     life.files.kill()
     life.files.put(path_of(740), b"corrupt")
@@ -123,7 +127,7 @@ def test_files_that_are_back_behind_a_mark_are_not_even_read() -> None:
 
 
 @pytest.mark.parametrize("how", ["read", "read_bytes", "scrub"])
-def test_a_read_of_trimmed_entries_names_what_is_kept(
+def test_reading_trimmed_entries_reports_where_the_log_starts(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     life = Life(FaultyFiles())
@@ -159,8 +163,10 @@ def test_a_reader_in_the_middle_of_a_trimmed_file_finishes() -> None:
         opened.file.pread(7, 0)
 
 
-def test_a_late_reader_opens_no_trimmed_file() -> None:
-    """It is still there for a moment; kept open it would hold its space, or pass for another."""
+def test_late_reader_does_not_open_a_trimmed_file() -> None:
+    """The file still exists briefly. If kept open, it would hold disk space or be mistaken for
+    another file.
+    """
     life = Life(FaultyFiles())
     life.open()
     life.append(1, 700, 700, 700)
@@ -185,8 +191,8 @@ def test_the_sparse_index_forgets_trimmed_entries_and_keeps_the_first() -> None:
         assert index == log.read(index, 1)[0].index
 
 
-def test_a_power_cut_during_a_trim_leaves_it_done_or_not() -> None:
-    """Every crash point of one trim, many seeds: once begun, the next start finishes it."""
+def test_trim_is_atomic_across_a_power_cut() -> None:
+    """Try every crash point with many seeds. The next startup completes a trim that has begun."""
     outcomes = set()
     for seed in range(40):
         for changes in range(8):

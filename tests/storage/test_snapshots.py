@@ -1,4 +1,4 @@
-"""Snapshot files: whole or not there, whatever the power did; damage is told."""
+"""A snapshot file is complete or absent after any power failure, and corruption is reported."""
 
 import errno
 
@@ -17,7 +17,7 @@ from dledger_py.storage.snapshots import (
 
 IDENTITY = Identity(cluster="c", group="g", member="n0")
 FOLDER = "disk/snapshots"
-SEEDS = 60  # a crash that tears both copies of the header is rare
+SEEDS = 60  # A crash that tears both copies of the header is rare.
 
 
 def place(index: int) -> SnapshotPoint:
@@ -25,7 +25,7 @@ def place(index: int) -> SnapshotPoint:
 
 
 def body(index: int) -> bytes:
-    """Longer than some sectors, and another one for each index."""
+    """Return a body that spans several sectors and differs for each index."""
     return b"%d|" % index * 700
 
 
@@ -49,7 +49,7 @@ def test_a_snapshot_is_read_as_it_was_written(kind: str, tmp_path) -> None:
     assert StoredSnapshot(place=place(7), body=body(7)) == found.read(7)
 
 
-def test_an_empty_folder_has_none_and_an_empty_state_is_a_state() -> None:
+def test_empty_directory_has_no_snapshot_and_an_empty_snapshot_is_valid() -> None:
     files = FaultyFiles()
     snapshots = opened(files)
 
@@ -62,7 +62,7 @@ def test_an_empty_folder_has_none_and_an_empty_state_is_a_state() -> None:
     assert b"" == opened(files).read(3).body
 
 
-def test_the_newest_few_are_kept() -> None:
+def test_only_the_newest_snapshots_are_kept() -> None:
     files = FaultyFiles()
     snapshots = opened(files)
     for index in (1, 5, 9, 12):
@@ -72,7 +72,7 @@ def test_the_newest_few_are_kept() -> None:
     assert KEPT == len(files.list(FOLDER))
 
 
-def test_what_a_crash_left_of_older_ones_goes_at_the_next_start() -> None:
+def test_old_snapshots_left_by_a_crash_are_deleted_at_the_next_startup() -> None:
     files = FaultyFiles()
     snapshots = opened(files)
     for index in (1, 2):
@@ -87,7 +87,7 @@ def test_what_a_crash_left_of_older_ones_goes_at_the_next_start() -> None:
 
 @pytest.mark.sampled(10)
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_after_a_crash_at_any_moment_each_snapshot_is_whole_or_gone(seed: int) -> None:
+def test_each_snapshot_is_complete_or_absent_after_a_crash_at_any_point(seed: int) -> None:
     changes = 0
     while True:
         files = FaultyFiles(seed=f"{seed}/{changes}")
@@ -108,7 +108,7 @@ def test_after_a_crash_at_any_moment_each_snapshot_is_whole_or_gone(seed: int) -
         assert len(again.indices) == len(files.list(FOLDER))
         for index in again.indices:
             assert body(index) == again.read(index).body
-        write(again, 10)  # and life goes on
+        write(again, 10)  # New snapshots can still be written.
         assert 10 == opened(files).newest_index
         changes += 1
 
@@ -116,7 +116,7 @@ def test_after_a_crash_at_any_moment_each_snapshot_is_whole_or_gone(seed: int) -
 
 
 @pytest.mark.parametrize("offset", [0, 12, 247, 512, 600, 759])
-def test_a_damaged_copy_of_the_header_is_made_up_for_by_the_other(offset: int) -> None:
+def test_second_header_copy_is_used_if_one_is_corrupt(offset: int) -> None:
     files = FaultyFiles()
     write(opened(files), 5)
     files.flip_bit(f"{FOLDER}/{snapshot_name(5)}", offset)
@@ -136,7 +136,7 @@ def test_a_snapshot_without_a_readable_header_is_corrupt() -> None:
             opened(files).read(5)
 
 
-def test_a_truncated_snapshot_body_is_reported_with_its_file_and_place(tmp_path) -> None:
+def test_truncated_snapshot_body_is_reported_with_its_file_and_position(tmp_path) -> None:
     folder = str(tmp_path)
     write(opened(RealFiles(), folder), 5)
     path = tmp_path / snapshot_name(5)
@@ -146,7 +146,7 @@ def test_a_truncated_snapshot_body_is_reported_with_its_file_and_place(tmp_path)
         opened(RealFiles(), folder).read(5)
 
 
-def test_another_members_snapshot_is_refused() -> None:
+def test_another_members_snapshot_is_rejected() -> None:
     files = FaultyFiles()
     write(opened(files), 5)
 
@@ -182,7 +182,7 @@ def test_a_finished_snapshot_is_read_piece_by_piece():
             snapshots.read_piece(index, offset, 10)
 
 
-def test_a_piece_of_a_removed_snapshot_is_a_lookup_error():
+def test_reading_from_a_removed_snapshot_raises_lookup_error():
     snapshots = opened(FaultyFiles())
     for index in range(1, KEPT + 2):
         write(snapshots, index)

@@ -1,4 +1,4 @@
-"""Who the members were before the front of a log was dropped."""
+"""Tests for the start configuration, which records the membership at the start of a trimmed log."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def disk() -> FaultyFiles:
     return files
 
 
-def test_the_newest_whole_start_configuration_counts() -> None:
+def test_newest_intact_start_configuration_is_used() -> None:
     files = disk()
     write_start_configuration(files, FOLDER, 3, b"three")
     write_start_configuration(files, FOLDER, 7, b"seven")
@@ -42,13 +42,13 @@ def test_the_newest_whole_start_configuration_counts() -> None:
         files.flip_bit(f"{FOLDER}/{configuration_name(7)}", at)
 
 
-def test_a_start_configuration_keeps_its_bytes() -> None:
+def test_start_configuration_encoding_is_stable() -> None:
     assert encode(258, b"ab").hex() == (
         "444c454447434647" + "00010000" + "0000000000000102" + "00000002" + "61af0d65" + "6162"
     )
 
 
-def test_a_power_cut_anywhere_leaves_a_whole_start_configuration() -> None:
+def test_power_cut_anywhere_leaves_an_intact_start_configuration() -> None:
     changes = 0
     while True:
         files = disk()
@@ -80,8 +80,8 @@ def test_a_trimmed_log_knows_its_members() -> None:
         recover(files, DIRECTORY, ME, 200)
 
 
-def test_a_later_configuration_counts_from_where_the_log_starts() -> None:
-    """It is committed: what was in force before it can come back no more."""
+def test_later_configuration_applies_from_the_start_of_the_log() -> None:
+    """The configuration is committed, so earlier configurations can never apply again."""
     life = Life(FaultyFiles())
     life.open()
     life.append(1, *[100] * 20)

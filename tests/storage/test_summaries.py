@@ -1,4 +1,4 @@
-"""What an opening takes from a summary is what reading the segment tells; and when it does not."""
+"""A segment summary gives the same result as reading the segment, and is ignored if invalid."""
 
 import pytest
 from attrs import evolve
@@ -59,7 +59,7 @@ def opened(files: FaultyFiles, *, check_all: bool = False) -> RecoveryResult:
 
 
 def large_life() -> FaultyFiles:
-    """Several segments of several sparse index entries each; terms and members change in them."""
+    """Create segments that each have several sparse index entries and term or member changes."""
     files = FaultyFiles()
     log = opened(files).log
     for term in range(1, 8):
@@ -71,11 +71,11 @@ def large_life() -> FaultyFiles:
     return files
 
 
-def contents(of: RecoveryResult) -> tuple[Entries, object, object, object]:
-    """All that an opening learns of a log."""
-    log = of.log
+def contents(result: RecoveryResult) -> tuple[Entries, object, object, object]:
+    """Return everything that opening a log finds out about it."""
+    log = result.log
     terms = [log.term_at(index) for index in range(log.first_index - 1, log.last_index + 1)]
-    return all_entries(log), log.terms, of.configurations, terms
+    return all_entries(log), log.terms, result.configurations, terms
 
 
 @given(SUMMARIES)
@@ -92,7 +92,7 @@ def test_a_torn_or_corrupt_summary_is_ignored(summary: Summary, place: int, bit:
     assert decode(bytes(content)) is None
 
 
-def test_an_opening_reads_only_the_last_segment_and_learns_the_same() -> None:
+def test_opening_reads_only_the_last_segment_and_gets_the_same_result() -> None:
     files = large_life()
     whole = opened(files.copy(1), check_all=True)
     fast_path = opened(files)
@@ -106,7 +106,7 @@ def test_an_opening_reads_only_the_last_segment_and_learns_the_same() -> None:
 
 
 @pytest.mark.parametrize("steps", [script, retention_script])
-def test_after_each_step_summaries_give_what_reading_the_log_gives(steps) -> None:
+def test_summaries_agree_with_reading_the_log_after_each_step(steps) -> None:
     life = Life(FaultyFiles())
     for step in steps():
         step(life)
@@ -138,7 +138,7 @@ def opened_copy(files: FaultyFiles) -> RecoveryResult:
     return opened(copy, check_all=True)
 
 
-def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_by_the_next_start() -> None:
+def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_at_startup() -> None:
     files = large_life()
     files.flip_bit(FIRST, HEADER_BLOCK_BYTES + 70_000, 3)
     log = opened(files).log
@@ -152,7 +152,7 @@ def test_corruption_in_a_full_segment_is_found_by_a_read_and_then_by_the_next_st
         opened(files)
 
 
-def test_corruption_in_the_last_entries_of_a_full_segment_is_found_at_the_start() -> None:
+def test_corruption_in_the_last_entries_of_a_full_segment_is_found_at_startup() -> None:
     files = large_life()
     size = len(files.content(FIRST))
     files.flip_bit(FIRST, size - 5, 0)
@@ -161,7 +161,7 @@ def test_corruption_in_the_last_entries_of_a_full_segment_is_found_at_the_start(
 
 
 def test_a_watermark_at_the_end_of_a_full_segment_is_checked() -> None:
-    """The last segment is empty, and what was durable is the end of the one before."""
+    """The last segment is empty, so the durable data ends with the previous segment."""
     files = FaultyFiles()
     log = opened(files).log
     for entry in entries_after(log, 1, [SEGMENT_BYTES, 10]):
@@ -183,7 +183,7 @@ def test_a_watermark_at_the_end_of_a_full_segment_is_checked() -> None:
 
 
 @pytest.mark.parametrize("change", [-1, 1])
-def test_a_full_segment_of_another_length_is_refused(change: int) -> None:
+def test_full_segment_with_the_wrong_length_is_rejected(change: int) -> None:
     files = large_life()
     content = files.content(FIRST)
     files.put(FIRST, content[:change] if change < 0 else content + b"x")
@@ -206,7 +206,7 @@ def test_a_summary_of_another_segment_is_ignored() -> None:
 
 
 def test_a_summary_from_before_a_truncation_is_ignored() -> None:
-    """Of the same sizes; only terms, and so checksums, were others."""
+    """The new entries have the same sizes. Only their terms, and therefore checksums, differ."""
     lives = []
     for terms in ((1, 2), (1, 3)):
         files = FaultyFiles()
@@ -223,8 +223,8 @@ def test_a_summary_from_before_a_truncation_is_ignored() -> None:
     assert contents(opened_copy(new)) == contents(opened(new))
 
 
-def test_entries_encoded_behind_a_full_segment_are_not_in_its_summary() -> None:
-    """Several groups are written at once, of which the first fills the segment."""
+def test_entries_encoded_after_a_full_segment_are_not_in_its_summary() -> None:
+    """Several groups are written together, and the first of them fills the segment."""
     files = FaultyFiles()
     log = opened(files).log
     groups = []
@@ -249,7 +249,7 @@ def test_a_summary_without_a_full_segment_is_removed() -> None:
         write_summary(files, DIRECTORY, evolve(summary, before=before))
     log = opened(files).log
 
-    assert {0, *(each.position for each in log.boundaries[:-1])} == set(
+    assert {0, *(boundary.position for boundary in log.boundaries[:-1])} == set(
         summary_starts(files, DIRECTORY)
     )
 
@@ -269,19 +269,19 @@ def test_summaries_of_trimmed_segments_are_removed() -> None:
     files = large_life()
     log = opened(files).log
     log.trim_before(log.boundaries[0].index + 1, (0, b"the founders"))
-    left = {log.first_position, *(each.position for each in log.boundaries[:-1])}
+    left = {log.first_position, *(boundary.position for boundary in log.boundaries[:-1])}
     assert left == set(summary_starts(files, DIRECTORY))
     truncation = log.truncate(log.boundaries[0].index + 3)
     log.write([], truncation)
     log.close()
-    stay = {log.first_position, *(each.position for each in log.boundaries[:-1])}
+    stay = {log.first_position, *(boundary.position for boundary in log.boundaries[:-1])}
 
     assert stay == set(summary_starts(files, DIRECTORY))
     assert contents(opened_copy(files)) == contents(opened(files))
 
 
-def test_a_segment_that_fills_up_while_a_truncation_is_due_gets_no_summary() -> None:
-    """What is known of the log is already without the entries that the files still get."""
+def test_segment_that_fills_up_while_a_truncation_is_pending_gets_no_summary() -> None:
+    """The in-memory state already excludes entries that are still being written to the files."""
     files = FaultyFiles()
     log = opened(files).log
     encoded = [log.encode([entry]) for entry in entries_after(log, 1, [30_000] * 10)]
