@@ -1,4 +1,6 @@
-"""Calls of well-behaved clients: messages, statuses, deadlines, flow control and the stop."""
+"""Tests for calls from well-behaved clients: messages, statuses, deadlines, flow control and
+shutdown.
+"""
 
 from random import Random
 from urllib.parse import unquote
@@ -60,13 +62,13 @@ async def test_h2_exchanges_messages_of_all_sizes_on_parallel_streams(tls, tmp_p
                     trailers += event.headers
 
     assert [(b"grpc-status", b"0")] * 3 == trailers
-    assert all(sent == each for each in echoed.values())
+    assert all(sent == echo for echo in echoed.values())
 
 
 def test_frames_are_the_same_when_they_arrive_byte_by_byte():
     sent, reader = HELLO + request(1), f.Http2FrameReader()
 
-    found = [each for byte in sent for each in reader.read(bytes([byte]))]
+    found = [frame for byte in sent for frame in reader.read(bytes([byte]))]
 
     assert (4, list(f.Http2FrameReader().read(sent))) == (len(found), found)
 
@@ -102,7 +104,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-async def test_an_error_is_trailers_only_and_ends_that_call_alone(case):
+async def test_error_is_sent_as_trailers_only_and_affects_only_that_call(case):
     sent, status = REFUSED[case]
     async with serving(memory_bytes=1 << 30) as running:
         client = await running.connect(HELLO + sent)
@@ -114,7 +116,7 @@ async def test_an_error_is_trailers_only_and_ends_that_call_alone(case):
         await client.check()
 
 
-async def test_the_status_message_is_percent_encoded_and_cut():
+async def test_status_message_is_percent_encoded_and_truncated():
     async with serving() as running:
         client = await running.connect(HELLO + request(1, "/refuse", "5 %\nTür".encode()))
         await client.send(request(3, "/refuse", "😀".encode() * 5000))
@@ -135,8 +137,8 @@ async def test_a_request_that_is_not_grpc_gets_an_http_status(extra, status):
         assert status == client.headers[1][":status"]
 
 
-def test_timeouts_have_six_units():
-    found = [parse_timeout_s(each) for each in ("8760H", "2M", "3S", "3010m", "5u", "99999999n")]
+def test_timeouts_are_parsed_in_all_six_units():
+    found = [parse_timeout_s(text) for text in ("8760H", "2M", "3S", "3010m", "5u", "99999999n")]
 
     assert pytest.approx([31_536_000, 120, 3, 3.01, 5e-6, 0.1]) == found
 
@@ -154,7 +156,7 @@ async def test_the_deadline_cancels_the_call(mock_clock):
 
 
 @pytest.mark.parametrize("how", ["reset", "lost connection"])
-async def test_a_client_cancels_its_call(how):
+async def test_client_can_cancel_its_call(how):
     async with serving() as running:
         client = await running.connect(HELLO + request(1, "/held"))
         await client.check()
@@ -166,7 +168,7 @@ async def test_a_client_cancels_its_call(how):
                 await call.send(b"late")
 
 
-async def test_streams_finish_after_the_goaway_of_a_client():
+async def test_streams_finish_after_the_client_sends_goaway():
     async with serving() as running:
         client = await running.connect(HELLO + opening(1) + frame(f.GOAWAY, 0, 0, bytes(8)))
         await client.send(end(1))
@@ -174,7 +176,7 @@ async def test_streams_finish_after_the_goaway_of_a_client():
         assert GrpcStatus.OK == await client.status(1)
 
 
-async def test_the_window_grows_only_after_the_service_took_the_messages():
+async def test_window_grows_only_after_the_service_has_consumed_the_messages():
     async with serving() as running:
         client = await running.connect(
             HELLO + opening(1, "/held") + data(1, prefixed(bytes(60_000)))
@@ -186,7 +188,7 @@ async def test_the_window_grows_only_after_the_service_took_the_messages():
         assert 60_005 == (await client.wait_for(f.WINDOW_UPDATE, 1)).window_increment
 
 
-async def test_large_messages_of_one_connection_are_admitted_in_turn():
+async def test_large_messages_on_one_connection_are_admitted_one_at_a_time():
     async with serving(memory_bytes=32 << 20) as running:
         client = await running.connect(HELLO + opening(1) + data(1, (3 << 20).to_bytes(5)))
         await client.wait_for(f.WINDOW_UPDATE, 1)
@@ -199,12 +201,13 @@ async def test_large_messages_of_one_connection_are_admitted_in_turn():
         await client.wait_for(f.WINDOW_UPDATE, 3)
 
 
-async def test_a_blocked_stream_holds_up_no_other_and_follows_a_changed_initial_window():
+async def test_blocked_stream_does_not_delay_others_and_honours_a_new_initial_window():
     async with serving() as running:
         client = await running.connect(HELLO + settings(INITIAL_WINDOW_SIZE=100))
         await client.send(request(1, "/zeros", b"995"))
         await client.wait_for(f.DATA, 1)
-        await client.send(settings(INITIAL_WINDOW_SIZE=10), window(1, 50))  # leaves -40
+        # This leaves a window of -40.
+        await client.send(settings(INITIAL_WINDOW_SIZE=10), window(1, 50))
         await client.check()
         assert 100 == len(client.data[1])
 
@@ -212,7 +215,7 @@ async def test_a_blocked_stream_holds_up_no_other_and_follows_a_changed_initial_
         assert (GrpcStatus.OK, 1000) == (await client.status(1), len(client.data[1]))
 
 
-async def test_streams_share_the_window_of_the_connection():
+async def test_streams_share_the_connection_window():
     async with serving() as running:
         client = await running.connect(HELLO + settings(INITIAL_WINDOW_SIZE=1 << 30))
         await client.send(request(1, "/zeros", b"1000000"))
@@ -224,7 +227,7 @@ async def test_streams_share_the_window_of_the_connection():
         assert GrpcStatus.OK == await client.status(3)
 
 
-async def test_a_stop_lets_open_calls_finish_and_refuses_new_ones(mock_clock):
+async def test_shutdown_lets_open_calls_finish_and_rejects_new_calls(mock_clock):
     async with serving() as running:
         client = await running.connect(HELLO + opening(1) + opening(3) + request(5))
         await client.status(5)

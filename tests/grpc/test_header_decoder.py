@@ -1,4 +1,4 @@
-"""The header decoder agrees with `hpack`, on valid blocks and on damaged ones."""
+"""The header decoder agrees with `hpack` on both valid and corrupt blocks."""
 
 import string
 from random import Random
@@ -12,7 +12,7 @@ from dledger_py.grpc.header_decoder import HeaderDecoder
 
 
 def agree(ours, theirs, block):
-    """False if both refuse the block."""
+    """Assert that both decoders agree on the block. Return False if both reject it."""
     try:
         fields = theirs.decode(block, raw=True)
     except hpack.HPACKError:
@@ -30,7 +30,7 @@ def some_text(random):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_sequence_of_blocks_with_evictions_and_table_sizes(seed):
+def test_decoder_matches_hpack_across_evictions_and_table_size_changes(seed):
     random, encoder, ours, theirs = Random(seed), hpack.Encoder(), HeaderDecoder(), hpack.Decoder()
     for _ in range(60):
         if random.random() < 0.1:
@@ -40,7 +40,7 @@ def test_a_sequence_of_blocks_with_evictions_and_table_sizes(seed):
         assert agree(ours, theirs, encoder.encode(fields, huffman=random.random() < 0.8))
 
 
-def test_every_index_of_a_full_table():
+def test_decoder_matches_hpack_for_every_index_of_a_full_table():
     encoder, ours, theirs = hpack.Encoder(), HeaderDecoder(), hpack.Decoder()
     agree(ours, theirs, encoder.encode([("a", str(number)) for number in range(200)]))
     blocks = [bytes([0x80 + n] if n < 127 else [0xFF, n - 127]) for n in range(200)]
@@ -48,7 +48,7 @@ def test_every_index_of_a_full_table():
     assert 61 + 114 == sum(agree(ours, theirs, block) for block in blocks)
 
 
-def test_random_blocks_and_random_huffman_codes():
+def test_decoder_matches_hpack_on_random_blocks_and_huffman_codes():
     random = Random(1)
     for _ in range(3000):
         raw = random.randbytes(random.randrange(5)) + b"\xff" * random.randrange(2)

@@ -1,4 +1,4 @@
-"""Malformed frames, floods and limits end one connection, and the others go on."""
+"""Malformed frames, floods and exceeded limits close only the offending connection."""
 
 from random import Random
 
@@ -97,7 +97,7 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("code, case", [(code, case) for code in BROKEN for case in BROKEN[code]])
-async def test_a_broken_rule_ends_that_connection_alone(code, case):
+async def test_protocol_violation_closes_only_that_connection(code, case):
     async with serving(control_frames_max=100, control_frames_per_s=0, calls_max=10) as running:
         other = await running.connect(HELLO + opening(1))
         client = await running.connect(BROKEN[code][case])
@@ -107,7 +107,7 @@ async def test_a_broken_rule_ends_that_connection_alone(code, case):
         assert GrpcStatus.OK == await other.status(1)
 
 
-async def test_damaged_bytes_cause_no_error_in_the_server():
+async def test_corrupt_input_causes_no_server_error():
     random = Random(1)
     valid = HELLO + request(1) + opening(3, extra={"grpc-timeout": "1S"}) + window(3, 9) + reset(3)
     with capture_logs() as lines:
@@ -124,7 +124,7 @@ async def test_damaged_bytes_cause_no_error_in_the_server():
     assert 0 < sum(line["log_level"] == "warning" for line in lines) < 40
 
 
-async def test_pings_beside_answers_slow_pings_and_late_resets_are_no_flood(mock_clock):
+async def test_pings_between_responses_slow_pings_and_late_resets_are_not_floods(mock_clock):
     async with serving(control_frames_max=5, control_frames_per_s=1) as running:
         client = await running.connect(HELLO + b"".join(opening(n) for n in IDS))
         for _ in range(10):
@@ -138,7 +138,7 @@ async def test_pings_beside_answers_slow_pings_and_late_resets_are_no_flood(mock
         await client.check()
 
 
-async def test_a_call_beyond_the_announced_limit_is_refused():
+async def test_call_beyond_the_advertised_stream_limit_is_rejected():
     async with serving(calls_max=2) as running:
         client = await running.connect(HELLO + opening(1) + opening(3) + request(5))
 
@@ -148,7 +148,7 @@ async def test_a_call_beyond_the_announced_limit_is_refused():
         await client.check()
 
 
-async def test_a_burst_of_calls_starts_in_portions(monkeypatch):
+async def test_burst_of_calls_is_started_in_batches(monkeypatch):
     monkeypatch.setattr("dledger_py.grpc.server.READING_S", 1e-4)
     first = frame(f.HEADERS, f.END_HEADERS, 1, b"\x83\x84\x5f\x10application/grpc")
     tiny = [frame(f.HEADERS, f.END_HEADERS, n, b"\x83\x84\xbe") for n in range(3, 2000, 2)]
@@ -160,7 +160,7 @@ async def test_a_burst_of_calls_starts_in_portions(monkeypatch):
             assert len(running.service.calls) - before <= 512
 
 
-async def test_thousands_of_empty_messages_hold_up_no_other_call():
+async def test_thousands_of_empty_messages_do_not_delay_other_calls():
     async with serving() as running:
         client = await running.connect(HELLO + opening(1) + data(1, prefixed(b"") * 3000))
         await client.wait_for(f.DATA, 1)
@@ -170,7 +170,7 @@ async def test_thousands_of_empty_messages_hold_up_no_other_call():
 
 
 async def hold(running, size, *, login=False):
-    """A client that has sent all of a message but its last byte."""
+    """Return a client that has sent all of a message except its last byte."""
     client = await running.connect(HELLO + opening(1, "/login" if login else "/echo"))
     await client.send(data(1, size.to_bytes(5)))
     await client.wait_for(f.WINDOW_UPDATE, 1)
@@ -193,7 +193,7 @@ async def test_the_connection_with_the_most_inbound_bytes_is_closed_at_the_memor
     [b"".join(map(opening, IDS)), request(1, "/zeros", b"2000000")],
     ids=["calls", "answers"],
 )
-async def test_open_calls_and_unsent_answers_count_as_memory(sent):
+async def test_open_calls_and_unsent_responses_count_towards_the_memory_limit(sent):
     async with serving(memory_bytes=1_000_000) as running:
         client = await running.connect(HELLO + sent)
 
@@ -211,7 +211,7 @@ async def test_a_client_that_does_not_read_blocks_the_sender():
         await (await running.connect()).check()
 
 
-async def test_unauthenticated_connections_share_little_memory():
+async def test_unauthenticated_connections_share_a_small_memory_budget():
     async with serving(authenticates=True, unauthenticated_bytes_max=100_000) as running:
         user = await hold(running, 200_000, login=True)
         unknown = await hold(running, 200_000)
@@ -225,9 +225,7 @@ async def test_unauthenticated_connections_share_little_memory():
     [{"handshakes_max": 3}, {"unauthenticated_max": 3}, {"connections_max": 4}, {}],
     ids=str,
 )
-async def test_at_a_limit_the_address_with_the_most_pending_connections_loses_one(
-    limit, mock_clock
-):
+async def test_address_with_the_most_pending_connections_loses_one_at_the_limit(limit, mock_clock):
     connection_budget().limit = None if limit else 4
     async with serving(authenticates=True, **limit) as running:
         user = await running.connect()
@@ -241,7 +239,7 @@ async def test_at_a_limit_the_address_with_the_most_pending_connections_loses_on
         await user.check()
 
 
-async def test_a_connection_beyond_the_limit_displaces_no_established_one():
+async def test_connection_beyond_the_limit_does_not_evict_an_established_connection():
     async with serving(connections_max=1) as running:
         first = await running.connect()
         await first.check()
@@ -272,7 +270,7 @@ async def test_authentication_has_a_deadline(mock_clock):
         await user.check()
 
 
-async def test_idle_and_dead_connections_are_closed_and_one_that_answers_pings_stays(mock_clock):
+async def test_idle_and_dead_connections_are_closed_unless_they_respond_to_pings(mock_clock):
     async with serving(idle_timeout_s=5, keepalive_s=5) as running:
         idle, dead, alive = [await running.connect(sent) for sent in (HELLO, HELD, HELD)]
         for client in (idle, dead, alive):

@@ -1,4 +1,4 @@
-"""The PROXY protocol on the gRPC port, with and without TLS."""
+"""Tests for the PROXY protocol on the gRPC port, with and without TLS."""
 
 import socket
 from contextlib import ExitStack, asynccontextmanager
@@ -41,7 +41,7 @@ async def serving(tls=None, **limits):
 
 
 async def starting_with(running, *packets):
-    """A connection of which the server has read these packets, one at a time."""
+    """Open a connection and let the server read these packets from it, one at a time."""
     transports = running.server._transports
     known = set(transports)
     client = await running.connect(b"")
@@ -58,7 +58,7 @@ async def seen_as(running, client):
     return running.service.calls[-1].remote
 
 
-async def test_calls_have_the_address_in_the_header():
+async def test_calls_see_the_client_address_from_the_proxy_header():
     async with serving() as running:
         for header in (v1(), v2()):
             for packets in ([header + HELLO], [bytes([byte]) for byte in header + HELLO]):
@@ -73,7 +73,7 @@ async def test_the_preface_is_not_mistaken_for_a_header_however_it_is_split():
 
 
 @pytest.mark.parametrize("mode", ["permissive", "enforcing"])
-async def test_the_header_comes_before_tls(tmp_path, mode):
+async def test_proxy_header_precedes_the_tls_handshake(tmp_path, mode):
     tls = ClientTls(TlsSettings(mode=mode, **issue(trustme.CA(), tmp_path)))
     async with serving(tls) as running:
         stream = (await running.connect(v2())).stream
@@ -83,7 +83,7 @@ async def test_the_header_comes_before_tls(tmp_path, mode):
         assert CLIENT == await seen_as(running, client)
 
 
-async def test_untrusted_second_and_malformed_headers_are_refused():
+async def test_untrusted_repeated_and_malformed_proxy_headers_are_rejected():
     async with serving() as running:
         for start, source, reason in (
             (v1(), OTHER_ADDRESS, UNEXPECTED_HEADER),
@@ -98,7 +98,7 @@ async def test_untrusted_second_and_malformed_headers_are_refused():
             assert reason in logged
 
 
-async def test_a_slow_header_has_the_deadline_of_the_handshake(monkeypatch):
+async def test_slow_proxy_header_is_subject_to_the_handshake_deadline(monkeypatch):
     monkeypatch.setattr("dledger_py.grpc.server.SWEEP_S", 0.01)
     async with serving(handshake_timeout_s=0.02) as running:
         with capture_logs() as logs:
@@ -108,7 +108,7 @@ async def test_a_slow_header_has_the_deadline_of_the_handshake(monkeypatch):
 
 
 @pytest.mark.parametrize("limit", ["handshakes_max", "unauthenticated_max"])
-async def test_a_flood_through_the_balancer_displaces_only_its_own_connections(limit):
+async def test_flood_through_the_balancer_evicts_only_that_clients_connections(limit):
     async with serving(**{limit: 4}) as running:
         early = await starting_with(running, v2())
         for _ in range(8):

@@ -1,4 +1,4 @@
-"""TLS beside plain text: the self-signed certificate, and a configured one."""
+"""Tests for TLS and plain text on one port, with self-signed and configured certificates."""
 
 import pytest
 import trustme
@@ -22,7 +22,7 @@ def issue(ca, folder):
     return {"certificate": str(file), "key": str(file), "ca": str(folder / "ca.pem")}
 
 
-async def test_the_self_signed_certificate_is_made_once_and_again_if_it_is_damaged(tmp_path):
+async def test_self_signed_certificate_is_reused_unless_it_is_corrupt(tmp_path):
     file, shown = tmp_path / "new" / "own.pem", []
     for start in range(4):
         if start == 2:
@@ -35,13 +35,13 @@ async def test_the_self_signed_certificate_is_made_once_and_again_if_it_is_damag
     assert 0o600 == file.stat().st_mode & 0o777
 
 
-async def test_tls_works_without_a_folder_for_the_certificate(tmp_path):
+async def test_tls_works_without_a_certificate_directory(tmp_path):
     (tmp_path / "file").touch()
     async with serving(file=tmp_path / "file" / "own.pem") as running:
         assert await certificate_of(running) == await certificate_of(running)
 
 
-async def test_a_renewed_certificate_serves_new_connections_and_old_ones_stay(tmp_path):
+async def test_renewed_certificate_is_used_for_new_connections_and_old_ones_stay_open(tmp_path):
     ca = trustme.CA()
     tls = ClientTls(TlsSettings(mode="permissive", **issue(ca, tmp_path)))
     async with serving(tls=tls) as running:
@@ -56,7 +56,7 @@ async def test_a_renewed_certificate_serves_new_connections_and_old_ones_stay(tm
 
 
 @pytest.mark.parametrize("case", ["plain text", "no certificate", "another CA"])
-async def test_enforcing_with_client_certificates_refuses(case, tmp_path):
+async def test_enforced_mutual_tls_rejects_clients_without_a_valid_certificate(case, tmp_path):
     ca, good, bad = trustme.CA(), any_certificate(), any_certificate()
     ca.issue_cert("client").configure_cert(good)
     if case == "another CA":

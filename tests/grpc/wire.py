@@ -1,4 +1,4 @@
-"""A server with a small service, and a client that sends any frames, valid or not."""
+"""A server with a small service, and a client that can send arbitrary frames, valid or not."""
 
 import socket
 import ssl
@@ -65,7 +65,7 @@ def reset(stream):
 
 @define
 class Echo:
-    """Echoes every message, unless the path says otherwise."""
+    """A service that echoes every message, unless the path selects another behaviour."""
 
     calls: list = Factory(list)
     release: trio.Event = Factory(trio.Event)
@@ -112,7 +112,7 @@ class Client:
             await self.stream.send_all(b"".join(parts))
 
     async def read(self):
-        """False at the end of the connection."""
+        """Read and record frames. Return False if the connection has closed."""
         try:
             received = await self.stream.receive_some()
         except trio.BrokenResourceError:
@@ -133,7 +133,7 @@ class Client:
         return bool(received)
 
     def seen(self, kind, stream=0):
-        return [each for each in self.frames if (each.type, each.stream_id) == (kind, stream)]
+        return [frame for frame in self.frames if (frame.type, frame.stream_id) == (kind, stream)]
 
     async def wait_for(self, kind, stream=0, count=1):
         while len(self.seen(kind, stream)) < count:
@@ -146,13 +146,13 @@ class Client:
         return GrpcStatus(int(self.headers[stream].get("grpc-status", GrpcStatus.UNKNOWN)))
 
     async def check(self, path="/echo"):
-        """One call works; so the server has also handled all that was sent before."""
+        """Check that a call succeeds, which shows that all earlier frames were handled."""
         stream = self._next_id = self._next_id + 2
         await self.send(request(stream, path))
         assert (GrpcStatus.OK, prefixed(b"hi")) == (await self.status(stream), self.data[stream])
 
     async def closed(self):
-        """Read to the end; the last GOAWAY, if there is one."""
+        """Read until the connection closes, and return the last GOAWAY, if any."""
         while await self.read():
             pass
         return (self.seen(f.GOAWAY) or [None])[-1]

@@ -1,4 +1,4 @@
-"""The calls of a consumer."""
+"""Helpers that make the gRPC calls of a consumer."""
 
 from datetime import timedelta
 
@@ -33,15 +33,15 @@ async def receive(client, wait_s=0, **fields):
     first, *found, last = await client.stream(receiving(wait_s, **fields))
     assert (pb.OK if found else pb.MESSAGE_NOT_FOUND) == first.status.code, first
     assert last.delivery_timestamp.seconds
-    return [each.message for each in found]
+    return [response.message for response in found]
 
 
 def seen(messages):
-    return [(each.body, each.system_properties.delivery_attempt) for each in messages]
+    return [(received.body, received.system_properties.delivery_attempt) for received in messages]
 
 
 def handles(messages):
-    return [each.system_properties.receipt_handle for each in messages]
+    return [received.system_properties.receipt_handle for received in messages]
 
 
 async def ack(client, *texts):
@@ -65,7 +65,7 @@ async def forward(client, text):
 
 
 async def in_flight(site):
-    return sum(each.in_flight for _key, each in (await site.broker()).state.pops.queues())
+    return sum(state.in_flight for _key, state in (await site.broker()).state.pops.queues())
 
 
 async def wait_held(site, count=1):

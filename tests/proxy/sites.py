@@ -1,4 +1,4 @@
-"""A name server, brokers and the gRPC service in this process; calls reach it without HTTP/2."""
+"""Runs a name server, brokers and the gRPC service in-process, and calls it without HTTP/2."""
 
 import hmac
 import time
@@ -45,7 +45,7 @@ def subscribing(group, *topics):
 
 
 def signed(user, secret, at=None):
-    """The headers with which clients authenticate."""
+    """Return the headers that a client uses to authenticate."""
     at = time.strftime("%Y%m%dT%H%M%SZ") if at is None else at
     signature = hmac.digest(secret.encode(), at.encode(), "sha1").hex()
     items = f"Credential={user}, SignedHeaders=x-mq-date-time, Signature={signature}"
@@ -53,7 +53,7 @@ def signed(user, secret, at=None):
 
 
 class MemoryCall:
-    """A `Call`; `write`, `read` and `close` are the client's side."""
+    """An in-memory gRPC call. The client uses `write`, `read` and `close`."""
 
     def __init__(self, client, name, timeout_s=inf):
         self.method, self.metadata, self.remote = PATH + name, client.metadata, client.remote
@@ -91,7 +91,7 @@ class Client:
         self.nursery, self.service, self.metadata, self.remote = nursery, service, metadata, remote
 
     async def stream(self, request, timeout_s=PATIENCE_S, name=None):
-        """All answers to a request."""
+        """Send the request and return all of its responses."""
         call = MemoryCall(self, name or type(request).__name__.removesuffix("Request"), timeout_s)
         call.write(request)
         call.close()
@@ -115,7 +115,7 @@ class Client:
         return (await self.call(request)).status
 
     async def telemetry(self, settings):
-        """An open stream whose settings have been answered."""
+        """Open a telemetry stream, and wait for the response to its settings."""
         call = MemoryCall(self, "Telemetry")
         call.write(rpc.TelemetryCommand(settings=settings))
         self.nursery.start_soon(self.service.serve, call)
@@ -132,7 +132,7 @@ class Site:
         self.service = None
 
     async def start_service(self, access=None):
-        """Another proxy."""
+        """Start another proxy."""
 
         async def run(task_status):
             opening = open_service([self.name_server], access=access or self.access, tls=None)
@@ -143,18 +143,18 @@ class Site:
         return await self.nursery.start(run)
 
     def client(self, client_id="client", *, user=None, host="127.0.0.1", service=None):
-        """`host` is only what the service is told."""
+        """Create a client. `host` is only the address that is reported to the service."""
         metadata = {"x-mq-client-id": client_id, "x-mq-language": "GO"}
         metadata |= {"x-mq-client-version": "5.1.0"}
         metadata |= signed(user, f"secret of {user}") if user else {}
         return Client(self.nursery, service or self.service, metadata, (host, 4711))
 
     async def broker(self):
-        """The leader's context."""
+        """Return the leader's broker context."""
         return (await self.group.wait_leader()).broker.context
 
     async def ask(self, request, body=b""):
-        """The leader's answer to an operator."""
+        """Send an admin request to the leader and return the response."""
         async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
             body = body if isinstance(body, bytes) else encode_body(body)
             return await admin.call(request, body, timeout_s=PATIENCE_S)
@@ -194,7 +194,7 @@ async def open_site(folder, size=1, *, secured=False, **settings):
 
 @asynccontextmanager
 async def open_other_group(site, name, **settings):
-    """One more broker group for the name server and the proxy of `site`."""
+    """Run another broker group that shares the name server and proxy of `site`."""
     folder = site.group.folder / name
     folder.mkdir()
     settings |= {"broker_name": name}
@@ -217,7 +217,7 @@ async def wait_registered(group):
     contexts = [member.broker.context for member in group.members.values()]
     await group.wait_until(
         lambda: all(
-            each.state.feature_level.has(HIGHEST) and each.registrar.statistics().registered
-            for each in contexts
+            context.state.feature_level.has(HIGHEST) and context.registrar.statistics().registered
+            for context in contexts
         )
     )

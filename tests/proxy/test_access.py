@@ -1,4 +1,4 @@
-"""No user gains anything of another's through the proxy."""
+"""The proxy does not let one user access another user's resources."""
 
 import pytest
 from attrs import evolve
@@ -27,7 +27,7 @@ async def site(tmp_path, monkeypatch):
         yield site
 
 
-async def test_only_a_valid_signature_of_a_user_is_recognised(site):
+async def test_only_a_valid_user_signature_is_accepted(site):
     lax = await site.start_service(evolve(site.access, mode="disabled"))
     await lax.users.refresh()
     texts = set()
@@ -50,7 +50,8 @@ async def test_only_a_valid_signature_of_a_user_is_recognised(site):
 
     site.service.users.refusals = Refusals(lambda: 0)
     connected, guesser = site.client(), site.client()
-    connected.metadata |= signed("shop//Rocketmq", "secret of shop")  # as Go's client
+    # The Go client signs in this form.
+    connected.metadata |= signed("shop//Rocketmq", "secret of shop")
     assert OK == (await connected.route()).status
     guesser.remote = ("127.0.0.1", 4712)
     for secret in ["guess"] * FAILURES_MAX + ["secret of shop"]:
@@ -59,7 +60,7 @@ async def test_only_a_valid_signature_of_a_user_is_recognised(site):
     assert OK == (await connected.route()).status
 
 
-async def test_a_user_cannot_use_what_is_anothers_even_with_its_client_id(site):
+async def test_user_cannot_access_another_users_resources_by_reusing_the_client_id(site):
     shop, payroll = site.client(user="shop"), site.client(user="payroll")
     await payroll.telemetry(subscribing("payroll", "wages"))
     answer = await payroll.send(
@@ -91,7 +92,7 @@ async def test_a_user_cannot_use_what_is_anothers_even_with_its_client_id(site):
     assert 1 == len(await site.stored("wages"))
 
 
-async def test_brokers_decide_by_the_user_and_address_of_the_client(site, monkeypatch):
+async def test_brokers_authorise_with_the_clients_user_and_address(site, monkeypatch):
     monkeypatch.setattr("dledger_py.proxy.callers.Caller._require", lambda *_: None)
     assert OK == (await site.client(user="shop").send(message())).status
     for client in (site.client(user="payroll"), site.client(user="shop", host="127.0.0.9")):
@@ -117,7 +118,7 @@ async def test_a_stream_gets_no_check_back_after_its_secret_was_replaced(site):
     assert 1 == len(stolen.answers) == len(foreign.answers)
 
 
-def test_a_follower_keeps_only_an_address_that_the_cluster_key_confirms():
+def test_follower_keeps_a_forwarded_address_only_if_the_cluster_key_confirms_it():
     keys = ClusterKeys((b"k" * 32,))
     for signer, source in ((keys, "client"), (ClusterKeys((b"x" * 32,)), "peer"), (None, "peer")):
         fields = proxied_fields({}, client="client:1", keys=signer)

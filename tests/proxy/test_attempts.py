@@ -1,4 +1,4 @@
-"""Attempts, order and dead letters as gRPC consumers see them."""
+"""Tests for delivery attempts, ordering and dead letters, as gRPC consumers see them."""
 
 import pytest
 
@@ -11,7 +11,7 @@ from tests.proxy.sites import subscribing, wait_registered
 
 @pytest.mark.parametrize("queues", [1, 4])
 @pytest.mark.parametrize("auto_renew", [False, True])
-async def test_one_bad_message_is_the_only_dead_letter(site, queues, auto_renew):
+async def test_only_the_failing_message_becomes_a_dead_letter(site, queues, auto_renew):
     await site.create_topic(queues=queues, message_type="FIFO")
     await site.create_group("shop", consume_message_orderly=True, retry_max_times=2)
     client = site.client()
@@ -52,7 +52,7 @@ async def test_suspend_does_not_count_as_an_attempt(site, is_fifo):
     assert [(b"a", 1)] == seen(await receive(client, 20))
 
 
-async def test_a_new_group_of_fifo_topics_keeps_the_order(site):
+async def test_new_consumer_group_for_fifo_topics_preserves_order(site):
     await site.create_topic(message_type="FIFO")
     await site.create_topic("news")
     await site.create_group("configured")
@@ -74,7 +74,7 @@ async def test_a_new_group_of_fifo_topics_keeps_the_order(site):
 
 @pytest.mark.parametrize("is_fifo", [False, True])
 @pytest.mark.parametrize("is_connected", [False, True])
-async def test_a_dead_letter_that_is_sent_again_reaches_its_group(site, is_fifo, is_connected):
+async def test_resent_dead_letter_reaches_its_consumer_group(site, is_fifo, is_connected):
     await site.create_topic()
     await site.create_group("shop", consume_message_orderly=is_fifo)
     client, broker = site.client(), await site.broker()

@@ -1,4 +1,4 @@
-"""Following the leader, against servers that answer as they are told."""
+"""Tests for how the proxy follows the leader, against servers with scripted responses."""
 
 from contextlib import suppress
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ SENDER = SimpleNamespace(deadline=float("inf"), signed=lambda fields, body: fiel
 
 
 async def start_member(nursery, answers, asked):
-    """It is silent after its last answer."""
+    """Start a fake member that sends the given responses and then stops responding."""
 
     async def serve(stream):
         framer = Framer()
@@ -39,7 +39,7 @@ def brokers_of(nursery, groups):
     return Brokers(name_servers, *(Connections(nursery, None, None) for _ in range(3)))
 
 
-async def test_only_what_a_change_of_leader_causes_is_tried_again(nursery):
+async def test_only_errors_caused_by_a_leader_change_are_retried(nursery):
     answers = [
         {"code": 14},
         {"code": 1, "remark": OUTCOME_UNKNOWN},
@@ -52,7 +52,7 @@ async def test_only_what_a_change_of_leader_causes_is_tried_again(nursery):
             await brokers.call(SENDER, "a", GetGroup(group="g"), wait_s=20)
 
 
-async def test_a_held_request_leaves_a_deposed_leader_that_is_silent(nursery, monkeypatch):
+async def test_long_poll_moves_away_from_a_silent_deposed_leader(nursery, monkeypatch):
     for name in ("REFRESH_S", "PROBE_S"):
         monkeypatch.setattr(f"dledger_py.proxy.brokers.{name}", 0.01)
     asked = trio.Event()
@@ -75,7 +75,7 @@ async def test_a_pop_outlasts_the_timeouts_of_other_requests(nursery, monkeypatc
     asked = trio.Event()
     brokers = brokers_of(nursery, {"a": await start_member(nursery, [], asked)})
     once = SimpleNamespace(deadline=0, signed=SENDER.signed)
-    async with trio.open_nursery() as popping:  # raises if the pop is given up
+    async with trio.open_nursery() as popping:  # This raises an exception if the pop is abandoned.
         popping.start_soon(brokers.exchange, once, "a", RequestCode.POP_MESSAGE, {}, b"")
         await asked.wait()
         for _ in range(2):

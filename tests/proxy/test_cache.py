@@ -1,4 +1,4 @@
-"""The proxy's cache of topics and groups, on a virtual clock."""
+"""Tests for the proxy's cache of topics and consumer groups, using a virtual clock."""
 
 import pytest
 import trio
@@ -8,7 +8,9 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient
 
 
-async def test_a_value_outlasts_silent_servers_but_no_refusal(nursery, autojump_clock):
+async def test_cached_value_survives_unresponsive_servers_but_not_a_rejection(
+    nursery, autojump_clock
+):
     outcomes = ["old", "new", Transient("silent"), ProxyError(pb.TOPIC_NOT_FOUND, "deleted")]
 
     async def load(key):
@@ -27,7 +29,7 @@ async def test_a_value_outlasts_silent_servers_but_no_refusal(nursery, autojump_
         await values.get("key")
 
 
-async def test_the_oldest_value_makes_room(nursery, monkeypatch):
+async def test_oldest_value_is_evicted(nursery, monkeypatch):
     monkeypatch.setattr(cache, "ENTRIES_MAX", 2)
 
     async def load(key):

@@ -1,4 +1,4 @@
-"""A proxy or a client whose wall clock is wrong, while the brokers' clocks are right."""
+"""Tests for a proxy or client with a wrong wall clock, while the brokers' clocks are correct."""
 
 import time
 
@@ -17,7 +17,7 @@ YEAR_S = 365 * DAY_S
 
 @pytest.fixture
 def shift_proxy_clock(monkeypatch):
-    """Brokers are not affected: they read `time.time_ns`."""
+    """Shift the proxy's clock. Brokers are not affected, because they read `time.time_ns`."""
     real = time.time
     return lambda by_s: monkeypatch.setattr(time, "time", lambda: real() + by_s)
 
@@ -36,7 +36,7 @@ async def shift_broker_clock(site, monkeypatch, by_s):
     monkeypatch.setattr(broker, "now_ms", lambda: real() + by_s * 1000)
 
 
-async def test_signed_clients_are_served_if_the_proxy_or_the_brokers_know_the_time(
+async def test_signed_clients_are_served_if_the_proxy_or_broker_clock_is_correct(
     tmp_path, shift_proxy_clock, monkeypatch
 ):
     async with open_site(tmp_path, secured=True) as site:
@@ -94,7 +94,7 @@ async def test_a_wrong_clock_is_logged_once_and_the_median_of_the_groups_is_used
     clocks.record("c", 2 * now_ms)
     assert pytest.approx([now_ms, 0], abs=10_000) == [clocks.now_ms(), clocks.now_ms("b")]
     clocks.keep_only(["a"])
-    clocks.record("a", None)  # a broker of an earlier release
+    clocks.record("a", None)  # A broker from an earlier release reports no time.
     assert pytest.approx(now_ms - 60_000, abs=10_000) == clocks.now_ms("b")
 
 
@@ -107,7 +107,8 @@ async def test_handles_expire_by_the_brokers_clock(site, shift_proxy_clock, monk
     first, second = handles(await receive(client))
 
     shift_proxy_clock(DAY_S)
-    brokers.clocks.record("broker-a", (real_time_s() + DAY_S) * 1000)  # corrected since then
+    # Simulate a broker clock that has since been corrected.
+    brokers.clocks.record("broker-a", (real_time_s() + DAY_S) * 1000)
     assert OK == (await ack(client, first)).status
     changed = await change(client, second, 600)
     assert (OK, 1) == (changed.status, await in_flight(site))

@@ -1,4 +1,4 @@
-"""The proxy in a broker's process, in one of its own, and in a local cluster."""
+"""Tests for running the proxy inside a broker, as a separate process, and in a local cluster."""
 
 import socket
 from contextlib import ExitStack, asynccontextmanager, closing
@@ -32,7 +32,7 @@ def taken_port():
         yield listener.getsockname()[1]
 
 
-def test_the_default_port_is_on_the_host_of_the_broker():
+def test_default_port_uses_the_brokers_host():
     assert "127.0.0.1:8081" == BrokerConfig().proxy_config().listen
     assert ("::1", 8081) == BrokerConfig(listen="[::1]:10911").proxy_config().listen_address
     assert None is BrokerConfig(grpc=GrpcSettings(enabled=False)).proxy_config()
@@ -41,19 +41,19 @@ def test_the_default_port_is_on_the_host_of_the_broker():
 
 @pytest.mark.parametrize("kind", [GrpcSettings, ProxyConfig])
 @pytest.mark.parametrize("name, value", [("listen", "8081"), ("memory_bytes", 1)])
-def test_wrong_settings_are_named(kind, name, value):
+def test_error_names_the_invalid_setting(kind, name, value):
     with pytest.raises(ValueError, match=name):
         kind(**{name: value})
 
 
-def test_settings_that_leave_no_room_for_the_proxy_are_explained():
+def test_settings_that_prevent_the_proxy_from_running_are_explained():
     enforcing = TlsSettings(mode="enforcing", certificate="a.pem", key="a.key")
 
     assert "grpc.listen" in reason_against_proxy(BrokerConfig(listen="127.0.0.1:8083"))
     assert "tls.connect" in reason_against_proxy(BrokerConfig(tls=enforcing))
 
 
-async def test_a_taken_default_port_is_only_a_warning(taken_port, monkeypatch, nursery):
+async def test_default_port_in_use_causes_only_a_warning(taken_port, monkeypatch, nursery):
     monkeypatch.setattr("dledger_py.broker.settings.config.DEFAULT_PORT", taken_port)
     with capture_logs() as lines:
         await _start_proxy(BrokerConfig(), nursery)
@@ -61,7 +61,7 @@ async def test_a_taken_default_port_is_only_a_warning(taken_port, monkeypatch, n
     assert ["proxy.not_started"] == [line["event"] for line in lines]
 
 
-async def test_a_taken_port_that_was_asked_for_ends_the_start(taken_port, reserved_port, tmp_path):
+async def test_configured_port_in_use_fails_startup(taken_port, reserved_port, tmp_path):
     taken, free = f"127.0.0.1:{taken_port}", f"127.0.0.1:{reserved_port}"
     grpc = GrpcSettings(listen=taken)
 
@@ -71,7 +71,7 @@ async def test_a_taken_port_that_was_asked_for_ends_the_start(taken_port, reserv
         await app.serve(ProxyConfig(listen=taken))
 
 
-async def test_a_failed_proxy_starts_again_and_a_stop_lets_calls_finish(monkeypatch, mock_clock):
+async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypatch, mock_clock):
     failures = [RuntimeError("a bug")]
 
     @asynccontextmanager
@@ -99,7 +99,7 @@ async def test_a_failed_proxy_starts_again_and_a_stop_lets_calls_finish(monkeypa
     assert 1 == sum(line["event"] == "proxy.failed" for line in lines)
 
 
-def test_a_local_cluster_has_8081_beside_the_well_known_ports_and_avoids_a_taken_one(taken_port):
+def test_local_cluster_uses_8081_with_the_well_known_ports_unless_it_is_in_use(taken_port):
     n0 = MemberPlace(node="n0", host="127.0.0.1", ports=(10911,), peer_port=10912)
     n1 = MemberPlace(node="n1", host="127.0.0.1", ports=(10921,), peer_port=10922)
 
@@ -110,7 +110,7 @@ def test_a_local_cluster_has_8081_beside_the_well_known_ports_and_avoids_a_taken
 
 
 async def send(port, tls=None):
-    """Send a message; the code of the answer."""
+    """Send a message and return the response code."""
     properties = pb.SystemProperties(message_id=f"{port}-{trio.current_time()}")
     message = pb.Message(topic={"name": "Orders"}, body=b"x", system_properties=properties)
     sent = rpc.SendMessageRequest(messages=[message]).SerializeToString()
@@ -126,7 +126,7 @@ async def test_a_broker_and_a_separate_proxy_store_messages(tmp_path, reserved_p
     async with LocalCluster(tmp_path, nodes=1).running() as cluster:
         port = cluster.layout.member("n0").grpc_port
         settings = [f"listen=127.0.0.1:{reserved_port}", f"namesrv={cluster.namesrv_address}"]
-        arguments = ["proxy", *(f"--set={each}" for each in settings)]
+        arguments = ["proxy", *(f"--set={setting}" for setting in settings)]
         proxy = ServerProcess("proxy", "dledger_py.cli", arguments, tmp_path / "proxy.log")
         await cluster.wait_leader()
         await cluster.admin().update_topic("Orders", cluster=cluster.cluster_name)
@@ -136,7 +136,7 @@ async def test_a_broker_and_a_separate_proxy_store_messages(tmp_path, reserved_p
         finally:
             await proxy.stop(grace_s=60)
         await cluster.stop("n0")
-        await cluster.start("n0")  # with the certificate in its folder
+        await cluster.start("n0")  # The broker uses the certificate in its data directory.
 
         assert 0 == proxy.exit_code
         assert (tmp_path / "n0" / app.SELF_SIGNED_FILE).exists()

@@ -1,4 +1,4 @@
-"""Pulls and offsets, against a broker."""
+"""Tests for pulls and offsets through the proxy, against a broker."""
 
 import trio
 
@@ -9,7 +9,7 @@ from tests.proxy.consumers import GROUP, queue, send
 PLACE = {"group": GROUP, "message_queue": queue()}
 
 
-async def test_a_pull_waits_filters_and_names_the_next_offset(site):
+async def test_pull_waits_filters_and_returns_the_next_offset(site):
     await site.create_topic()
     client, broker = site.client(), await site.broker()
 
@@ -18,7 +18,7 @@ async def test_a_pull_waits_filters_and_names_the_next_offset(site):
             **PLACE, offset=offset, batch_size=9, long_polling_timeout={"seconds": wait_s}, **fields
         )
         first, *found, last = await client.stream(request)
-        return first.status.code, [each.message.body for each in found], last.next_offset
+        return first.status.code, [response.message.body for response in found], last.next_offset
 
     async def send_when_held():
         await site.group.wait_until(lambda: broker.long_polls.busy)
@@ -27,13 +27,13 @@ async def test_a_pull_waits_filters_and_names_the_next_offset(site):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(send_when_held)
         assert (pb.OK, [b"a"], 1) == await pull(0, 20)
-    await send(client, b"b", tag="BB")  # the same hash
+    await send(client, b"b", tag="BB")  # This tag has the same hash as the subscribed tag.
     assert (pb.OK, [b"b"], 2) == await pull(0, filter_expression={"expression": "BB"})
     assert (pb.MESSAGE_NOT_FOUND, [], 2) == await pull(2)
     assert pb.ILLEGAL_OFFSET == (await pull(9, 20))[0]
 
 
-async def test_offsets_are_committed_and_found(site):
+async def test_offsets_can_be_committed_and_queried(site):
     await site.create_topic()
     await site.create_group("shop")
     call = site.client().call

@@ -1,4 +1,4 @@
-"""Assignments, receives and receipt handles, against brokers."""
+"""Tests for assignments, receives and receipt handles through the proxy, against brokers."""
 
 import gzip
 
@@ -28,7 +28,7 @@ from tests.proxy.sites import open_site
 
 @pytest.fixture
 async def client(site):
-    """It has sent no settings, like a Python client after the proxy's restart."""
+    """Return a client that has sent no settings, like a Python client after a proxy restart."""
     await site.create_topic()
     return site.client()
 
@@ -37,7 +37,7 @@ async def expect(client, expected, **fields):
     assert expected == seen(await receive(client, 20, **fields))
 
 
-async def test_a_fifo_group_is_assigned_each_queue_and_another_each_broker(site):
+async def test_fifo_groups_get_one_assignment_per_queue_and_other_groups_one_per_broker(site):
     await site.create_topic(queues=8)
     await site.create_topic("closed", perm=2)
     await site.create_group("fifo", consume_message_orderly=True)
@@ -52,7 +52,9 @@ async def test_a_fifo_group_is_assigned_each_queue_and_another_each_broker(site)
 
     (only,) = (await query("shop")).assignments
     assert (-1, endpoints) == (only.message_queue.id, only.message_queue.broker.endpoints)
-    assert [*range(8)] == [each.message_queue.id for each in (await query("fifo")).assignments]
+    assert [*range(8)] == [
+        assignment.message_queue.id for assignment in (await query("fifo")).assignments
+    ]
     assert pb.FORBIDDEN == (await query("shop", "closed")).status.code
 
 
@@ -67,21 +69,21 @@ async def test_a_message_is_received_as_it_was_sent(client):
     assert "g" == got.user_properties["__SHARDINGKEY"]
 
 
-async def test_batches_drain_all_queues_and_another_proxy_takes_their_handles(site):
+async def test_batches_drain_all_queues_and_another_proxy_accepts_their_handles(site):
     await site.create_topic(queues=4)
     client, other = site.client(), site.client(service=await site.start_service())
     await send(client, *(b"%d" % n for n in range(102)))
 
     batches = [await receive(client, batch_size=size) for size in (20, 20, 99, 20, 20, 20)]
 
-    assert [20, 20, 32, 20, 10, 0] == [len(each) for each in batches]
-    got = [each for batch in batches for each in batch]
-    assert [*range(102)] == sorted(int(each.body) for each in got)
+    assert [20, 20, 32, 20, 10, 0] == [len(batch) for batch in batches]
+    got = [received for batch in batches for received in batch]
+    assert [*range(102)] == sorted(int(received.body) for received in got)
     assert pb.OK == (await ack(other, *handles(got))).status.code
     assert 0 == await in_flight(site)
 
 
-async def test_a_changed_handle_expires_and_the_message_comes_again(site, client):
+async def test_changed_handle_expires_and_the_message_is_redelivered(site, client):
     await send(client, b"a")
     (first,) = handles(await receive(client))
 
@@ -92,7 +94,7 @@ async def test_a_changed_handle_expires_and_the_message_comes_again(site, client
     assert first != changed
     assert ([(b"a", 2)], "orders") == (seen(again), again[0].topic.name)
     assert pb.MULTIPLE_RESULTS == answer.status.code
-    assert [pb.INVALID_RECEIPT_HANDLE, pb.OK] == [each.status.code for each in answer.entries]
+    assert [pb.INVALID_RECEIPT_HANDLE, pb.OK] == [entry.status.code for entry in answer.entries]
     assert pb.INVALID_RECEIPT_HANDLE == (await change(client, first, 5)).status.code
     assert 0 == await in_flight(site)
 
@@ -110,10 +112,10 @@ async def test_one_retry_means_two_deliveries_and_a_dead_letter(site, client, is
     assert [] == await receive(client)
     broker = await site.broker()
     await site.group.wait_until(lambda: not broker.state.pops.count)
-    assert ["ID"] == [each.property("UNIQ_KEY") for each in await site.stored("%DLQ%shop")]
+    assert ["ID"] == [record.property("UNIQ_KEY") for record in await site.stored("%DLQ%shop")]
 
 
-async def test_a_fifo_queue_is_blocked_but_for_the_same_attempt(site, client):
+async def test_fifo_queue_is_blocked_except_for_the_same_attempt_id(site, client):
     await site.create_group("shop", consume_message_orderly=True)
     await send(client, b"a", b"b", b"c", message_group="g")
 
@@ -140,11 +142,11 @@ async def test_a_forwarded_message_is_acknowledged_only_once_it_is_stored(site, 
     assert 1 == await in_flight(site)
     assert pb.OK == (await forward(client, handle)).code
     assert 0 == await in_flight(site)
-    assert [b"a"] == [each.body for each in await site.stored("%DLQ%shop")]
+    assert [b"a"] == [record.body for record in await site.stored("%DLQ%shop")]
 
 
 async def test_filters_select_by_exact_tags_and_by_sql(site, client):
-    for n, tag in enumerate(["BB", "other", "Aa"]):  # the first and the last have one hash
+    for n, tag in enumerate(["BB", "other", "Aa"]):  # The first and last tags have the same hash.
         await send(client, tag.encode(), tag=tag, properties={"n": str(n)})
 
     await expect(client, [(b"Aa", 1)], filter_expression={"expression": "Aa || x"}, batch_size=1)
@@ -153,7 +155,7 @@ async def test_filters_select_by_exact_tags_and_by_sql(site, client):
     await expect(client, [(b"other", 1)], filter_expression=sql, group={"name": "sql"})
 
 
-async def test_invalid_requests_get_apaches_codes(client):
+async def test_invalid_requests_get_the_same_status_codes_as_in_apache(client):
     for fields, code in [
         ({"group": {"name": "a b"}}, pb.ILLEGAL_CONSUMER_GROUP),
         ({"message_queue": queue(topic="")}, pb.ILLEGAL_TOPIC),
@@ -187,7 +189,7 @@ async def test_a_consumer_may_start_before_the_send_that_creates_its_topic(site)
         await send(client, b"a")
 
 
-async def test_waiting_receives_share_one_request_and_take_nothing_once_cancelled(site, client):
+async def test_waiting_receives_share_one_request_and_pop_nothing_once_cancelled(site, client):
     await site.create_group("shop")
     broker = await site.broker()
     async with trio.open_nursery() as nursery:
@@ -211,7 +213,9 @@ async def test_each_waiting_receive_gets_its_turn(site, client):
         await send(client, *[b"a"] * 5)
 
 
-async def test_messages_of_a_receive_cancelled_during_its_pop_come_again(site, client, monkeypatch):
+async def test_messages_of_a_receive_cancelled_during_its_pop_are_redelivered(
+    site, client, monkeypatch
+):
     await send(client, b"a")
     brokers = site.service.proxy.brokers
     attempt = brokers.attempt
@@ -229,7 +233,7 @@ async def test_messages_of_a_receive_cancelled_during_its_pop_come_again(site, c
     await expect(client, [(b"a", 1)])
 
 
-async def test_termination_ends_the_waits_of_that_client_only(site, client):
+async def test_termination_ends_only_that_clients_long_polls(site, client):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(expect, client, [])
         await wait_held(site)
@@ -238,7 +242,7 @@ async def test_termination_ends_the_waits_of_that_client_only(site, client):
         await send(client, b"a")
 
 
-async def test_a_wait_and_a_handle_outlast_the_leader(tmp_path):
+async def test_long_poll_and_receipt_handle_survive_a_leader_change(tmp_path):
     async with open_site(tmp_path, size=3) as site, trio.open_nursery() as nursery:
         await site.create_topic()
         await site.create_group("shop", consume_message_orderly=True)
@@ -246,8 +250,8 @@ async def test_a_wait_and_a_handle_outlast_the_leader(tmp_path):
         await send(client, b"a", b"b", message_group="g")
         got = await receive(client, 20, batch_size=1)
         nursery.start_soon(expect, client, [(b"b", 1)])
-        contexts = [each.broker.context for each in site.group.members.values()]
-        await site.group.wait_until(lambda: any(each.held_pops.busy for each in contexts))
+        contexts = [member.broker.context for member in site.group.members.values()]
+        await site.group.wait_until(lambda: any(context.held_pops.busy for context in contexts))
 
         await site.group.stop((await site.group.wait_leader()).node)
 
@@ -277,9 +281,7 @@ async def test_a_consumer_needs_sub_and_cannot_forward_another_topics_message(tm
         assert pb.OK == (await reader.call(search)).status.code
 
 
-async def test_a_pop_is_awaited_longer_than_requests_that_are_safe_to_repeat(
-    site, client, monkeypatch
-):
+async def test_pop_has_a_longer_timeout_than_idempotent_requests(site, client, monkeypatch):
     await send(client, b"a")
     exchange, timeouts_s = Connection.exchange, {}
 

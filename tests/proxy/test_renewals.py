@@ -1,4 +1,4 @@
-"""The messages of push consumers stay invisible while they work."""
+"""Messages stay invisible while a push consumer is processing them."""
 
 from math import inf
 
@@ -28,16 +28,16 @@ async def pushed(site, *bodies, client_id="client"):
 
 
 async def renew(site, after_s=limits.RENEW_AFTER_S):
-    """Scan as if this time had passed; returns how many leases are left."""
+    """Scan for renewals as if `after_s` had passed, and return the number of remaining leases."""
     watchers = site.service.proxy.sessions.watchers
-    (renewals,) = [each for each in watchers if isinstance(each, limits.Renewals)]
+    (renewals,) = [watcher for watcher in watchers if isinstance(watcher, limits.Renewals)]
     async with trio.open_nursery() as nursery:
         renewals.start_due(nursery, trio.current_time() + after_s)
     return renewals.count
 
 
 @pytest.mark.parametrize("is_fifo", [False, True])
-async def test_the_first_handle_outlasts_renewals_at_any_proxy(site, monkeypatch, is_fifo):
+async def test_original_handle_stays_valid_after_renewals_at_any_proxy(site, monkeypatch, is_fifo):
     monkeypatch.setattr(limits, "SILENT_S", inf)
     await site.create_group("shop", consume_message_orderly=is_fifo)
     first, second, third = await pushed(site, b"a", b"b", b"c")
@@ -57,7 +57,9 @@ async def test_the_first_handle_outlasts_renewals_at_any_proxy(site, monkeypatch
     assert 0 == await renew(site)
 
 
-async def test_leases_are_limited_and_end_with_silence_or_age(site, monkeypatch):
+async def test_leases_are_limited_and_expire_when_old_or_when_the_client_is_silent(
+    site, monkeypatch
+):
     monkeypatch.setattr(limits, "LEASES_MAX", 1)
     await pushed(site, b"a")
     refusal, _time = await site.client().stream(receiving(auto_renew=True))
@@ -70,7 +72,7 @@ async def test_leases_are_limited_and_end_with_silence_or_age(site, monkeypatch)
     assert 2 == await in_flight(site)
 
 
-async def test_termination_gives_back_the_messages_of_that_client_only(site, monkeypatch):
+async def test_termination_releases_only_that_clients_messages(site, monkeypatch):
     monkeypatch.setattr(limits, "LAST_ACKS_MS", 0)
     await pushed(site, b"a", client_id="stays")
     await pushed(site, b"b", client_id="leaves")

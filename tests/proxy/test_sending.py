@@ -1,4 +1,4 @@
-"""Routes, sends and recalls through the proxy."""
+"""Tests for routes, sends and recalls through the proxy."""
 
 import time
 
@@ -48,14 +48,14 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
     visible = {"colour": "grün", "__SHARDINGKEY": "order-1", "TRACE_CONTEXT": "00-ab"}
     assert visible == dict(got.user_properties)
     assert "9DD4E461268C8034F5C8564E155C67A6" == got.system_properties.body_digest.checksum
-    for odd in ("²", "9" * 18, "9" * 5000):  # remoting producers may store anything
+    for odd in ("²", "9" * 18, "9" * 5000):  # Remoting producers can store arbitrary values.
         odd_record = evolve(record, born_timestamp_ms=2**63 - 1)
         assert b"x" == to_grpc_message(odd_record, {PRIORITY: odd, "TIMER_DELIVER_MS": odd}).body
 
 
-def test_message_groups_are_hashed_as_by_guava():
+def test_message_group_hash_matches_guava():
     groups = ["a", "order-1", "order-2", "订单", "polygenelubricants"]
-    assert [346, 489, 184, 50, 185] == [consistent_hash(tags_code(each), 1000) for each in groups]
+    assert [346, 489, 184, 50, 185] == [consistent_hash(tags_code(group), 1000) for group in groups]
 
 
 async def test_a_request_with_an_illegal_message_stores_nothing(site):
@@ -98,17 +98,18 @@ async def test_a_request_with_an_illegal_message_stores_nothing(site):
     assert [] == await site.stored()
 
 
-async def test_a_message_group_of_one_request_is_stored_in_order_until_one_fails(site):
+async def test_messages_of_one_message_group_are_stored_in_order_until_one_fails(site):
     await site.create_topic()
     ordered = [message(body=b"%d" % n, message_group="g") for n in range(8)]
-    ordered[6].system_properties.born_timestamp.seconds = 2**62  # only the broker refuses it
+    # The proxy accepts this value, but the broker rejects it.
+    ordered[6].system_properties.born_timestamp.seconds = 2**62
     answer = await site.client().send(*ordered, message(body=b"-"))
     assert pb.MULTIPLE_RESULTS == answer.status.code
     assert [6, 7] == [n for n, entry in enumerate(answer.entries) if entry.status != OK]
     assert b"012345" == b"".join(record.body for record in await site.stored()).replace(b"-", b"")
 
 
-async def test_routes_and_sends_follow_the_settings_of_topics(tmp_path):
+async def test_routes_and_sends_follow_topic_settings(tmp_path):
     async with open_site(tmp_path, auto_create_topics=False, check_message_types=True) as site:
         client = site.client()
         text = "CODE: 17  DESC: No topic route info in name server for the topic: orders"
@@ -117,7 +118,7 @@ async def test_routes_and_sends_follow_the_settings_of_topics(tmp_path):
         await site.create_topic(queues=2, read_queue_nums=3)
         endpoints = pb.Endpoints(addresses=[{"host": "a", "port": 1}, {"host": "b", "port": 2}])
         queues = (await client.route(endpoints=endpoints)).message_queues
-        assert [pb.READ_WRITE, pb.READ_WRITE, pb.READ] == [each.permission for each in queues]
+        assert [pb.READ_WRITE, pb.READ_WRITE, pb.READ] == [queue.permission for queue in queues]
         assert endpoints == queues[2].broker.endpoints
         assert [pb.NORMAL] == queues[2].accept_message_types
         assert [0, 0, 1] == [(await client.send(message())).entries[0].offset for _ in range(3)]
@@ -142,7 +143,7 @@ async def test_a_delayed_message_waits_and_can_be_recalled(site):
         assert "recall handle is invalid" == (await client.call(recall)).status.message
 
 
-async def test_sends_and_transactions_go_on_in_order_when_the_leader_stops(tmp_path):
+async def test_sends_and_transactions_continue_in_order_when_the_leader_stops(tmp_path):
     async with open_site(tmp_path, 3) as site:
         await site.create_topic()
         client, leader = site.client(), await site.group.wait_leader()

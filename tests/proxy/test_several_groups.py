@@ -1,4 +1,4 @@
-"""Receives from a topic that has queues in two broker groups."""
+"""Tests for receiving from a topic that has queues in two broker groups."""
 
 from collections import Counter
 from contextlib import asynccontextmanager
@@ -38,7 +38,7 @@ class Network:
         self.requests = Counter()
         self.errors = {}
         self.silent = {}
-        """By broker group: the event that lets its requests through."""
+        """For each broker group, the event that lets its requests through."""
         self._attempt, brokers._attempt = brokers._attempt, self._forward
 
     async def _forward(self, broker, code, *arguments):
@@ -52,9 +52,10 @@ class Network:
 
 @pytest.fixture
 async def other(site, monkeypatch):
-    """broker-b, next to the broker-a of `site`. Receives name broker-a."""
+    """Run broker-b alongside the broker-a of `site`. Receive requests name broker-a."""
     monkeypatch.setattr("dledger_py.proxy.cache.USABLE_S", 0)
-    monkeypatch.setattr(long_polls, "HOLD_S", 60)  # so that no test passes by polling
+    # A long hold time ensures that no test passes by polling.
+    monkeypatch.setattr(long_polls, "HOLD_S", 60)
     async with open_other_group(site, "broker-b") as opened:
         for group in (site, opened):
             await group.create_group("shop")
@@ -70,13 +71,13 @@ def network(site):
 
 @pytest.fixture
 def patient(monkeypatch):
-    """No pop becomes overdue, however busy the machine is."""
+    """Prevent pops from becoming overdue, however busy the machine is."""
     monkeypatch.setattr(pops, "PATIENCE_S_MIN", 60)
     monkeypatch.setattr(pops, "PATIENCE_S_MAX", 60)
 
 
 async def create_topic(site, name="orders", perm=6):
-    """Also waits until the proxy can see the change."""
+    """Create or update the topic, and wait until the proxy can see the change."""
     await site.create_topic(name, perm=perm)
     broker = (await site.broker()).config.broker_name
     while True:
@@ -93,7 +94,7 @@ async def store(site, *bodies, topic="orders"):
 
 @asynccontextmanager
 async def expecting(client, body, **fields):
-    """A receive waits during the block, and must get this message."""
+    """Run a receive while the block executes, and check that it gets this message."""
 
     async def expect():
         assert [(body, 1)] == seen(await receive(client, 20, **fields))
@@ -141,7 +142,7 @@ async def test_waiting_receives_share_one_notification_in_each_group(site, other
     assert 5 == await in_flight(other)
 
 
-async def test_backlogs_are_served_alike_with_one_pop_per_receive(site, other, network, patient):
+async def test_backlogs_are_served_evenly_with_one_pop_per_receive(site, other, network, patient):
     await store(site, *[b"a"] * 30)
     await store(other, *[b"b"] * 30)
 
@@ -178,7 +179,7 @@ async def test_a_push_consumer_receives_only_from_the_assigned_group(site, other
     assert [(b"b", 1)] == seen(await receive(client, auto_renew=True, message_queue=b))
 
 
-async def test_a_silent_group_gets_one_pop_and_its_late_messages_are_given_back(
+async def test_silent_group_gets_one_pop_and_its_late_messages_are_released(
     site, other, network, monkeypatch
 ):
     monkeypatch.setattr(pops.random, "shuffle", list.sort)
@@ -212,7 +213,7 @@ async def test_a_consumer_can_start_while_the_first_group_is_silent(site, other,
     for group in (site, other):
         await group.create_topic("news")
         await group.create_group("readers")
-    await create_topic(other, "marker")  # the registration includes the earlier topic
+    await create_topic(other, "marker")  # This registration also includes the earlier topic.
     await store(other, b"b", topic="news")
     network.silent["broker-a"] = trio.Event()
     client, readers = site.client(), {"name": "readers"}
@@ -223,7 +224,7 @@ async def test_a_consumer_can_start_while_the_first_group_is_silent(site, other,
     assert ([(b"b", 1)], pb.OK) == (seen(got), assigned.status.code)
 
 
-async def test_a_group_that_is_down_fails_a_receive_only_if_all_are(site, other, network):
+async def test_receive_fails_only_if_all_broker_groups_are_down(site, other, network):
     client = site.client()
     network.errors["broker-a"] = Transient("no leader")
     await store(other, b"b")
@@ -248,7 +249,9 @@ async def test_a_denial_in_one_group_is_reported_when_no_other_has_messages(site
     assert pb.UNAUTHORIZED == (await site.client().stream(receiving()))[0].status.code
 
 
-async def test_a_wait_follows_groups_that_gain_and_lose_read_permission(site, other, monkeypatch):
+async def test_long_poll_follows_groups_that_gain_and_lose_read_permission(
+    site, other, monkeypatch
+):
     monkeypatch.setattr(long_polls, "ROUTE_S", 0.01)
     client = site.client()
     await store(other, b"b")
@@ -263,7 +266,7 @@ async def test_a_wait_follows_groups_that_gain_and_lose_read_permission(site, ot
         await store(site, b"a")
 
 
-async def test_a_group_that_an_operator_has_closed_fails_a_receive_only_if_all_are(site, other):
+async def test_receive_fails_only_if_an_operator_has_closed_all_broker_groups(site, other):
     await site.create_group("shop", consume_enable=False)
     assert [] == await receive(site.client())
 

@@ -1,4 +1,4 @@
-"""A proxy for a broker group that has a stable address."""
+"""Tests for a proxy in front of a broker group that has a stable address."""
 
 from contextlib import closing
 

@@ -1,4 +1,4 @@
-"""Settings, sessions, and what operators ask of gRPC consumers."""
+"""Tests for client settings, sessions, and admin requests to gRPC consumers."""
 
 import json
 
@@ -46,7 +46,7 @@ async def test_settings_are_checked_and_completed(site, monkeypatch):
         assert GrpcStatus.INVALID_ARGUMENT == raised.value.status
 
 
-async def test_the_first_settings_of_nodes_client_come_late(site):
+async def test_first_settings_response_to_the_nodejs_client_is_delayed(site):
     client = site.client()
     await settings_for(client, publishing())
     client.metadata["x-mq-language"] = "HTTP"
@@ -63,7 +63,7 @@ async def test_a_heartbeat_needs_neither_settings_nor_a_name_server(nursery, res
         assert "no name server responded" in (await client.route()).status.message
 
 
-async def test_operators_see_and_ask_a_consumer_until_it_leaves(site):
+async def test_operators_can_list_and_query_a_consumer_until_it_leaves(site):
     await site.create_topic()
     client, table = site.client(host="127.0.0.9"), (await site.broker()).client_table
     await client.send(message(body=b"try this"))

@@ -1,4 +1,4 @@
-"""Transactions through the proxy."""
+"""Tests for transactions through the proxy."""
 
 import pytest
 
@@ -25,7 +25,7 @@ async def test_a_transaction_ends_once_through_any_proxy(site):
         assert "it is rolled back" in (await client.end(dropped)).message
         committed.append(kept)
     stored = map(to_grpc_message, await site.stored())
-    assert committed == [each.user_properties["__transactionId__"] for each in stored]
+    assert committed == [record.user_properties["__transactionId__"] for record in stored]
     assert pb.INVALID_TRANSACTION_ID == (await here.end(" ")).code
     assert "cannot found transaction data" == (await here.end("unknown")).message
 
@@ -49,7 +49,7 @@ async def test_an_orphaned_transaction_is_checked_back(tmp_path, monkeypatch, as
         assert [b"orphan"] == [record.body for record in await site.stored()]
 
 
-async def test_a_consumers_stream_is_not_asked_about_transactions(site):
+async def test_consumer_stream_receives_no_transaction_check_backs(site):
     await site.client().telemetry(subscribing("shop"))
     await begin(site.client())
     assert [set()] == [session.topics for session in site.service.proxy.sessions]

@@ -1,4 +1,4 @@
-"""Old clients are served, and clients that need a missing feature are refused."""
+"""The proxy serves old clients, and rejects clients that need an unsupported feature."""
 
 from types import SimpleNamespace
 
@@ -39,7 +39,7 @@ async def test_a_receive_without_a_polling_time_leaves_half_the_request_timeout(
     assert now + wait_s == polling_end(caller, receiving(long_polling_timeout=None), session)
 
 
-async def test_lite_and_unknown_consumers_are_refused_and_receive_nothing(site):
+async def test_lite_and_unknown_consumers_are_rejected_and_receive_nothing(site):
     await site.create_topic()
     await send(site.client(), b"a")
     for client_type, code in (
@@ -55,7 +55,8 @@ async def test_lite_and_unknown_consumers_are_refused_and_receive_nothing(site):
         heartbeat = rpc.HeartbeatRequest(group=GROUP, client_type=client_type)
         assert code == (await reconnected.call(heartbeat)).status.code
         for client in (starting, reconnected):
-            await client.call(rpc.HeartbeatRequest())  # names no type, so it changes nothing
+            # This heartbeat has no client type, so it changes nothing.
+            await client.call(rpc.HeartbeatRequest())
             for request in (rpc.QueryAssignmentRequest(group=GROUP, topic=TOPIC), receiving()):
                 assert code == (await client.stream(request))[0].status.code
 
@@ -63,7 +64,7 @@ async def test_lite_and_unknown_consumers_are_refused_and_receive_nothing(site):
     assert [(b"a", 1)] == seen(await receive(starting))
 
 
-def test_refusals_are_logged_once_and_a_limited_number_is_remembered(monkeypatch):
+def test_rejections_are_logged_once_and_a_limited_number_are_remembered(monkeypatch):
     monkeypatch.setattr(sessions, "REFUSED_MAX", 2)
     table = sessions.Sessions()
     callers = [SimpleNamespace(key=("", name), client_id=name, address="") for name in "abc"]
@@ -78,7 +79,7 @@ def test_refusals_are_logged_once_and_a_limited_number_is_remembered(monkeypatch
         table.check_supported(callers[0])
 
 
-async def test_messages_and_filters_that_need_a_missing_feature_are_refused(site):
+async def test_messages_and_filters_that_need_an_unsupported_feature_are_rejected(site):
     await site.create_topic()
     client = site.client()
     for unsupported, named in (

@@ -1,4 +1,4 @@
-"""Headers of the PROXY protocol, as balancers write them."""
+"""Builds PROXY protocol headers the way load balancers write them."""
 
 from ipaddress import ip_address
 

@@ -1,4 +1,4 @@
-"""A handler that takes frames from the received bytes gets them in order, and within the limits."""
+"""A bulk handler receives frames in order and within the connection's limits."""
 
 from random import Random
 
@@ -13,7 +13,7 @@ LOOPBACK = (("127.0.0.1", 0),)
 
 
 class Collector:
-    """Answers nothing. In bulk it leaves every seventh request to the routes."""
+    """A handler that never responds. In bulk mode, it declines every seventh request."""
 
     bulk_codes = frozenset({MAX_OFFSET})
 
@@ -41,7 +41,7 @@ def requests(count: int) -> bytes:
     return b"".join(encode_request(MAX_OFFSET, n, {}, bytes(900)) for n in range(1, count + 1))
 
 
-async def test_order_is_kept_wherever_the_reads_end() -> None:
+async def test_order_is_preserved_however_the_reads_are_split() -> None:
     collector, data, random, sent = Collector(), requests(200), Random(1), 0
     async with serving(None, LOOPBACK, collector) as served:
         client = await served.connect()
@@ -70,7 +70,7 @@ async def test_a_connection_is_paused_at_its_limit(limit) -> None:
     assert list(range(1, 11)) == collector.seen
 
 
-async def test_a_failing_handler_ends_one_connection() -> None:
+async def test_failing_handler_closes_only_its_connection() -> None:
     class Failing:
         bulk_codes = frozenset(range(1000))
 
@@ -80,10 +80,10 @@ async def test_a_failing_handler_ends_one_connection() -> None:
             return 0, 0
 
     async with serving(None, LOOPBACK, Failing()) as served:
-        one, other = await served.connect(), await served.connect()
-        await one.works()
-        await one.say(requests(1))
-        await one.hear_end()
+        failing, other = await served.connect(), await served.connect()
+        await failing.works()
+        await failing.say(requests(1))
+        await failing.hear_end()
         await other.works()
 
         assert 1 == served.connections()

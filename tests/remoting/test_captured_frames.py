@@ -1,9 +1,11 @@
-"""Frames captured from real clients, one per file in tests/golden/remoting.
+"""Tests for frames captured from real clients, which are stored in tests/golden/remoting.
+
+Each file contains one frame, in this format:
 
 # how and when it was captured
 client: Java 5.3.3
 code: 310
-hex: 000000…          (may go on over several lines)
+hex: 000000…          (may continue over several lines)
 """
 
 import re
@@ -72,7 +74,7 @@ def understood(capture: Capture) -> object:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_a_real_clients_frame_is_understood(path: Path) -> None:
+def test_frame_from_a_real_client_is_decoded(path: Path) -> None:
     understood(read(path.read_text()))
 
 
@@ -86,8 +88,8 @@ ANSWER_BODIES: dict[int, Callable[[bytes], object]] = {
 
 
 @pytest.mark.parametrize("path", ANSWERS, ids=lambda path: path.stem)
-def test_a_real_servers_answer_is_understood(path: Path) -> None:
-    """What our client and tools would make of it: header, body, and every field known."""
+def test_response_from_a_real_server_is_decoded(path: Path) -> None:
+    """Decode the header and body as our client would, and check that every field is known."""
     capture = read(path.read_text())
     (frame,) = Framer().feed(capture.data)
     assert (frame.code, frame.is_response) == (capture.code, True)
@@ -103,7 +105,7 @@ def test_a_real_servers_answer_is_understood(path: Path) -> None:
         assert ANSWER_BODIES[asked](frame.body)
 
 
-def test_the_form_of_these_files_is_read() -> None:
+def test_capture_file_format_is_parsed() -> None:
     text = """# the published vector
 client: Java 5.3.3
 code: 105

@@ -1,4 +1,4 @@
-"""Framing: the published vectors, every way of cutting them, and what is no frame at all."""
+"""Tests for framing: published test vectors, every way of splitting them, and invalid frames."""
 
 import struct
 
@@ -59,7 +59,7 @@ SEND_V2_FIELDS = {
 
 
 def described(data: bytes, **members: object) -> Frame:
-    """The frame these bytes should be read as."""
+    """Return the frame that these bytes should be decoded to."""
     return Frame(**{"version": 479, "size": len(data)} | members)  # type: ignore[arg-type]
 
 
@@ -104,7 +104,7 @@ vectors = pytest.mark.parametrize("data, frame", VECTORS.values(), ids=VECTORS)
 
 
 @vectors
-def test_a_published_frame_is_read_and_written_back(data: bytes, frame: Frame) -> None:
+def test_published_frame_round_trips(data: bytes, frame: Frame) -> None:
     assert Framer().feed(data) == [frame]
     assert encode_frame(frame) == data
 
@@ -129,7 +129,7 @@ def test_the_beginning_of_the_next_frame_is_kept(data: bytes, frame: Frame) -> N
 
 
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 8, 9, 64, 139, 140, 1000])
-def test_many_frames_may_be_cut_anywhere(step: int) -> None:
+def test_stream_of_frames_may_be_split_anywhere(step: int) -> None:
     framer = Framer()
     found = []
     for at in range(0, len(ALL_DATA), step):
@@ -138,7 +138,7 @@ def test_many_frames_may_be_cut_anywhere(step: int) -> None:
     assert found == ALL_FRAMES
 
 
-def test_the_receive_buffer_may_be_reused_at_once() -> None:
+def test_receive_buffer_may_be_reused_immediately() -> None:
     framer = Framer()
     buffer = bytearray(ALL_DATA[:-3])
     with memoryview(buffer) as view:
@@ -189,7 +189,9 @@ def framed(header: bytes, *, kind: int = JSON) -> bytes:
         (framed(ROUTE_BINARY[8:29] + b"\xff\xfftopic" + bytes(13), kind=BINARY), "-1 bytes"),
     ],
 )
-def test_what_is_no_frame_is_refused_after_those_before_it(data: bytes, reason: str) -> None:
+def test_invalid_frame_is_rejected_after_the_preceding_frames_are_delivered(
+    data: bytes, reason: str
+) -> None:
     with pytest.raises(FrameError, match=reason) as caught:
         Framer().feed(ROUTE_JSON + data)
 
@@ -214,7 +216,7 @@ def test_the_largest_frame_allowed_is_read() -> None:
     assert [len(frame.body) for frame in found] == [len(body)]
 
 
-def test_a_response_speaks_the_language_of_its_request() -> None:
+def test_response_uses_the_serialisation_of_its_request() -> None:
     for data, request in VECTORS.values():
         answer = encode_response(request, 17, {"a": "1", "b": 'x"\x01'}, b"body", "why")
         (response,) = Framer().feed(answer)
@@ -229,7 +231,7 @@ def test_a_response_speaks_the_language_of_its_request() -> None:
         assert response.language == "PYTHON"
 
 
-def test_a_json_response_has_javas_member_order_and_no_white_space() -> None:
+def test_json_response_has_javas_field_order_and_no_whitespace() -> None:
     answer = encode_response(VECTORS["route_json"][1], 0, {"queueId": "3"})
 
     assert answer[8:] == (
@@ -238,7 +240,7 @@ def test_a_json_response_has_javas_member_order_and_no_white_space() -> None:
     )
 
 
-def test_a_request_of_ours_may_be_one_way() -> None:
+def test_outgoing_request_may_be_one_way() -> None:
     (frame,) = Framer().feed(encode_request(40, 7, {"consumerGroup": "g"}, one_way=True))
 
     assert frame.is_one_way

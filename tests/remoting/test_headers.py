@@ -1,4 +1,4 @@
-"""Header dialects of real clients, and both serialisations against each other."""
+"""Tests for the header variants of real clients, and for JSON and binary headers agreeing."""
 
 import struct
 
@@ -69,18 +69,18 @@ def test_cpp_sends_a_line_feed_and_mixed_values() -> None:
         (b"{}", "JAVA"),
     ],
 )
-def test_a_language_is_never_a_failure(header: bytes, language: str) -> None:
+def test_language_field_never_causes_an_error(header: bytes, language: str) -> None:
     assert read(header).language == language
 
 
-def test_null_members_are_absent_members() -> None:
+def test_null_fields_are_treated_as_absent() -> None:
     frame = read(b'{"code":null,"flag":null,"opaque":null,"version":null,"remark":null}')
 
     assert (frame.code, frame.flag, frame.opaque, frame.version) == (0, 0, 0, 0)
     assert frame.remark is None
 
 
-def test_a_header_cannot_name_our_own_bookkeeping() -> None:
+def test_header_cannot_set_internal_frame_attributes() -> None:
     frame = read(b'{"code":1,"body":"AAAA","size":7,"serialization":1}')
 
     assert (frame.body, frame.serialization) == (b"", JSON)
@@ -91,13 +91,13 @@ def test_a_header_cannot_name_our_own_bookkeeping() -> None:
     "cut_off, code",
     [(3442, 200050), (3443, 200051), (3445, 200053), (3446, 200054), (3543, 200151)],
 )
-def test_pop_codes_survive_sixteen_bits(cut_off: int, code: int) -> None:
+def test_pop_codes_survive_truncation_to_sixteen_bits(cut_off: int, code: int) -> None:
     request = Frame(code=code, serialization=BINARY)
     data = encode_frame(request)
 
     assert int.from_bytes(data[8:10], "big") == cut_off
     assert Framer().feed(data)[0].code == code
-    # A response's number is a result code and stays what it is.
+    # In a response, the number is a result code, so it is not mapped.
     response = encode_frame(Frame(code=cut_off, flag=1, serialization=BINARY))
     assert Framer().feed(response)[0].code == cut_off
 
@@ -107,7 +107,7 @@ int16 = st.integers(-(2**15), 2**15 - 1)
 text = st.text(st.characters(codec="utf-8"), min_size=1)
 frames = st.builds(
     Frame,
-    code=st.integers(0, 2000),  # pop codes are mapped, see above
+    code=st.integers(0, 2000),  # Pop codes are mapped, and are tested above.
     flag=int32,
     opaque=int32,
     version=int16,
@@ -120,7 +120,7 @@ frames = st.builds(
 
 
 @given(st.lists(frames, max_size=4), st.integers(1, 40))
-def test_frames_of_both_kinds_come_back_equal_however_they_are_cut(
+def test_json_and_binary_frames_round_trip_however_they_are_split(
     sent: list[Frame], step: int
 ) -> None:
     data = b"".join(map(encode_frame, sent))

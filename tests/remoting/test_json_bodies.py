@@ -1,4 +1,4 @@
-"""Bodies in every client's dialect, and in the one form we write."""
+"""Tests for reading the JSON variants of every client, and for the single form that we write."""
 
 import time
 import zlib
@@ -69,7 +69,7 @@ QUEUE = MessageQueue(topic="TopicTest", broker_name="broker-a", queue_id=0)
 QUEUE_KEY = b'{"brokerName":"broker-a","queueId":0,"topic":"TopicTest"}'
 SUBSCRIPTION = SubscriptionData(topic="TopicTest", sub_version=1700000000000)
 
-# Each exactly as Java writes it, but for numbers as map keys, which are quoted.
+# Each body is exactly as Java writes it, except that numeric map keys are quoted.
 WRITTEN: dict[str, tuple[Any, bytes]] = {
     "route": (
         TopicRoute(
@@ -180,8 +180,8 @@ WRITTEN: dict[str, tuple[Any, bytes]] = {
 }
 
 
-def test_queues_are_map_keys_as_they_are_within_other_maps_too() -> None:
-    """Java's clients of 5.5.0 (fastjson2) refuse the whole body if such a key is quoted."""
+def test_queues_are_unquoted_map_keys_in_nested_maps_too() -> None:
+    """Java clients of version 5.5.0 (fastjson2) reject the whole body if such a key is quoted."""
     other = MessageQueue(topic="TopicTest", broker_name="broker-a", queue_id=1)
     body = ConsumerStatus(consumer_table={"client": {QUEUE: 5, other: 6}, "none": {}})
 
@@ -220,7 +220,7 @@ def test_fastjsons_bare_and_inline_keys_are_read() -> None:
 @pytest.mark.parametrize(
     "body", [b"", b"{", b"{]", b"}}", b'{"a"', b"\xff", b'{"a":' + b"[" * 50_000, b"nonsense"]
 )
-def test_what_is_no_json_is_refused(body: bytes) -> None:
+def test_invalid_json_is_rejected(body: bytes) -> None:
     with pytest.raises(MalformedBody, match="not JSON"):
         parse(body)
 
@@ -237,13 +237,13 @@ def test_what_is_no_json_is_refused(body: bytes) -> None:
         (b'{"topicName":"T","attributes":[]}', "TopicConfig.attributes must be an object"),
     ],
 )
-def test_a_bad_member_is_named(body: bytes, complaint: str) -> None:
+def test_error_names_the_invalid_field(body: bytes, complaint: str) -> None:
     with pytest.raises(MalformedBody, match=complaint):
         decode_body(TopicConfig, body)
 
 
 @pytest.mark.parametrize("unknown", [b'"CONSUME_LITE"', b"7", b'"7"', b"-1"])
-def test_an_enum_member_of_a_newer_client_is_the_default(unknown: bytes) -> None:
+def test_unknown_enum_value_from_a_newer_client_becomes_the_default(unknown: bytes) -> None:
     body = (
         b'{"clientID":"c","newMember":{"a":1},"consumerDataSet":[{"groupName":"g","consumeType":%b,'
         b'"messageModel":%b,"newMember":[1],"subscriptionDataSet":[{"topic":"T","new":2}]}]}'
@@ -264,26 +264,26 @@ objects = st.dictionaries(MEMBERS, leaves | st.lists(st.dictionaries(MEMBERS, le
 
 
 @given(leaves | st.dictionaries(MEMBERS, leaves | st.lists(leaves | objects, max_size=3)))
-def test_any_json_is_a_heartbeat_or_refused(value: Any) -> None:
+def test_any_json_is_decoded_as_a_heartbeat_or_rejected(value: Any) -> None:
     with suppress(MalformedBody):
         decode_heartbeat(json_encode(value))
 
 
 @given(st.text('{}[]:,"\\01a ', max_size=30))
-def test_repairing_makes_little_more_of_it_or_refuses(text: str) -> None:
+def test_json_repair_either_fails_or_grows_the_text_only_slightly(text: str) -> None:
     with suppress(MalformedBody):
         assert len(strict(text.encode())) <= 3 * len(text)
 
 
-def test_an_object_as_a_key_within_a_key_is_refused() -> None:
-    depth = 40  # quoted again and again, its 160 bytes would be 2^40
+def test_object_as_a_key_within_a_key_is_rejected() -> None:
+    depth = 40  # Repeated quoting would grow these 160 bytes to 2^40.
     body = b"{" * depth + b'"a":1' + b"}:1" * (depth - 1) + b"}"
     with pytest.raises(MalformedBody, match="map key contains another such key"):
         parse(body)
     assert {'{"a":{"b":1}}': 1} == parse(b'{{"a":{"b":1}}:1}')
 
 
-def test_a_long_body_that_is_no_json_is_refused_at_once() -> None:
+def test_long_invalid_body_is_rejected_quickly() -> None:
     body = b'{"t":{0:"%b"}}' % (b"x" * DIALECT_BYTES_MAX)
     with pytest.raises(MalformedBody, match="body is not JSON"):
         parse(body)
@@ -298,13 +298,14 @@ def test_a_long_body_that_is_no_json_is_refused_at_once() -> None:
     ids=lambda piece: piece.decode(),
 )
 @pytest.mark.parametrize("start", [b'{"', b"{0:1,", b"{0:" + b'{"a":' * 20_000 + b"{0:1,"])
-def test_whatever_is_no_json_takes_no_time_to_speak_of(start: bytes, piece: bytes) -> None:
+def test_invalid_json_does_not_cause_excessive_parsing_time(start: bytes, piece: bytes) -> None:
     body = start + piece * ((DIALECT_BYTES_MAX - len(start)) // len(piece) // 4)
     began = time.process_time()
     with pytest.raises(MalformedBody):
         parse(body)
 
-    assert time.process_time() - began < 1.5  # some 0.1 s; a power of the length took hours
+    # This takes about 0.1 s, whereas a superlinear algorithm would take hours.
+    assert time.process_time() - began < 1.5
 
 
 # --- heartbeats ----------------------------------------------------------------------------------
@@ -357,11 +358,11 @@ ALI_ONS_BEAT = (
 @pytest.mark.parametrize(
     "body", [JAVA_BEAT, GO_BEAT, CPP_BEAT, ALI_ONS_BEAT], ids=["java", "go", "cpp", "ali_ons"]
 )
-def test_every_clients_heartbeat_means_the_same(body: bytes) -> None:
+def test_heartbeats_from_all_clients_decode_to_the_same_value(body: bytes) -> None:
     assert decode_heartbeat(body) == BEAT
 
 
-def test_our_heartbeat_is_written_as_javas() -> None:
+def test_heartbeat_is_written_as_java_writes_it() -> None:
     assert encode_heartbeat(BEAT) == JAVA_BEAT
 
 
@@ -427,10 +428,10 @@ JAVAS_RUNNING_INFO = (
     b',\\\\ brokerName\\\\=b\\\\]"}},"statusTable":{"T":{"consumeOKTPS":1.0E21,"consumeRT":null,'
     b'"pullRT":1.0E-7}},"jstack":"TID: 1 \\"a\\" {x:[1,2]}\\r\\n\\u2028","userConsumerInfo":{}}'
 )
-"""As fastjson 1.2.83 writes it: one queue in two tables, and figures that are none."""
+"""A body from fastjson 1.2.83, with one queue in two tables and values that are not numbers."""
 
 
-def test_what_javas_consumers_say_of_themselves_is_read() -> None:
+def test_running_info_from_java_consumers_is_decoded() -> None:
     found = parse(JAVAS_RUNNING_INFO)
 
     assert 2 == len(found["mqPopTable"])
@@ -470,12 +471,12 @@ def test_javas_plain_registration_has_the_published_crc() -> None:
 
 
 @pytest.mark.parametrize("size", [*range(0, len(INFLATED) - 4, 3)])
-def test_a_truncated_registration_is_refused(size: int) -> None:
+def test_truncated_registration_is_rejected(size: int) -> None:
     with pytest.raises(MalformedBody):
         decode_registration(zlib.compress(INFLATED[:size]))
 
 
-def test_a_compressed_registration_cannot_fill_the_memory() -> None:
+def test_compressed_registration_cannot_exhaust_memory() -> None:
     bomb = zlib.compress(bytes(INFLATED_SIZE_MAX + 1), 9)
 
     with pytest.raises(MalformedBody, match="larger than 16777216 bytes when decompressed"):
@@ -486,7 +487,7 @@ def test_a_compressed_registration_cannot_fill_the_memory() -> None:
         decode_registration(zlib.compress(INFLATED)[:-6])
 
 
-def test_topic_attributes_travel_in_text_too() -> None:
+def test_topic_attributes_are_included_in_the_text_form() -> None:
     topic = b'T 1 2 6 SINGLE_TAG {"message.type":"FIFO"}'
     body = INFLATED[:60] + (1).to_bytes(4, "big") + len(topic).to_bytes(4, "big") + topic
     body += bytes.fromhex("00000002") + b"[]"
@@ -496,7 +497,7 @@ def test_topic_attributes_travel_in_text_too() -> None:
     assert table.topic_config_table["T"].write_queue_nums == 2
 
 
-def test_settings_are_lines_of_text() -> None:
+def test_settings_are_encoded_as_lines_of_text() -> None:
     settings = {"brokerName": "a", "autoCreateTopicEnable": True, "listenPort": 10911}
 
     text = encode_settings(settings)

@@ -1,4 +1,4 @@
-"""How much the connections of a process may hold, and which of them are closed beyond that."""
+"""Tests for the memory budget that connections share, and for closing them when it is exceeded."""
 
 import pytest
 from attrs import define
@@ -28,7 +28,7 @@ class Connection:
         return self.unread
 
 
-def test_each_may_hold_a_share_of_what_is_free() -> None:
+def test_each_connection_may_use_a_share_of_the_free_memory() -> None:
     budget = MemoryBudget(80 * MB)
     alone = budget.share_bytes
     for _ in range(6):
@@ -45,7 +45,7 @@ def test_a_share_is_never_too_small_for_one_request() -> None:
     assert budget.share_bytes == SHARE_MIN_BYTES
 
 
-def test_what_is_counted_follows_what_is_held() -> None:
+def test_accounting_follows_actual_memory_use() -> None:
     budget = MemoryBudget(80 * MB)
     connection = Connection(MB)
     budget.count(connection)
@@ -61,7 +61,7 @@ def test_what_is_counted_follows_what_is_held() -> None:
     assert budget.used_bytes == 0
 
 
-def test_those_lose_that_hold_the_most_for_the_longest() -> None:
+def test_connections_holding_the_most_memory_for_longest_are_closed() -> None:
     budget = MemoryBudget(80 * MB)
     reads = Connection(30 * MB)
     trickles = Connection(20 * MB)
@@ -82,5 +82,5 @@ def test_those_lose_that_hold_the_most_for_the_longest() -> None:
     ("memory", "budget"),
     [(128 * MB, DEFAULT_MIN_BYTES), (1024 * MB, 256 * MB), (1 << 40, DEFAULT_MAX_BYTES)],
 )
-def test_by_default_it_is_a_quarter_of_the_memory(memory: int, budget: int) -> None:
+def test_default_budget_is_a_quarter_of_the_memory(memory: int, budget: int) -> None:
     assert default_limit_bytes(memory) == budget

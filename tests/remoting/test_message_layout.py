@@ -1,4 +1,4 @@
-"""Stored messages, batches, ids, tags and properties, byte by byte."""
+"""Tests for the byte layout of stored messages, batches, ids, tags and properties."""
 
 import struct
 
@@ -97,7 +97,7 @@ def test_records_are_simply_concatenated() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 90, 91, 120, len(RECORD) - 1])
-def test_a_truncated_record_is_refused(size: int) -> None:
+def test_truncated_record_is_rejected(size: int) -> None:
     if size == 0:
         assert decode_records(b"") == []
         return
@@ -120,7 +120,7 @@ def test_a_truncated_record_is_refused(size: int) -> None:
         (102, 0x74FFFF55),
     ],
 )
-def test_a_record_that_lies_about_lengths_is_refused(at: int, value: int) -> None:
+def test_record_with_wrong_lengths_is_rejected(at: int, value: int) -> None:
     bad = bytearray(RECORD)
     bad[at : at + 4] = value.to_bytes(4, "big")
 
@@ -145,12 +145,12 @@ def test_a_mapped_address_is_an_ipv4_address() -> None:
 
 
 @pytest.mark.parametrize("port", [-1, 65_536, 2**31])
-def test_what_is_no_port_is_in_no_record(port) -> None:
+def test_packing_a_host_with_an_invalid_port_is_rejected(port) -> None:
     with pytest.raises(ValueError, match="port"):
         pack_host("10.0.0.9", port)
 
 
-def test_a_long_topic_makes_a_v2_record() -> None:
+def test_long_topic_name_produces_a_v2_record() -> None:
     topic = "%RETRY%" + "g" * 200
     found = record(topic=topic)
 
@@ -184,14 +184,14 @@ def test_properties_are_found_without_reading_the_rest(changes: dict[str, object
     )
 
 
-def test_properties_that_are_not_utf_8_are_read_with_gaps() -> None:
+def test_properties_with_invalid_utf_8_are_decoded_lossily() -> None:
     raw = record(properties=b"a\x01\xff\x02")
 
     assert properties_of(raw, 0, len(raw)) == "a\x01\ufffd\x02"
 
 
 @pytest.mark.parametrize("length", [b"\x00", b"\xff"])
-def test_properties_behind_the_end_are_refused(length: bytes) -> None:
+def test_properties_beyond_the_end_of_the_record_are_rejected(length: bytes) -> None:
     raw = bytearray(record(properties=b"", body=b"hello"))
     raw[93:94] = length
     size = len(raw) - (length == b"\x00") * (len(raw) - 94)
@@ -203,7 +203,7 @@ def test_properties_behind_the_end_are_refused(length: bytes) -> None:
 @pytest.mark.parametrize(
     "changes", [{"topic": "t" * 256}, {"properties": b"x" * 32768}], ids=["topic", "properties"]
 )
-def test_what_does_not_fit_is_refused(changes: dict[str, object]) -> None:
+def test_oversized_fields_are_rejected(changes: dict[str, object]) -> None:
     with pytest.raises(MalformedRecord):
         record(**changes)
 
@@ -215,7 +215,7 @@ def test_what_does_not_fit_is_refused(changes: dict[str, object]) -> None:
     st.integers(-(2**31), 2**31 - 1),
     st.integers(0, 2**63 - 1),
 )
-def test_a_record_comes_back_equal(
+def test_record_round_trips(
     body: bytes, topic: str, address: bytes, flag: int, queue_offset: int
 ) -> None:
     host = address + bytes(4)
@@ -234,7 +234,7 @@ def test_a_record_comes_back_equal(
 
 @pytest.mark.parametrize("born_host", ["10.0.0.9", "2001:db8::9"])
 @pytest.mark.parametrize("store_host", ["10.0.0.1", "2001:db8::1"])
-def test_every_bit_of_a_body_counts(born_host: str, store_host: str) -> None:
+def test_every_flipped_bit_in_a_body_is_detected(born_host: str, store_host: str) -> None:
     raw = bytearray(
         record(
             body=b"hello", born_host=pack_host(born_host, 1), store_host=pack_host(store_host, 2)
@@ -252,14 +252,14 @@ def test_every_bit_of_a_body_counts(born_host: str, store_host: str) -> None:
 
 
 @given(st.binary(max_size=400))
-def test_any_bytes_have_an_intact_body_or_not(data: bytes) -> None:
+def test_body_integrity_check_never_raises_on_arbitrary_bytes(data: bytes) -> None:
     for candidate in (data, RECORD[:36] + data, RECORD[:-1] + data):
         for size in (0, 91, 120, len(candidate)):
             is_intact(memoryview(candidate), 0, size)
 
 
 @given(st.binary(max_size=400))
-def test_any_bytes_are_a_record_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_are_decoded_as_a_record_or_rejected(data: bytes) -> None:
     for candidate in (data, RECORD[:8] + data, len(data).to_bytes(4, "big") + RECORD[4:8] + data):
         try:
             decode_records(candidate)
@@ -281,7 +281,7 @@ def test_the_published_batch_is_split_and_written() -> None:
 
 
 @pytest.mark.parametrize("size", range(1, len(BATCH)))
-def test_a_truncated_batch_is_refused(size: int) -> None:
+def test_truncated_batch_is_rejected(size: int) -> None:
     if size == 0x34:
         assert len(split_batch_body(BATCH[:size])) == 1
         return
@@ -290,7 +290,7 @@ def test_a_truncated_batch_is_refused(size: int) -> None:
 
 
 @given(st.binary(max_size=120))
-def test_any_bytes_are_a_batch_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_are_decoded_as_a_batch_or_rejected(data: bytes) -> None:
     for candidate in (data, len(data).to_bytes(4, "big") + data):
         try:
             items = split_batch_body(candidate)
@@ -327,12 +327,12 @@ def test_an_offset_message_id_leads_back_to_the_message() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0A", "G" * 32, "0A00000100002A9F00000000000003E", "00" * 20])
-def test_a_bad_message_id_is_refused(text: str) -> None:
+def test_invalid_message_id_is_rejected(text: str) -> None:
     with pytest.raises(MalformedRecord):
         parse_offset_message_id(text)
 
 
-def test_a_unique_key_has_its_parts_in_place() -> None:
+def test_unique_key_has_the_expected_layout() -> None:
     assert unique_key(BORN, 5678, 0x18B4AAC2, 0, 0) == "0A000009162E18B4AAC2000000000000"
 
 
@@ -358,26 +358,26 @@ def test_properties_are_read_as_java_does(text: str, expected: dict[str, str]) -
 
 
 @given(st.text("AB\x01\x02", max_size=30))
-def test_finding_one_is_reading_all(text: str) -> None:
+def test_looking_up_one_property_agrees_with_parsing_all(text: str) -> None:
     for key in ("A", "B", "AB", "BA"):
         assert properties.find(text, key) == properties.decode(text).get(key)
 
 
 @given(st.dictionaries(st.text("xyzä", min_size=1), st.text("xyz\x01", min_size=1)))
-def test_properties_come_back_equal(given_properties: dict[str, str]) -> None:
+def test_properties_round_trip(given_properties: dict[str, str]) -> None:
     text = properties.encode(given_properties)
 
     assert properties.decode(text) == given_properties
     assert properties.decode(properties.append(text, "NEW", "1"))["NEW"] == "1"
 
 
-def test_a_separator_inside_a_property_is_refused() -> None:
+def test_separator_inside_a_property_is_rejected() -> None:
     with pytest.raises(ValueError, match="0x01 or 0x02"):
         properties.encode({"A": "b\x02c"})
 
 
 def test_a_batch_item_whose_body_ends_before_it_begins_is_malformed() -> None:
-    """What stands there looks like the size of its properties."""
+    """The bytes at that position look like a valid properties size."""
     item = struct.pack(">iHHiii", 40, 34, 0, 0, 0, -16) + bytes(20)
     with pytest.raises(MalformedRecord, match="has 40 bytes, but declares a body of -16 bytes"):
         split_batch_body(item)

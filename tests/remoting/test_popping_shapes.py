@@ -1,4 +1,4 @@
-"""Handles and offsets of popped messages, as Java writes and reads them: page 08 §4.2."""
+"""Tests for the handles and offsets of popped messages, in the formats that Java uses."""
 
 import pytest
 
@@ -34,7 +34,7 @@ HANDLE = Handle(
 TEXT = "100 1700000000000 60000 3 0 broker-a 0 103"
 
 
-def test_a_handle_is_the_text_that_java_writes() -> None:
+def test_handle_has_the_format_that_java_writes() -> None:
     assert TEXT == HANDLE.encode()
     assert HANDLE == decode_handle(TEXT)
 
@@ -53,7 +53,7 @@ def test_a_handle_is_the_text_that_java_writes() -> None:
         TEXT.replace(" 0 broker", " 4 broker"),
     ],
 )
-def test_what_is_no_handle_is_refused(text) -> None:
+def test_malformed_handle_is_rejected(text) -> None:
     with pytest.raises(MalformedHandle):
         decode_handle(text)
 
@@ -88,11 +88,11 @@ def test_a_batch_of_acknowledgements_is_read_by_short_and_by_long_names() -> Non
     assert [5, 8, 14] == decode_body(BatchAcks, long).acks[0].offsets()
 
 
-def test_the_largest_number_of_java_is_one() -> None:
+def test_largest_java_number_is_accepted() -> None:
     assert 2**63 - 1 == decode_handle(TEXT.replace("103", str(2**63 - 1))).offset
 
 
-def test_a_handle_knows_the_topic_its_message_stands_in() -> None:
+def test_handle_identifies_the_topic_that_stores_its_message() -> None:
     topics = [real_topic("shop", "orders", origin) for origin in Origin]
 
     assert ["orders", "%RETRY%shop_orders", "%RETRY%shop+orders"] == topics
@@ -111,7 +111,7 @@ def test_offsets_are_listed_by_queue() -> None:
     assert "0 3 100,101,103;1 0 7" == message_offsets(queues)
 
 
-def test_counts_name_offsets_and_the_least_of_each_queue() -> None:
+def test_order_counts_are_listed_per_offset_with_the_minimum_per_queue() -> None:
     queue = PoppedQueue(
         origin=Origin.TOPIC, queue_id=3, first_offset=5, offsets=[5, 6, 8], counts=[1, 0, 2]
     )
@@ -136,17 +136,17 @@ def test_counts_name_offsets_and_the_least_of_each_queue() -> None:
         {"msg_offset_info": "8 3 1", "start_offset_info": "8 3 1"},
     ],
 )
-def test_offsets_that_cannot_be_read_are_refused(fields) -> None:
+def test_malformed_offsets_are_rejected(fields) -> None:
     with pytest.raises(Malformed):
         parse_popped(PopReply(**fields))
 
 
-def test_bits_stand_in_the_order_of_java() -> None:
+def test_bit_order_matches_java() -> None:
     assert "CQI=" == ack_bits(100, [109, 100, 103])
     assert "" == ack_bits(100, [])
 
 
-def test_bits_far_behind_the_first_offset_are_read_as_they_were_written() -> None:
+def test_bits_far_beyond_the_first_offset_round_trip() -> None:
     offsets = [100, 107, 108, 4_195, 8_291]
     row = BatchAck(
         group="shop",

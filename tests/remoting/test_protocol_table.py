@@ -1,4 +1,4 @@
-"""The page of requests in the manual matches the declarations."""
+"""The manual's list of requests matches the request declarations."""
 
 from pathlib import Path
 
@@ -7,8 +7,11 @@ from dledger_py.remoting.protocol_table import protocol_page
 PAGE = Path(__file__).parents[2] / "docs/development/protocol/requests.md"
 
 
-def test_the_protocol_page_is_fresh() -> None:
-    """If not: python -m dledger_py.remoting.protocol_table, into that page."""
+def test_protocol_page_is_up_to_date() -> None:
+    """To update the page, replace it with the output of this command:
+
+    `python -m dledger_py.remoting.protocol_table`
+    """
     assert PAGE.read_text() == protocol_page()
 
 

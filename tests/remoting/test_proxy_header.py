@@ -1,4 +1,4 @@
-"""The layout of the PROXY protocol's header, and the setting that says who may send one."""
+"""Tests for the PROXY protocol header layout, and for the setting that lists trusted senders."""
 
 import pytest
 
@@ -80,7 +80,7 @@ def test_frames_tls_and_http_are_not_headers():
 
 
 @pytest.mark.parametrize(("header", "problem"), MALFORMED, ids=range(len(MALFORMED)))
-def test_a_malformed_header_is_refused_with_the_reason(header, problem):
+def test_malformed_header_is_rejected_with_the_reason(header, problem):
     with pytest.raises(ProxyHeaderError, match=problem):
         parse_header(header)
 
@@ -93,7 +93,7 @@ def test_the_setting_lists_addresses_and_networks_of_both_families():
 
 
 @pytest.mark.parametrize("config", [BrokerConfig, NamesrvConfig, ProxyConfig])
-def test_a_bad_entry_of_the_setting_is_refused_with_advice(config):
+def test_invalid_entry_in_the_setting_is_rejected_with_advice(config):
     for entry, advice in {
         "": "such as 10.0.0.7",
         "balancer.example": "host names and ports are not allowed",

@@ -1,4 +1,4 @@
-"""The PROXY protocol on a remoting port, with and without TLS."""
+"""Tests for the PROXY protocol on a remoting port, with and without TLS."""
 
 import socket
 import struct
@@ -18,15 +18,16 @@ from tests.remoting.proxy_headers import BALANCER, CLIENT, CLOUD_EXTENSIONS, LOC
 from tests.remoting.test_server import ask, serving, until
 from tests.remoting.test_server_tls import (
     OTHER_ADDRESS,
-    HeldHost,
+    PausableHost,
     encrypted,
     plain,
     reasons,
-    shaken_but_for_the_last_step,
+    start_handshake,
 )
 from tests.runtime.test_client_tls import settings_in
 
-IDENTIFY = encode_request(DeleteTopic.code, 1, {"topic": "T"})  # its handler keeps the connection
+# The handler for this request records the connection.
+IDENTIFY = encode_request(DeleteTopic.code, 1, {"topic": "T"})
 OTHER_CLIENT = ("192.0.2.8", 4711)
 
 
@@ -37,7 +38,7 @@ def mode(request):
 
 @pytest.fixture
 def host():
-    return HeldHost()
+    return PausableHost()
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def serve(tmp_path, mode, host):
 @pytest.fixture
 def identify(mode):
     async def identify(served, client):
-        """The connection as handlers see it."""
+        """Return the connection as handlers see it."""
         client = client if mode == "disabled" else encrypted(client)
         await client.say(IDENTIFY)
         await client.hear()
@@ -66,7 +67,7 @@ def identify(mode):
 
 
 async def starting_with(served, *packets, source="127.0.0.1"):
-    """A connection of which the server has read these packets, one at a time."""
+    """Open a connection and let the server read these packets from it, one at a time."""
     client = await plain(served, source)
     connection = max(served.server._connections.values(), key=lambda connection: connection.id)
     for packet in packets:
@@ -122,7 +123,7 @@ async def test_an_ipv4_balancer_is_trusted_on_a_port_that_listens_on_ipv6():
 
 
 @pytest.mark.parametrize("trusted", [(), ("127.0.0.1",)])
-async def test_a_header_from_another_address_is_refused_in_a_few_log_lines(serve, trusted):
+async def test_header_from_an_untrusted_address_is_rejected_with_limited_logging(serve, trusted):
     async with serve(trusted=trusted) as served:
         with capture_logs() as logs:
             for header in 3 * [v1(), v2()]:
@@ -134,7 +135,7 @@ async def test_a_header_from_another_address_is_refused_in_a_few_log_lines(serve
         assert not served.handler.connections
 
 
-async def test_a_second_header_is_refused_even_if_the_first_names_a_trusted_address(serve):
+async def test_second_header_is_rejected_even_if_the_first_names_a_trusted_address(serve):
     async with serve() as served:
         with capture_logs() as logs:
             for headers in (v2() + v1(), v1(("127.0.0.1", 1)) + v2(), LOCAL + v2()):
@@ -160,9 +161,7 @@ async def test_a_bad_header_closes_the_connection_immediately(serve):
             assert reason in logged
 
 
-async def test_a_slow_header_has_a_deadline_and_a_silent_client_only_if_tls_is_enforced(
-    serve, host, mode
-):
+async def test_slow_header_times_out_but_a_silent_client_only_if_tls_is_enforced(serve, host, mode):
     async with serve() as served:
         await starting_with(served)
         await starting_with(served, v2()[:5], v2()[5:])
@@ -184,7 +183,7 @@ async def test_incomplete_headers_are_limited_in_number(serve):
         assert 2 == served.connections()
 
 
-async def test_a_flood_through_the_balancer_displaces_only_its_own_connections(serve, identify):
+async def test_flood_through_the_balancer_evicts_only_that_clients_connections(serve, identify):
     limits = ServerLimits(unauthenticated_max=4, handshakes_max=4)
     async with serve(limits, authenticates=True) as served:
         early = await starting_with(served, v2())
@@ -211,12 +210,12 @@ async def test_health_checks_are_logged_only_at_the_debug_level(serve):
 
 
 @pytest.mark.parametrize("mode", ["enforcing"])
-async def test_an_abandoned_handshake_is_a_warning_unless_it_is_the_balancers_own(serve):
+async def test_abandoned_handshake_logs_a_warning_unless_it_came_from_the_balancer(serve):
     async with serve() as served:
         with capture_logs() as logs:
             for header in (LOCAL, v2()):
                 client = await starting_with(served, header)
-                await shaken_but_for_the_last_step(client)
+                await start_handshake(client)
                 await client.stream.aclose()
             await until(lambda: not served.connections())
 

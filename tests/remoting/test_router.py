@@ -1,4 +1,4 @@
-"""Routes: which handler answers a request, and what the client gets if there is none."""
+"""Tests for routing requests to handlers, and for the response when there is no handler."""
 
 import json
 import struct
@@ -31,7 +31,7 @@ from dledger_py.remoting.wire.schema import Request, decode, encode
 
 
 class FakeWriter:
-    """A connection that keeps the responses it was given."""
+    """A connection that records its responses."""
 
     id = 1
     remote = ("10.0.0.9", 54321)
@@ -108,8 +108,8 @@ def test_a_request_reaches_its_method() -> None:
     assert (response.code, response.fields, response.body) == (0, {"offset": "7"}, b"body")
 
 
-def test_every_value_of_an_answer_is_a_json_string() -> None:
-    """Go drops the whole frame otherwise."""
+def test_every_response_field_is_a_json_string() -> None:
+    """Otherwise the Go client drops the whole frame."""
     writer = FakeWriter()
     reply = SendReply(msg_id="m", queue_id=1, queue_offset=2, trace_on=True)
     respond(writer, request(), Answer(reply))
@@ -123,7 +123,7 @@ def test_every_value_of_an_answer_is_a_json_string() -> None:
     }
 
 
-def test_a_refusal_carries_its_code() -> None:
+def test_refused_error_sets_the_response_code() -> None:
     response = answered(request("gone"))
 
     assert response.code == 17
@@ -155,7 +155,7 @@ def test_an_unknown_code_is_not_supported() -> None:
     assert (response.code, response.remark) == (3, " request type 31415 not supported")
 
 
-def test_a_bug_is_answered_and_shown_to_the_server() -> None:
+def test_handler_bug_gets_an_error_response_and_is_reported_to_the_server() -> None:
     writer = FakeWriter()
     with pytest.raises(KeyError):
         routes([Handlers()]).answer(writer, request("bug"))
@@ -165,7 +165,7 @@ def test_a_bug_is_answered_and_shown_to_the_server() -> None:
 
 
 @pytest.mark.parametrize("topic, code", [("T", 30), ("gone", 30), ("bad", 30), ("T", 31415)])
-def test_a_one_way_request_is_never_answered(topic: str, code: int) -> None:
+def test_one_way_request_never_gets_a_response(topic: str, code: int) -> None:
     writer = FakeWriter()
     routes([Handlers()]).answer(writer, request(topic, code=code, flag=2))
 
@@ -177,7 +177,7 @@ SEND_FIELDS = {"a": "pg", "b": "T", "e": "0"}
 
 
 @pytest.mark.parametrize("code", [310, 320])
-def test_a_later_answer_comes_later(code: int) -> None:
+def test_deferred_response_is_sent_when_it_is_completed(code: int) -> None:
     handler, writer = Handlers(), FakeWriter()
     frame = request(code=code, fields=SEND_FIELDS)
     routes([handler]).answer(writer, frame)
@@ -192,7 +192,7 @@ def test_a_later_answer_comes_later(code: int) -> None:
         handler.waiting[0].refuse(TopicGone())
 
 
-def test_a_later_refusal_carries_its_code() -> None:
+def test_deferred_error_sets_the_response_code() -> None:
     handler, writer = Handlers(), FakeWriter()
     routes([handler]).answer(writer, request(code=310, fields=SEND_FIELDS))
     handler.waiting[0].refuse(Refused("not now", code=14))
@@ -200,7 +200,7 @@ def test_a_later_refusal_carries_its_code() -> None:
     assert [(found.code, found.remark) for found in writer.responses] == [(14, "not now")]
 
 
-def test_a_later_answer_to_a_one_way_request_is_dropped() -> None:
+def test_deferred_response_to_a_one_way_request_is_dropped() -> None:
     handler, writer = Handlers(), FakeWriter()
     routes([handler]).answer(writer, request(code=310, fields=SEND_FIELDS, flag=2))
     handler.waiting[0].answer(Answer(SendReply(msg_id="m", queue_id=0, queue_offset=9)))
@@ -209,7 +209,7 @@ def test_a_later_answer_to_a_one_way_request_is_dropped() -> None:
     assert writer.completed_bytes == [100]
 
 
-def test_a_later_answer_speaks_the_requests_serialisation() -> None:
+def test_deferred_response_uses_the_serialisation_of_the_request() -> None:
     handler, writer = Handlers(), FakeWriter()
     frame = request(code=310, fields=SEND_FIELDS, serialization=BINARY)
     routes([handler]).answer(writer, frame)
@@ -220,7 +220,7 @@ def test_a_later_answer_speaks_the_requests_serialisation() -> None:
 
 
 @pytest.mark.parametrize("region", ["DefaultRegion", '100% "best" %d\x01'])
-def test_a_rendered_answer_is_the_same_as_a_header(region: str) -> None:
+def test_prerendered_response_equals_a_normally_encoded_header(region: str) -> None:
     template = send_reply_template(region, True)
     rendered = render_send_reply(template, b"0A", 3, 2**40, 'uniq"\x01%')
     header = SendReply(
@@ -239,7 +239,7 @@ def test_a_rendered_answer_is_the_same_as_a_header(region: str) -> None:
         assert decode(SendReply, writer.responses[0].fields) == header
 
 
-def test_two_methods_for_one_request_are_refused() -> None:
+def test_two_handlers_for_one_request_are_rejected() -> None:
     with pytest.raises(TypeError, match="handled twice"):
         routes([Handlers(), Handlers()])
 
@@ -249,7 +249,7 @@ def test_a_required_request_must_be_handled() -> None:
         routes([Handlers()], required=[GetMinOffset, SendMessage])
 
 
-def test_a_method_takes_the_request_it_handles() -> None:
+def test_handler_must_accept_the_request_type_it_handles() -> None:
     with pytest.raises(
         TypeError, match="handles GetMinOffset, but its parameter is annotated with"
     ):
@@ -259,6 +259,6 @@ def test_a_method_takes_the_request_it_handles() -> None:
             raise NotImplementedError
 
 
-def test_an_exception_that_is_no_refusal_names_its_class() -> None:
+def test_unexpected_exception_is_reported_with_its_class_name() -> None:
     assert refusal(ValueError("x")).remark == "ValueError: x"
     assert refusal(ValueError("x")).code == 1

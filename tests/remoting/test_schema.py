@@ -1,4 +1,4 @@
-"""Header classes: names, types, spellings, and what is wrong with a bad field."""
+"""Tests for header classes: field names, types, spellings, and errors for invalid fields."""
 
 from typing import Any, get_type_hints
 
@@ -43,7 +43,7 @@ LONG_FIELDS = {
 LETTERS = dict(zip("abcdefghijkm", LONG_FIELDS.values(), strict=True))
 
 
-def test_names_are_derived_and_exceptions_declared() -> None:
+def test_wire_names_are_derived_unless_declared_explicitly() -> None:
     assert encode(GetMaxOffset(topic="T", queue_id=3)) == {
         "topic": "T",
         "queueId": "3",
@@ -62,7 +62,7 @@ def test_a_short_spelling_is_the_same_command() -> None:
     assert encode(long) == LONG_FIELDS
 
 
-def test_the_code_of_a_batch_says_that_it_is_one() -> None:
+def test_batch_request_code_marks_the_request_as_a_batch() -> None:
     batch = decode_request(320, LETTERS)
 
     assert isinstance(batch, SendMessage)
@@ -70,7 +70,7 @@ def test_the_code_of_a_batch_says_that_it_is_one() -> None:
     assert encode(batch, 320)["m"] == "true"
 
 
-def test_what_is_absent_is_the_default() -> None:
+def test_absent_fields_get_their_defaults() -> None:
     request = decode_request(310, {"a": "pg", "b": "T", "e": "-1"})
 
     assert request == SendMessage(producer_group="pg", topic="T", queue_id=-1)
@@ -83,7 +83,7 @@ def test_what_is_absent_is_the_default() -> None:
         *(("false", False), ("0", False), ("yes", False), ("", False)),
     ],
 )
-def test_only_true_and_the_one_of_cpp_are_true(text: str, expected: bool) -> None:
+def test_only_true_and_the_cpp_clients_1_are_parsed_as_true(text: str, expected: bool) -> None:
     request = decode(GetMaxOffset, {"topic": "T", "queueId": "0", "committed": text})
 
     assert request.committed is expected
@@ -100,7 +100,7 @@ def test_only_true_and_the_one_of_cpp_are_true(text: str, expected: bool) -> Non
         ({"topic": "T", "queueId": "9" * 5000}, "GetMaxOffset.queueId: '9999"),
     ],
 )
-def test_a_bad_field_is_named(fields: dict[str, str], complaint: str) -> None:
+def test_error_names_the_invalid_field(fields: dict[str, str], complaint: str) -> None:
     with pytest.raises(MalformedHeader) as caught:
         decode(GetMaxOffset, fields)
 
@@ -109,18 +109,18 @@ def test_a_bad_field_is_named(fields: dict[str, str], complaint: str) -> None:
 
 
 @pytest.mark.parametrize("value", [2**63 - 1, -(2**63)])
-def test_a_long_takes_64_bits(value: int) -> None:
+def test_long_field_accepts_64_bit_values(value: int) -> None:
     assert decode(OffsetReply, {"offset": str(value)}).offset == value
 
 
 @pytest.mark.parametrize("value", [2**63, -(2**63) - 1])
-def test_a_long_takes_no_more(value: int) -> None:
+def test_long_field_rejects_values_beyond_64_bits(value: int) -> None:
     with pytest.raises(MalformedHeader, match="64-bit"):
         decode(OffsetReply, {"offset": str(value)})
 
 
-def test_a_hot_request_is_filled_field_by_field() -> None:
-    """It is made without its __init__, so each attribute must be set all the same."""
+def test_hot_path_request_has_every_field_set() -> None:
+    """The request is created without calling `__init__`, but every attribute must still be set."""
     request = decode_request(11, {"consumerGroup": "g", "topic": "T", "queueId": "1",
                                   "queueOffset": "7", "maxMsgNums": "32"})  # fmt: skip
 
@@ -145,7 +145,7 @@ def test_a_code_belongs_to_one_class() -> None:
             code = RequestCode.GET_MAX_OFFSET
 
 
-def test_a_request_says_what_answers_it() -> None:
+def test_request_class_must_declare_its_reply_type() -> None:
     with pytest.raises(TypeError, match="must derive from Request"):
 
         @frozen(kw_only=True)
@@ -163,23 +163,23 @@ _VALUES: dict[Any, st.SearchStrategy[Any]] = {
 
 @st.composite
 def requests(draw: st.DrawFn) -> tuple[int, Request[Any]]:
-    one = draw(st.sampled_from([known for known in spellings() if known.code not in (320,)]))
-    hints = get_type_hints(one.request, include_extras=True)
+    spelling = draw(st.sampled_from([known for known in spellings() if known.code not in (320,)]))
+    hints = get_type_hints(spelling.request, include_extras=True)
     values = {}
-    for field in attrs.fields(one.request):
+    for field in attrs.fields(spelling.request):
         kind, optional = schema.value_type(hints[field.name])
         values[field.name] = draw(_VALUES[kind] | st.none() if optional else _VALUES[kind])
-    return one.code, one.request(**values)
+    return spelling.code, spelling.request(**values)
 
 
 @given(requests())
-def test_every_declared_request_comes_back_equal(sent: tuple[int, Request[Any]]) -> None:
+def test_every_declared_request_round_trips(sent: tuple[int, Request[Any]]) -> None:
     code, request = sent
 
     assert decode_request(code, encode(request, code)) == request
 
 
-def test_optional_loose_fields_may_be_there() -> None:
+def test_optional_loose_fields_are_accepted() -> None:
     fields = {
         "brokerName": "b",
         "brokerAddr": "10.0.0.1:10911",

@@ -1,4 +1,4 @@
-"""The server over real loopback sockets: what it serves, what it refuses, what it never does."""
+"""Tests for the remoting server, over real loopback sockets."""
 
 import gc
 import random
@@ -50,7 +50,7 @@ SEND_FIELDS = {"a": "pg", "b": "T", "e": "0"}
 
 @define(eq=False)
 class Echo:
-    """One handler of each kind."""
+    """A service with one handler of each kind."""
 
     waiting: list[DeferredResponse[SendReply]] = field(factory=list)
     connections: list[Connection] = field(factory=list)
@@ -99,7 +99,7 @@ class Echo:
 
 
 class SlowHost(RealHost):
-    """A machine whose clock a test moves on."""
+    """A host whose clock the test can advance."""
 
     now = 0
 
@@ -118,7 +118,7 @@ def complete(deferred: DeferredResponse[SendReply]) -> None:
 
 @define(eq=False)
 class FastHandlers:
-    """Handles every second send on the fast path, and the others on the plain one."""
+    """Handles every second send on the fast path, and leaves the others to the normal path."""
 
     taken: list[tuple[ResponseWriter, int, int]] = field(factory=list)
 
@@ -132,7 +132,7 @@ class FastHandlers:
         return True
 
     def answer(self) -> None:
-        """All that was taken, in one go."""
+        """Respond to all accepted requests together."""
         connection = self.taken[0][0]
         render = head_renderer(b'{"msgId":"%s"}')
         connection.respond_all(
@@ -145,7 +145,7 @@ class FastHandlers:
 
 @frozen
 class Client:
-    """A connection on which tests say bytes and hear frames."""
+    """A connection on which tests send bytes and receive frames."""
 
     stream: trio.SocketStream
     framer: Framer = field(factory=Framer)
@@ -163,7 +163,10 @@ class Client:
         return found
 
     async def hear_end(self) -> None:
-        """Closed by the server; resets count, since it may not have read all we sent."""
+        """Wait for the server to close the connection.
+
+        A reset also counts, because the server may not have read everything that was sent.
+        """
         with trio.fail_after(20):
             try:
                 while await self.stream.receive_some(1 << 20):
@@ -178,7 +181,7 @@ class Client:
 
 
 def ask(opaque: int, topic: str = "T", **more: Any) -> bytes:
-    """A request that is answered at once, with its own number."""
+    """Encode a request that gets an immediate response containing the request's number."""
     return encode_request(MAX_OFFSET, opaque, {"topic": topic, "queueId": str(opaque)}, **more)
 
 
@@ -224,13 +227,13 @@ async def serving(
 
 
 async def until(condition: Any) -> None:
-    """Let the server run until something is so."""
+    """Let the server run until the condition is true."""
     with trio.fail_after(20):
         while not condition():
             await trio.lowlevel.checkpoint()
 
 
-async def test_requests_are_answered_in_turn() -> None:
+async def test_requests_get_responses_in_order() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.works()
@@ -259,7 +262,7 @@ NOT_FRAMES = {
 
 
 @pytest.mark.parametrize("data", NOT_FRAMES.values(), ids=NOT_FRAMES)
-async def test_what_is_no_frame_closes_only_its_connection(data: bytes) -> None:
+async def test_invalid_frame_closes_only_its_connection(data: bytes) -> None:
     async with serving() as served:
         other, bad = await served.connect(), await served.connect()
         await other.works()
@@ -294,7 +297,7 @@ async def test_random_bytes_do_not_affect_other_connections() -> None:
         for _ in range(50):
             bad = await served.connect()
             with structlog.testing.capture_logs():
-                # A plausible length first, so that every layer gets its share.
+                # Start with a plausible length, so that the bytes reach every layer.
                 head = struct.pack(">II", rng.randrange(300), rng.randrange(300))
                 try:
                     await bad.say(head, rng.randbytes(rng.randrange(2000)))
@@ -306,7 +309,7 @@ async def test_random_bytes_do_not_affect_other_connections() -> None:
         assert served.connections() == 1
 
 
-async def test_an_unknown_code_and_a_missing_field_are_answered() -> None:
+async def test_unknown_code_and_missing_field_get_error_responses() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(9999, 1), encode_request(MAX_OFFSET, 2, {"topic": "T"}))
@@ -317,7 +320,7 @@ async def test_an_unknown_code_and_a_missing_field_are_answered() -> None:
         await client.works()
 
 
-async def test_one_way_requests_get_no_answer_not_even_an_error() -> None:
+async def test_one_way_requests_get_no_response_even_on_error() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(
@@ -334,7 +337,7 @@ async def test_one_way_requests_get_no_answer_not_even_an_error() -> None:
         await client.works()
 
 
-async def test_a_bug_in_a_handler_is_logged_and_answered() -> None:
+async def test_handler_bug_is_logged_and_gets_an_error_response() -> None:
     async with serving() as served:
         client = await served.connect()
         with structlog.testing.capture_logs() as logs:
@@ -354,10 +357,10 @@ async def test_a_fail_stop_passes_through_the_server() -> None:
             await trio.sleep_forever()
 
 
-# --- answers that come later ---------------------------------------------------------------------
+# --- deferred responses
 
 
-async def test_a_later_answer_leaves_without_being_flushed() -> None:
+async def test_deferred_response_is_sent_without_an_explicit_flush() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(310, 1, SEND_FIELDS), ask(2))
@@ -414,7 +417,7 @@ async def test_a_slow_reader_is_paused_and_others_are_served() -> None:
         assert served.server.statistics().paused == 0
 
 
-async def test_unanswered_requests_are_bounded() -> None:
+async def test_pending_requests_are_bounded() -> None:
     async with serving(ServerLimits(unanswered_max=10)) as served:
         client, other = await served.connect(), await served.connect()
         await client.say(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
@@ -434,7 +437,7 @@ async def test_unanswered_requests_are_bounded() -> None:
         await client.works()
 
 
-async def test_fast_path_requests_are_bounded_and_answered_together() -> None:
+async def test_fast_path_requests_are_bounded_and_their_responses_are_batched() -> None:
     fast_handlers = FastHandlers()
     sends = [encode_request(310, opaque, SEND_FIELDS, b"body") for opaque in range(100)]
     limits = ServerLimits(unanswered_max=10, unanswered_bytes_max=10 * len(sends[0]))
@@ -457,7 +460,7 @@ async def test_fast_path_requests_are_bounded_and_answered_together() -> None:
         await client.works()
 
 
-async def test_a_bug_in_a_fast_path_is_answered() -> None:
+async def test_fast_path_bug_gets_an_error_response() -> None:
     async with serving(None, (("127.0.0.1", 0),), FastHandlers()) as served:
         client = await served.connect()
         await client.say(encode_request(310, 2, {}))
@@ -466,7 +469,7 @@ async def test_a_bug_in_a_fast_path_is_answered() -> None:
         await client.works()
 
 
-async def test_unanswered_one_way_requests_are_bounded_too() -> None:
+async def test_pending_one_way_requests_are_bounded_too() -> None:
     async with serving(ServerLimits(unanswered_max=10)) as served:
         client = await served.connect()
         send = [encode_request(310, 1, SEND_FIELDS, one_way=True) for _ in range(30)]
@@ -484,7 +487,7 @@ async def test_unanswered_one_way_requests_are_bounded_too() -> None:
         assert [frame.opaque for frame in await client.hear()] == [2]
 
 
-async def test_bodies_on_their_way_are_bounded() -> None:
+async def test_request_bodies_in_flight_are_bounded() -> None:
     async with serving(ServerLimits(unanswered_bytes_max=1 << 20)) as served:
         client = await served.connect()
         send = encode_request(310, 1, SEND_FIELDS, bytes(200_000))
@@ -501,8 +504,8 @@ async def test_bodies_on_their_way_are_bounded() -> None:
         assert len(await client.hear(20)) == 20
 
 
-async def test_a_reader_far_too_slow_is_given_up() -> None:
-    """Held requests that come due at once may pass the pausing limit, but not every limit."""
+async def test_extremely_slow_reader_is_disconnected() -> None:
+    """Long polls that complete together may exceed the pause limit, but not the hard limit."""
     async with serving(ServerLimits(out_bytes_fatal=1 << 20)) as served:
         client, other = await served.connect(), await served.connect()
         await client.say(*(encode_request(310, opaque, SEND_FIELDS) for opaque in range(100)))
@@ -533,7 +536,7 @@ async def test_incomplete_frames_of_all_connections_are_bounded() -> None:
 
 
 async def test_clients_that_read_nothing_leave_memory_for_the_others() -> None:
-    """Together they ask for sixteen times what there is, each for less than it may have alone."""
+    """Together they request sixteen times the budget, while each stays below its own limit."""
     budget = MemoryBudget(16 << 20)
     async with serving(budget=budget) as served:
         other = await served.connect()
@@ -550,7 +553,7 @@ async def test_clients_that_read_nothing_leave_memory_for_the_others() -> None:
         await other.works()
 
 
-async def test_a_new_large_answer_displaces_smaller_frames_that_stall() -> None:
+async def test_new_large_response_evicts_smaller_stalled_frames() -> None:
     budget = MemoryBudget(1_000_000)
     async with serving(budget=budget) as served:
         reader = await served.connect()
@@ -566,7 +569,7 @@ async def test_a_new_large_answer_displaces_smaller_frames_that_stall() -> None:
         assert served.connections() < 4
 
 
-async def test_requests_are_refused_while_those_in_work_take_all_memory() -> None:
+async def test_requests_are_rejected_while_requests_in_progress_use_all_memory() -> None:
     budget = MemoryBudget(200_000)
     async with serving(budget=budget) as served:
         for _ in range(10):
@@ -587,7 +590,7 @@ async def test_requests_are_refused_while_those_in_work_take_all_memory() -> Non
         await until(lambda: len(served.handler.waiting) == 11)
 
 
-async def test_what_is_held_is_given_back_to_the_budget() -> None:
+async def test_memory_is_returned_to_the_budget() -> None:
     budget = MemoryBudget(16 << 20)
     async with serving(budget=budget) as served:
         reads, leaves = await served.connect(), await served.connect()
@@ -602,8 +605,8 @@ async def test_what_is_held_is_given_back_to_the_budget() -> None:
         assert budget.used_bytes == 0
 
 
-async def test_a_client_that_asks_for_much_does_not_delay_the_others() -> None:
-    """One event-loop iteration serves it for a limited time. The handlers set the clock."""
+async def test_heavy_client_does_not_delay_the_others() -> None:
+    """Each event loop iteration serves it for a limited time. The handlers advance the clock."""
     host = SlowHost()
     async with serving(host=host) as served:
         greedy, other = await served.connect(), await served.connect()
@@ -618,7 +621,7 @@ async def test_a_client_that_asks_for_much_does_not_delay_the_others() -> None:
         assert [frame.opaque for frame in await greedy.hear(1000)] == list(range(1000))
 
 
-async def test_a_connection_over_the_limit_is_refused() -> None:
+async def test_connection_over_the_limit_is_rejected() -> None:
     async with serving(ServerLimits(connections_max=2)) as served:
         first, second = await served.connect(), await served.connect()
         await first.works()
@@ -641,7 +644,7 @@ def descriptors(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-async def test_a_thousand_idle_connections_cost_a_working_one_nothing() -> None:
+async def test_thousand_idle_connections_do_not_slow_down_an_active_connection() -> None:
     gc.collect()
     with descriptors(4096):
         async with serving() as served:
@@ -650,8 +653,8 @@ async def test_a_thousand_idle_connections_cost_a_working_one_nothing() -> None:
             await client.say(*(ask(opaque) for opaque in range(100)))
             assert len(await client.hear(100)) == 100
             assert served.connections() == 1001
-            for one in idle:
-                await one.stream.aclose()
+            for idle_connection in idle:
+                await idle_connection.stream.aclose()
             await until(lambda: served.connections() == 1)
 
 
@@ -662,7 +665,7 @@ async def test_running_out_of_descriptors_pauses_accepting() -> None:
         waiting = socket.socket()
         waiting.setblocking(False)
         with structlog.testing.capture_logs() as logs:
-            # No descriptor is free beyond those that are open already.
+            # Allow no descriptors beyond those that are already open.
             with descriptors(waiting.fileno() + 1):
                 assert waiting.connect_ex(served.server.addresses[0]) in (0, 115)
                 await until(lambda: logs)
@@ -673,10 +676,10 @@ async def test_running_out_of_descriptors_pauses_accepting() -> None:
             await second.stream.aclose()
 
 
-# --- coming and going ----------------------------------------------------------------------------
+# --- opening and closing connections
 
 
-async def test_the_end_of_a_connection_calls_its_callbacks() -> None:
+async def test_closing_a_connection_calls_its_callbacks() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(
@@ -690,13 +693,13 @@ async def test_the_end_of_a_connection_calls_its_callbacks() -> None:
 
         assert served.handler.lost == ["A"]
         assert connection.closed
-        complete(served.handler.waiting[0])  # dropped without an error
+        complete(served.handler.waiting[0])  # The response is dropped without an error.
         connection.on_close(lambda: served.handler.lost.append("late"))
         assert served.handler.lost == ["A", "late"]
 
 
 @pytest.mark.parametrize("asks, level", [(False, "debug"), (True, "info")])
-async def test_the_end_of_a_connection_is_news_only_if_answers_are_due(
+async def test_log_level_of_a_closed_connection_depends_on_pending_responses(
     asks: bool, level: str
 ) -> None:
     async with serving() as served:
@@ -730,7 +733,7 @@ async def test_a_failing_close_callback_does_not_stop_the_others() -> None:
         ]
 
 
-async def test_a_half_closed_connection_still_gets_its_answers() -> None:
+async def test_half_closed_connection_still_gets_its_responses() -> None:
     async with serving() as served:
         client = await served.connect()
         view = encode_request(33, 1, {"offset": str(6 << 20)})
@@ -743,7 +746,7 @@ async def test_a_half_closed_connection_still_gets_its_answers() -> None:
         await until(lambda: served.connections() == 0)
 
 
-async def test_a_reset_connection_is_gone() -> None:
+async def test_reset_connection_is_removed() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.works()
@@ -761,14 +764,14 @@ async def test_an_idle_connection_is_closed() -> None:
         assert [line["reason"] for line in logs if "reason" in line] == ["idle"]
 
 
-async def test_the_main_and_the_vip_port_serve_alike() -> None:
+async def test_main_and_vip_ports_behave_the_same() -> None:
     async with serving(listen=(("127.0.0.1", 0), ("127.0.0.1", 0))) as served:
         assert len(set(served.server.addresses)) == 2
         for which in (0, 1):
             await (await served.connect(which)).works()
 
 
-async def test_a_port_in_use_is_named() -> None:
+async def test_error_names_the_port_that_is_in_use() -> None:
     async with serving() as served:
         address = served.server.addresses[0]
         with pytest.raises(AddressUnavailable, match=f"port {address[1]} is in use"):
@@ -784,7 +787,7 @@ async def test_a_reserved_port_can_be_listened_on() -> None:
             await (await served.connect()).works()
 
 
-async def test_a_bad_host_is_named() -> None:
+async def test_error_names_the_invalid_host() -> None:
     with pytest.raises(AddressUnavailable, match=r"cannot listen on 192\.0\.2\.1:0"):
         await Server(routes([]), [("192.0.2.1", 0)]).run()
 
@@ -797,10 +800,10 @@ async def test_a_stopped_server_closes_its_connections() -> None:
     await stream.aclose()
 
 
-# --- the server asks -----------------------------------------------------------------------------
+# --- requests from the server to a client
 
 
-async def test_a_client_can_be_asked_and_answers_are_matched() -> None:
+async def test_server_can_send_requests_to_a_client_and_match_the_responses() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(215, 1, {"topic": "A"}))
@@ -816,14 +819,15 @@ async def test_a_client_can_be_asked_and_answers_are_matched() -> None:
         assert (question.code, question.body, question.opaque) == (33, b"body", 2)
         assert not question.is_one_way
 
-        # One answer to nothing, one to the notice, which awaits none, and then the right one.
+        # Send an unsolicited response, then a response to the one-way notification, and then the
+        # expected response.
         for opaque in (77, 1, 2):
             await client.say(encode_frame(Frame(code=0, flag=1, opaque=opaque)))
         await client.works()
         assert [reply and reply.opaque for reply in replies] == [2]
 
 
-async def test_a_question_ends_with_its_connection() -> None:
+async def test_request_to_a_client_ends_when_its_connection_closes() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(215, 1, {"topic": "A"}))
@@ -840,7 +844,7 @@ async def test_a_question_ends_with_its_connection() -> None:
         assert replies == [None, None]
 
 
-async def test_questions_that_await_an_answer_are_bounded() -> None:
+async def test_pending_requests_to_a_client_are_bounded() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(215, 1, {"topic": "A"}))
@@ -854,7 +858,7 @@ async def test_questions_that_await_an_answer_are_bounded() -> None:
         assert len(await client.hear(REPLIES_AWAITED_MAX)) == REPLIES_AWAITED_MAX
 
 
-async def test_the_answer_to_a_forgotten_request_is_ignored() -> None:
+async def test_response_to_a_forgotten_request_is_ignored() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(215, 1, {"topic": "A"}))
@@ -873,14 +877,14 @@ async def test_the_answer_to_a_forgotten_request_is_ignored() -> None:
         assert [asked[-1].opaque] == [reply and reply.opaque for reply in replies]
 
 
-async def test_a_client_that_reads_nothing_is_not_asked() -> None:
+async def test_no_requests_are_sent_to_a_client_that_does_not_read() -> None:
     async with serving(limits=ServerLimits(out_bytes_max=1000)) as served:
         client = await served.connect()
         await client.say(encode_request(215, 1, {"topic": "A"}))
         await client.hear()
         (connection,) = served.handler.connections
         replies: list[Frame | None] = []
-        for _ in range(2):  # nothing leaves before this task waits
+        for _ in range(2):  # Nothing is sent until this task yields.
             connection.request(ViewMessage(offset=5), bytes(1000), on_reply=replies.append)
 
         assert [None] == replies
@@ -888,7 +892,7 @@ async def test_a_client_that_reads_nothing_is_not_asked() -> None:
         assert 1000 == len(question.body)
 
 
-async def test_a_bug_in_taking_an_answer_is_logged() -> None:
+async def test_bug_in_a_response_callback_is_logged() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.say(encode_request(215, 1, {"topic": "A"}))
@@ -904,7 +908,7 @@ async def test_a_bug_in_taking_an_answer_is_logged() -> None:
         assert [line["event"] for line in logs] == ["remoting.handler_failed"]
 
 
-async def test_a_binary_peer_is_asked_in_binary() -> None:
+async def test_binary_client_receives_binary_requests() -> None:
     async with serving() as served:
         client = await served.connect()
         request = Frame(code=215, opaque=1, fields={"topic": "A"}, serialization=1)

@@ -1,4 +1,4 @@
-"""TLS on the clients' port, and the limits for connections that have proved nothing yet."""
+"""Tests for TLS on the client port, and for the limits on unauthenticated connections."""
 
 import os
 import socket
@@ -30,8 +30,8 @@ OTHER_CA = trustme.CA()
 OTHER_ADDRESS = "127.0.0.2"
 
 
-class HeldHost(RealHost):
-    """A machine on which the test moves the clock of deadlines, and can hold the thread back."""
+class PausableHost(RealHost):
+    """A host on which the test can advance the deadline clock and pause the worker thread."""
 
     def __init__(self):
         super().__init__()
@@ -45,7 +45,7 @@ class HeldHost(RealHost):
     async def run_in_thread(self, fn, *args, **how):
         if fn.__name__ == "_compute":
             with suppress(OSError):
-                self.steps += [each.tls._socket.getpeername()[0] for each in args[0]]
+                self.steps += [handshake.tls._socket.getpeername()[0] for handshake in args[0]]
             async with self.thread:
                 pass
         return await trio.to_thread.run_sync(fn, *args, **how)
@@ -53,7 +53,7 @@ class HeldHost(RealHost):
 
 @pytest.fixture
 def host():
-    return HeldHost()
+    return PausableHost()
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def trusting(ca=CA, *, version=TLS_1_3, signed_by=None):
 
 
 async def plain(served, source="127.0.0.1"):
-    """A connection that the server has accepted."""
+    """Open a connection and wait until the server has accepted it."""
     before = served.server.statistics().accepted
     client = Client(await trio.open_tcp_stream(*served.server.addresses[0], local_address=source))
     served.clients.append(client)
@@ -93,8 +93,11 @@ async def authenticate(served, client):
     served.handler.connections[-1].mark_authenticated()
 
 
-async def shaken_but_for_the_last_step(client):
-    """The client's TLS, and its buffers: the test decides what is sent together."""
+async def start_handshake(client):
+    """Run the handshake up to its last step, and return the client's TLS object and buffers.
+
+    This lets the test decide which bytes are sent together.
+    """
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = trusting().wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
     while True:
@@ -106,7 +109,9 @@ async def shaken_but_for_the_last_step(client):
 
 
 def reasons(logs):
-    return [each["reason"] for each in logs if each["log_level"] == "warning" and "reason" in each]
+    return [
+        event["reason"] for event in logs if event["log_level"] == "warning" and "reason" in event
+    ]
 
 
 @pytest.mark.parametrize("version", [TLS_1_2, TLS_1_3])
@@ -117,7 +122,7 @@ async def test_one_port_serves_tls_and_plain_text(serve, version):
 
 
 @pytest.mark.parametrize("version", [TLS_1_2, TLS_1_3])
-async def test_a_handshake_goes_on_when_a_full_socket_has_room_again(serve, version, monkeypatch):
+async def test_handshake_continues_when_a_full_socket_has_room_again(serve, version, monkeypatch):
     push, full = AcceptedTls.push, cycle([True, False])
 
     def every_other_time(tls):
@@ -130,14 +135,16 @@ async def test_a_handshake_goes_on_when_a_full_socket_has_room_again(serve, vers
         await encrypted(await plain(served), trusting(version=version)).works()
 
 
-async def test_a_server_that_only_connects_with_tls_does_not_serve_it(serve):
+async def test_server_that_uses_tls_only_for_outgoing_connections_does_not_accept_it(serve):
     async with serve(mode="disabled", connect=True) as served:
         with pytest.raises(trio.BrokenResourceError):
             await encrypted(await plain(served)).works()
 
 
 @pytest.mark.parametrize(("serialization", "size"), [(JSON, 4 << 20), (BINARY, 0)])
-async def test_enforcing_tells_a_plain_client_why_it_is_not_served(serve, serialization, size):
+async def test_enforcing_mode_tells_a_plain_text_client_why_it_is_rejected(
+    serve, serialization, size
+):
     async with serve() as served:
         client = await plain(served)
         await client.say(ask(5, body=bytes(size), serialization=serialization), ask(6))
@@ -176,7 +183,7 @@ async def test_other_first_bytes_close_only_their_connection(serve, content):
         ("none", OTHER_CA, None),
     ],
 )
-async def test_client_certificates_are_verified_if_asked_for(serve, asked, signed_by, alert):
+async def test_client_certificates_are_verified_if_configured(serve, asked, signed_by, alert):
     async with serve(client_certificates=asked) as served:
         client = encrypted(await plain(served), trusting(signed_by=signed_by))
         if alert is None:
@@ -187,7 +194,7 @@ async def test_client_certificates_are_verified_if_asked_for(serve, asked, signe
             assert alert in str(raised.value.__cause__)
 
 
-async def test_a_replaced_certificate_is_used_and_connections_stay(serve, tmp_path, monkeypatch):
+async def test_replaced_certificate_is_used_and_connections_stay_open(serve, tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "CHECK_INTERVAL_S", 0.01)
     async with serve() as served:
         old = encrypted(await plain(served))
@@ -202,10 +209,10 @@ async def test_a_replaced_certificate_is_used_and_connections_stay(serve, tmp_pa
 
 
 @pytest.mark.parametrize("end", ["close_notify", "shutdown", "forged_record"])
-async def test_a_request_in_one_packet_with_handshake_and_end_is_served(serve, end):
+async def test_request_in_the_same_packet_as_handshake_and_close_is_served(serve, end):
     async with serve() as served:
         client = await plain(served)
-        tls, incoming, outgoing = await shaken_but_for_the_last_step(client)
+        tls, incoming, outgoing = await start_handshake(client)
         tls.write(ask(3))
         if end == "close_notify":
             with suppress(ssl.SSLWantReadError):
@@ -221,9 +228,9 @@ async def test_a_request_in_one_packet_with_handshake_and_end_is_served(serve, e
 
     assert 1 == served.handler.requests
     if end != "forged_record":
-        assert [3] == [each.opaque for each in Framer().feed(tls.read())]
+        assert [3] == [frame.opaque for frame in Framer().feed(tls.read())]
         with suppress(ssl.SSLZeroReturnError):
-            assert b"" == tls.read()  # without a close_notify it wants more
+            assert b"" == tls.read()  # Without a close_notify, the read would wait for more data.
 
 
 async def test_a_paused_connection_loses_no_request(serve):
@@ -236,10 +243,10 @@ async def test_a_paused_connection_loses_no_request(serve):
             await until(lambda: served.handler.waiting)
             complete(served.handler.waiting.pop(0))
 
-        assert list(range(40)) == [each.opaque for each in await client.hear(40)]
+        assert list(range(40)) == [frame.opaque for frame in await client.hear(40)]
 
 
-async def test_answers_for_a_slow_reader_are_counted_with_their_encrypted_copy(serve):
+async def test_responses_to_a_slow_reader_are_counted_with_their_encrypted_copy(serve):
     async with serve() as served:
         client = encrypted(await plain(served))
         await authenticate(served, client)
@@ -250,11 +257,11 @@ async def test_answers_for_a_slow_reader_are_counted_with_their_encrypted_copy(s
         await until(lambda: connection.blocked)
 
         assert served.server.budget.used_bytes > connection.out_bytes
-        assert [bytes(1_000_000)] * 8 == [each.body for each in await client.hear(8)]
+        assert [bytes(1_000_000)] * 8 == [frame.body for frame in await client.hear(8)]
         assert 0 == served.server.budget.used_bytes
 
 
-async def test_handshakes_delay_no_request_and_addresses_take_turns(serve, host):
+async def test_handshakes_do_not_delay_requests_and_addresses_take_turns(serve, host):
     async with serve() as served:
         neighbour = encrypted(await plain(served))
         await neighbour.works()
@@ -264,13 +271,13 @@ async def test_handshakes_delay_no_request_and_addresses_take_turns(serve, host)
                 nursery.start_soon(encrypted(await plain(served, source)).works)
                 await until(lambda: host.steps)
             connections = served.server._connections.values()
-            await until(lambda: sum(each.paused for each in connections) == 6)
+            await until(lambda: sum(connection.paused for connection in connections) == 6)
             await neighbour.works()
 
     assert host.steps.index(OTHER_ADDRESS) <= 2
 
 
-async def test_a_flood_of_handshakes_displaces_its_own_even_from_the_thread(serve, host):
+async def test_handshake_flood_evicts_its_own_connections_even_from_the_worker_thread(serve, host):
     async with serve(ServerLimits(handshakes_max=3)) as served:
         early = await plain(served, OTHER_ADDRESS)
         async with host.thread:
@@ -286,7 +293,7 @@ async def test_a_flood_of_handshakes_displaces_its_own_even_from_the_thread(serv
 async def test_a_handshake_has_a_deadline_and_a_silent_plain_client_has_none(serve, host):
     async with serve(mode="permissive") as served:
         silent, late, done = [await plain(served) for _ in range(3)]
-        await shaken_but_for_the_last_step(late)
+        await start_handshake(late)
         done = encrypted(done)
         await done.works()
         host.now_s += ServerLimits().handshake_timeout_s
@@ -295,7 +302,7 @@ async def test_a_handshake_has_a_deadline_and_a_silent_plain_client_has_none(ser
         await done.works()
 
 
-async def test_refusals_are_logged_a_few_times_a_minute(serve, host):
+async def test_rejections_are_logged_only_a_few_times_per_minute(serve, host):
     async def refused(source):
         client = await plain(served, source)
         await client.say(bytes(8))
@@ -310,11 +317,11 @@ async def test_refusals_are_logged_a_few_times_a_minute(serve, host):
             await refused("127.0.0.1")
 
     assert ["the client did not use TLS, but tls.mode is enforcing"] * 5 == reasons(logs)
-    assert [7] == [each["closed_connections"] for each in logs if "closed_connections" in each]
+    assert [7] == [event["closed_connections"] for event in logs if "closed_connections" in event]
 
 
 @pytest.mark.parametrize("limit", [{"unauthenticated_max": 3}, {"connections_max": 4}, {}])
-async def test_a_flood_of_unauthenticated_connections_locks_no_client_out(limit):
+async def test_flood_of_unauthenticated_connections_does_not_lock_out_clients(limit):
     connection_budget().limit = None if limit else 4
     async with serving(ServerLimits(**limit), authenticates=True) as served:
         known = await plain(served)
@@ -340,7 +347,7 @@ async def test_unsigned_requests_do_not_extend_the_deadline(host):
         await known.works()
 
 
-async def test_a_large_first_frame_displaces_stalled_ones():
+async def test_large_first_frame_evicts_stalled_frames():
     frame = ask(1, body=os.urandom(4 << 20))
     limits = ServerLimits(unauthenticated_bytes_max=6 << 20)
     async with serving(limits, authenticates=True) as served:
@@ -357,7 +364,7 @@ async def test_a_large_first_frame_displaces_stalled_ones():
         await silent.works()
 
 
-async def test_a_connection_that_ends_inside_a_frame_leaves_nothing_in_the_budget():
+async def test_connection_closed_in_the_middle_of_a_frame_releases_its_budget():
     async with serving() as served:
         client = await plain(served)
         await client.say(ask(1, body=bytes(100_000))[:-1])
