@@ -1,4 +1,4 @@
-"""For mypy, in `make check`: it infers the answer of `ask` and refuses foreign messages."""
+"""Type checks for `make check`: mypy infers the result of `ask` and rejects wrong message types."""
 
 from typing import assert_type
 

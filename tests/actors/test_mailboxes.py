@@ -1,4 +1,4 @@
-"""What an actor and its callers can rely on."""
+"""Tests for the guarantees that mailboxes give to an actor and its callers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Note:
 
 @define
 class Doubler:
-    """Answers calls, keeps notes, and crashes on a negative number."""
+    """An actor that replies to calls, records notes, and crashes on a negative number."""
 
     notes: list[str]
     gate: trio.Event = field(factory=trio.Event)
@@ -58,7 +58,7 @@ def doubler(**options: Any) -> tuple[Child[Double | Note], list[str]]:
     return Child("doubler", lambda: Doubler(notes), **options), notes
 
 
-async def test_a_call_is_answered() -> None:
+async def test_ask_returns_the_reply() -> None:
     child, _ = doubler()
     async with running(child):
         answer = await child.ref.ask(Double(21))
@@ -66,7 +66,7 @@ async def test_a_call_is_answered() -> None:
     assert 42 == answer
 
 
-async def test_a_crash_fails_the_call_in_hand_and_the_queued_ones(autojump_clock: Any) -> None:
+async def test_crash_fails_the_current_call_and_all_queued_calls(autojump_clock: Any) -> None:
     child, _ = doubler()
     fates: dict[int, bool] = {}
 
@@ -80,7 +80,7 @@ async def test_a_crash_fails_the_call_in_hand_and_the_queued_ones(autojump_clock
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, -1)
             await trio.testing.wait_all_tasks_blocked()
-        await child.ref.ask(Double(1))  # the next incarnation answers under the same ref
+        await child.ref.ask(Double(1))  # The restarted actor is reachable through the same ref.
 
         child.ref.tell_nowait(Note("before"))
         in_hand, queued = Double(-2), Double(3)
@@ -96,7 +96,7 @@ async def test_a_crash_fails_the_call_in_hand_and_the_queued_ones(autojump_clock
     assert not indefinite.value.definite
 
 
-async def test_what_was_queued_dies_with_the_incarnation(autojump_clock: Any) -> None:
+async def test_queued_messages_are_dropped_when_the_actor_restarts(autojump_clock: Any) -> None:
     child, notes = doubler()
     async with running(child):
         child.ref.tell_nowait(Double(-1))
@@ -108,7 +108,7 @@ async def test_what_was_queued_dies_with_the_incarnation(autojump_clock: Any) ->
     assert ["kept"] == notes
 
 
-async def test_what_is_sent_before_the_start_waits_for_it(autojump_clock: Any) -> None:
+async def test_messages_sent_before_startup_are_queued(autojump_clock: Any) -> None:
     child, notes = doubler()
     child.ref.tell_nowait(Note("early"))
     async with running(child):
@@ -117,7 +117,7 @@ async def test_what_is_sent_before_the_start_waits_for_it(autojump_clock: Any) -
     assert ["early"] == notes
 
 
-async def test_a_full_mailbox_pushes_back(autojump_clock: Any) -> None:
+async def test_full_mailbox_applies_backpressure(autojump_clock: Any) -> None:
     child, notes = doubler(mailbox=2)
     child.ref.tell_nowait(Note("1"))
     child.ref.tell_nowait(Note("2"))
@@ -136,7 +136,9 @@ async def test_a_full_mailbox_pushes_back(autojump_clock: Any) -> None:
     assert ["1", "2", "3", "4"] == notes
 
 
-async def test_a_stopped_actor_drains_its_mailbox_and_refuses_more(autojump_clock: Any) -> None:
+async def test_stopped_actor_drains_its_mailbox_and_rejects_new_messages(
+    autojump_clock: Any,
+) -> None:
     child, notes = doubler()
     async with running(child):
         for text in ("a", "b", "c"):
@@ -148,7 +150,7 @@ async def test_a_stopped_actor_drains_its_mailbox_and_refuses_more(autojump_cloc
     assert down.value.definite
 
 
-async def test_calls_left_unanswered_at_a_normal_end_fail_as_indefinite(
+async def test_calls_without_a_reply_fail_as_indefinite_when_the_actor_exits(
     autojump_clock: Any,
 ) -> None:
     class Forgetful:
@@ -164,7 +166,7 @@ async def test_calls_left_unanswered_at_a_normal_end_fail_as_indefinite(
     assert not down.value.definite
 
 
-async def test_the_first_answer_counts(autojump_clock: Any) -> None:
+async def test_only_the_first_reply_takes_effect(autojump_clock: Any) -> None:
     class Twice:
         async def run(self, inbox: Inbox[Double]) -> None:
             async for call in inbox:
@@ -177,7 +179,7 @@ async def test_the_first_answer_counts(autojump_clock: Any) -> None:
         assert 1 == await child.ref.ask(Double(0))
 
 
-async def test_a_refusal_is_raised_at_the_asker(autojump_clock: Any) -> None:
+async def test_rejected_call_raises_in_the_caller(autojump_clock: Any) -> None:
     class Refusing:
         async def run(self, inbox: Inbox[Double]) -> None:
             async for call in inbox:
@@ -208,7 +210,7 @@ async def test_a_cancelled_call_stays_in_the_mailbox(autojump_clock: Any) -> Non
     assert [5] == taken
 
 
-async def test_batches_take_all_that_waits_up_to_the_limit(autojump_clock: Any) -> None:
+async def test_batch_contains_all_queued_messages_up_to_the_limit(autojump_clock: Any) -> None:
     sizes: list[int] = []
 
     class Batching:

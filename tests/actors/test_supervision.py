@@ -1,4 +1,4 @@
-"""Order, strategies, restart limits, graceful and forced stops."""
+"""Tests for start order, restart strategies and limits, and graceful and forced shutdown."""
 
 from __future__ import annotations
 
@@ -30,17 +30,17 @@ from dledger_py.actors.incarnation import State
 
 @define(eq=False)
 class Do(Call[None]):
-    """Run `action` inside the actor."""
+    """A call that runs `action` inside the actor."""
 
     action: Callable[[], None] = field(default=lambda: None)
 
 
 @define
 class Recorder:
-    """An actor that records its starts and stops, and takes time for both."""
+    """An actor that starts and stops slowly, and records both events."""
 
     name: str
-    life: list[str]
+    lifecycle: list[str]
     ready_after_s: float = 0.0
     stop_takes_s: float = 0.0
 
@@ -61,9 +61,9 @@ class Recorder:
         return f"record of {self.name}"
 
 
-def recorder(name: str, life: list[str], **options: Any) -> Child[Do]:
+def recorder(name: str, lifecycle: list[str], **options: Any) -> Child[Do]:
     times = {key: options.pop(key) for key in ("ready_after_s", "stop_takes_s") if key in options}
-    return Child(name, lambda: Recorder(name, life, **times), **options)
+    return Child(name, lambda: Recorder(name, lifecycle, **times), **options)
 
 
 def crash(error: BaseException | None = None) -> Do:
@@ -79,52 +79,56 @@ async def crash_and_complete(child: Child[Do], error: BaseException | None = Non
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def life_of(
+async def events_after_crash(
     strategy: Strategy, victim: str, *, restart_of_c: Restart = Restart.ALWAYS
 ) -> list[str]:
-    """What happens to a, b, c when `victim` crashes once."""
-    life: list[str] = []
-    children = {name: recorder(name, life) for name in "ab"}
-    children["c"] = recorder("c", life, restart=restart_of_c)
+    """Crash `victim` once, and return the starts and stops of the children a, b and c."""
+    lifecycle: list[str] = []
+    children = {name: recorder(name, lifecycle) for name in "ab"}
+    children["c"] = recorder("c", lifecycle, restart=restart_of_c)
     tree = Supervisor("tree", tuple(children.values()), strategy)
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
-        life.clear()
+        lifecycle.clear()
         await crash_and_complete(children[victim])
-        seen = list(life)
+        seen = list(lifecycle)
         nursery.cancel_scope.cancel()
     return seen
 
 
 async def test_children_start_in_order_and_stop_in_reverse(autojump_clock: Any) -> None:
-    life: list[str] = []
+    lifecycle: list[str] = []
     tree = Supervisor(
-        "tree", [recorder(n, life, ready_after_s=1 / len(n)) for n in ("a", "bb", "ccc")]
+        "tree", [recorder(n, lifecycle, ready_after_s=1 / len(n)) for n in ("a", "bb", "ccc")]
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
-        started = list(life)
+        started = list(lifecycle)
         nursery.cancel_scope.cancel()
 
     assert ["+a", "+bb", "+ccc"] == started
-    assert ["-ccc", "-bb", "-a"] == life[3:]
+    assert ["-ccc", "-bb", "-a"] == lifecycle[3:]
 
 
 async def test_the_next_child_waits_until_the_previous_one_is_ready(autojump_clock: Any) -> None:
-    life: list[str] = []
-    tree = Supervisor("tree", [recorder("slow", life, ready_after_s=5.0), recorder("next", life)])
+    lifecycle: list[str] = []
+    tree = Supervisor(
+        "tree", [recorder("slow", lifecycle, ready_after_s=5.0), recorder("next", lifecycle)]
+    )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(tree.serve)
         await trio.sleep(4)
-        before = list(life)
+        before = list(lifecycle)
         await trio.sleep(2)
         nursery.cancel_scope.cancel()
 
     assert ["+slow"] == before
-    assert ["+slow", "+next"] == life[:2]
+    assert ["+slow", "+next"] == lifecycle[:2]
 
 
-async def test_an_actor_that_never_iterates_says_ready_itself(autojump_clock: Any) -> None:
+async def test_actor_that_never_reads_its_inbox_reports_readiness_explicitly(
+    autojump_clock: Any,
+) -> None:
     class Ticker:
         async def run(self, inbox: Inbox[None]) -> None:
             inbox.ready()
@@ -149,18 +153,18 @@ async def test_an_actor_that_never_iterates_says_ready_itself(autojump_clock: An
         (Strategy.ONE_FOR_ALL, "b", ["-c", "-a", "+a", "+b", "+c"]),
     ],
 )
-async def test_a_crash_restarts_the_company_in_order(
+async def test_crash_restarts_the_affected_children_in_order(
     strategy: Strategy, victim: str, expected: list[str], autojump_clock: Any
 ) -> None:
-    assert expected == await life_of(strategy, victim)
+    assert expected == await events_after_crash(strategy, victim)
 
 
-async def test_a_child_that_is_never_restarted_stays_down_with_its_company(
+async def test_never_restarted_child_stays_down_when_its_siblings_restart(
     autojump_clock: Any,
 ) -> None:
-    life = await life_of(Strategy.ONE_FOR_ALL, "a", restart_of_c=Restart.NEVER)
+    lifecycle = await events_after_crash(Strategy.ONE_FOR_ALL, "a", restart_of_c=Restart.NEVER)
 
-    assert ["-c", "-b", "+a", "+b"] == life
+    assert ["-c", "-b", "+a", "+b"] == lifecycle
 
 
 @pytest.mark.parametrize(
@@ -174,7 +178,7 @@ async def test_a_child_that_is_never_restarted_stays_down_with_its_company(
         (Restart.NEVER, False, 1),
     ],
 )
-async def test_a_child_comes_back_as_its_record_says(
+async def test_child_is_restarted_according_to_its_restart_policy(
     restart: Restart, returning: bool, expected: int, autojump_clock: Any
 ) -> None:
     starts: list[None] = []
@@ -198,9 +202,9 @@ async def test_a_child_comes_back_as_its_record_says(
     assert expected == len(starts)
 
 
-async def test_too_many_restarts_end_the_supervisor(autojump_clock: Any) -> None:
-    life: list[str] = []
-    child, witness = recorder("child", life), recorder("witness", life)
+async def test_too_many_restarts_stop_the_supervisor(autojump_clock: Any) -> None:
+    lifecycle: list[str] = []
+    child, witness = recorder("child", lifecycle), recorder("witness", lifecycle)
     tree = Supervisor("tree", [witness, child], max_restarts=2, period_s=10)
 
     with pytest.RaisesGroup(RestartsExhausted) as caught:
@@ -212,12 +216,12 @@ async def test_too_many_restarts_end_the_supervisor(autojump_clock: Any) -> None
     exhausted = caught.value.exceptions[0]
     assert "'tree' gave up on 'child': more than 2 restarts in 10 s" == str(exhausted)
     assert "RuntimeError('2')" == repr(exhausted.__cause__)
-    assert ["+witness", "+child", "+child", "+child", "-witness"] == life
+    assert ["+witness", "+child", "+child", "+child", "-witness"] == lifecycle
 
 
-async def test_restarts_spread_over_time_are_forgiven(autojump_clock: Any) -> None:
-    life: list[str] = []
-    child = recorder("child", life)
+async def test_restarts_spread_over_time_do_not_exceed_the_limit(autojump_clock: Any) -> None:
+    lifecycle: list[str] = []
+    child = recorder("child", lifecycle)
     tree = Supervisor("tree", [child], max_restarts=2, period_s=10)
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
@@ -229,7 +233,7 @@ async def test_restarts_spread_over_time_are_forgiven(autojump_clock: Any) -> No
     assert 6 == tree.statistics().restarts
 
 
-async def test_a_child_that_cannot_start_exhausts_its_supervisor(autojump_clock: Any) -> None:
+async def test_child_that_cannot_start_exceeds_the_restart_limit(autojump_clock: Any) -> None:
     def make() -> Recorder:
         raise OSError("port taken")
 
@@ -240,13 +244,13 @@ async def test_a_child_that_cannot_start_exhausts_its_supervisor(autojump_clock:
     assert isinstance(caught.value.exceptions[0].__cause__, OSError)
 
 
-async def test_after_its_grace_an_actor_is_cancelled(autojump_clock: Any) -> None:
-    life: list[str] = []
+async def test_actor_is_cancelled_after_its_grace_period(autojump_clock: Any) -> None:
+    lifecycle: list[str] = []
     tree = Supervisor(
         "tree",
         [
-            recorder("quick", life, stop_takes_s=2.0, grace_s=3.0),
-            recorder("slow", life, stop_takes_s=60.0, grace_s=3.0),
+            recorder("quick", lifecycle, stop_takes_s=2.0, grace_s=3.0),
+            recorder("slow", lifecycle, stop_takes_s=60.0, grace_s=3.0),
         ],
     )
     async with trio.open_nursery() as nursery:
@@ -254,35 +258,38 @@ async def test_after_its_grace_an_actor_is_cancelled(autojump_clock: Any) -> Non
         stopping_at = trio.current_time()
         nursery.cancel_scope.cancel()
 
-    assert ["!slow", "-quick"] == life[2:]
+    assert ["!slow", "-quick"] == lifecycle[2:]
     assert 5.0 == pytest.approx(trio.current_time() - stopping_at)
 
 
 async def test_trees_nest_and_refs_survive_the_restart_of_a_subtree(autojump_clock: Any) -> None:
-    life: list[str] = []
-    leaf = recorder("leaf", life)
+    lifecycle: list[str] = []
+    leaf = recorder("leaf", lifecycle)
     inner = Child("inner", lambda: Supervisor("inner", (leaf,), max_restarts=0))
-    outer = Supervisor("outer", (inner, recorder("last", life)), Strategy.REST_FOR_ONE)
+    outer = Supervisor("outer", (inner, recorder("last", lifecycle)), Strategy.REST_FOR_ONE)
     async with trio.open_nursery() as nursery:
         await nursery.start(outer.serve)
-        await crash_and_complete(leaf)  # exhausts inner, which outer restarts with all that follows
+        # This exceeds the restart limit of `inner`, so `outer` restarts it and all later children.
+        await crash_and_complete(leaf)
         await leaf.ref.ask(Do())
         await trio.testing.wait_all_tasks_blocked()
-        seen = list(life)
+        seen = list(lifecycle)
         nursery.cancel_scope.cancel()
 
     assert ["+leaf", "+last", "-last", "+leaf", "+last"] == seen
 
 
-async def test_a_nested_tree_gets_all_the_time_its_children_have(autojump_clock: Any) -> None:
-    life: list[str] = []
-    leaf = recorder("leaf", life, stop_takes_s=30.0, grace_s=40.0)
+async def test_nested_supervisor_gets_the_combined_grace_period_of_its_children(
+    autojump_clock: Any,
+) -> None:
+    lifecycle: list[str] = []
+    leaf = recorder("leaf", lifecycle, stop_takes_s=30.0, grace_s=40.0)
     inner = Child("inner", lambda: Supervisor("inner", (leaf,)), grace_s=1.0)
     async with trio.open_nursery() as nursery:
         await nursery.start(Supervisor("outer", (inner,)).serve)
         nursery.cancel_scope.cancel()
 
-    assert ["+leaf", "-leaf"] == life
+    assert ["+leaf", "-leaf"] == lifecycle
 
 
 @pytest.mark.parametrize(
@@ -293,12 +300,14 @@ async def test_a_nested_tree_gets_all_the_time_its_children_have(autojump_clock:
     ],
     ids=["bare", "in groups"],
 )
-async def test_a_fail_stop_passes_every_supervisor(wrap: Any, autojump_clock: Any) -> None:
-    life: list[str] = []
-    leaf = recorder("leaf", life)
-    sibling = recorder("sibling", life, stop_takes_s=60.0, grace_s=100.0)
+async def test_fail_stop_propagates_through_every_supervisor(
+    wrap: Any, autojump_clock: Any
+) -> None:
+    lifecycle: list[str] = []
+    leaf = recorder("leaf", lifecycle)
+    sibling = recorder("sibling", lifecycle, stop_takes_s=60.0, grace_s=100.0)
     inner = Child("inner", lambda: Supervisor("inner", (sibling, leaf)))
-    witness = recorder("witness", life, stop_takes_s=60.0, grace_s=100.0)
+    witness = recorder("witness", lifecycle, stop_takes_s=60.0, grace_s=100.0)
     stop = FailStop("segment 0: the disk is gone")
     start = trio.current_time()
 
@@ -307,12 +316,14 @@ async def test_a_fail_stop_passes_every_supervisor(wrap: Any, autojump_clock: An
             await nursery.start(Supervisor("outer", (witness, inner)).serve)
             await crash_and_complete(leaf, wrap(stop))
 
-    assert ["+witness", "+sibling", "+leaf", "!sibling", "!witness"] == life
+    assert ["+witness", "+sibling", "+leaf", "!sibling", "!witness"] == lifecycle
     assert start == trio.current_time(), "siblings of a fail-stop are not given time to drain"
 
 
-async def test_a_fail_stop_during_a_polite_stop_still_ends_the_process(autojump_clock: Any) -> None:
-    class LastWords:
+async def test_fail_stop_during_graceful_shutdown_still_stops_the_process(
+    autojump_clock: Any,
+) -> None:
+    class FailsWhileStopping:
         async def run(self, inbox: Inbox[Any]) -> None:
             async for _ in inbox:
                 pass
@@ -320,41 +331,41 @@ async def test_a_fail_stop_during_a_polite_stop_still_ends_the_process(autojump_
 
     with pytest.RaisesGroup(FailStop):
         async with trio.open_nursery() as nursery:
-            await nursery.start(Supervisor("tree", [Child("writer", LastWords)]).serve)
+            await nursery.start(Supervisor("tree", [Child("writer", FailsWhileStopping)]).serve)
             nursery.cancel_scope.cancel()
 
 
-def test_a_fail_stop_is_found_in_nested_groups() -> None:
+def test_fail_stop_is_found_in_nested_exception_groups() -> None:
     stop = FailStop("x")
 
     assert stop is fail_stop_in(BaseExceptionGroup("", [KeyError(), ExceptionGroup("", [stop])]))
     assert fail_stop_in(ExceptionGroup("", [KeyError()])) is None
 
 
-async def test_an_interrupt_is_no_crash(autojump_clock: Any) -> None:
-    life: list[str] = []
-    child = recorder("child", life)
+async def test_interrupt_is_not_treated_as_a_crash(autojump_clock: Any) -> None:
+    lifecycle: list[str] = []
+    child = recorder("child", lifecycle)
     with pytest.RaisesGroup(KeyboardInterrupt):
         async with trio.open_nursery() as nursery:
             await nursery.start(Supervisor("tree", [child]).serve)
             await crash_and_complete(child, KeyboardInterrupt())
 
-    assert ["+child"] == life
+    assert ["+child"] == lifecycle
 
 
-async def test_a_stop_interrupts_a_start_that_hangs(autojump_clock: Any) -> None:
-    life: list[str] = []
-    hanging = recorder("hanging", life, ready_after_s=1e9, grace_s=1.0)
+async def test_shutdown_interrupts_a_hung_startup(autojump_clock: Any) -> None:
+    lifecycle: list[str] = []
+    hanging = recorder("hanging", lifecycle, ready_after_s=1e9, grace_s=1.0)
     with trio.move_on_after(10):
-        await Supervisor("tree", [recorder("first", life), hanging]).serve()
+        await Supervisor("tree", [recorder("first", lifecycle), hanging]).serve()
 
-    assert ["+first", "+hanging", "-first"] == life
+    assert ["+first", "+hanging", "-first"] == lifecycle
 
 
 async def test_a_dynamic_supervisor_starts_restarts_and_stops_children(autojump_clock: Any) -> None:
-    life: list[str] = []
+    lifecycle: list[str] = []
     peers = Child("peers", lambda: DynamicSupervisor("peers"))
-    a, b = recorder("a", life), recorder("b", life)
+    a, b = recorder("a", lifecycle), recorder("b", lifecycle)
     tree = Supervisor("tree", [peers])
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)
@@ -370,14 +381,14 @@ async def test_a_dynamic_supervisor_starts_restarts_and_stops_children(autojump_
         names = [node.name for node in tree.tree().children[0].children]
         nursery.cancel_scope.cancel()
 
-    assert ["+a", "+b", "+a", "-b", "-a"] == life
+    assert ["+a", "+b", "+a", "-b", "-a"] == lifecycle
     assert ["a"] == names
 
 
-async def test_a_dynamic_supervisor_gives_up_too(autojump_clock: Any) -> None:
-    life: list[str] = []
+async def test_dynamic_supervisor_also_enforces_the_restart_limit(autojump_clock: Any) -> None:
+    lifecycle: list[str] = []
     peers = Child("peers", lambda: DynamicSupervisor("peers", max_restarts=0))
-    a, b = recorder("a", life), recorder("b", life)
+    a, b = recorder("a", lifecycle), recorder("b", lifecycle)
     with pytest.RaisesGroup(RestartsExhausted) as caught:
         async with trio.open_nursery() as nursery:
             await nursery.start(Supervisor("tree", [peers], max_restarts=0).serve)
@@ -386,12 +397,12 @@ async def test_a_dynamic_supervisor_gives_up_too(autojump_clock: Any) -> None:
             await crash_and_complete(a)
 
     assert isinstance(caught.value.exceptions[0].__cause__, RestartsExhausted)
-    assert ["+a", "+b", "-b"] == life
+    assert ["+a", "+b", "-b"] == lifecycle
 
 
 async def test_the_tree_shows_every_child(autojump_clock: Any) -> None:
-    life: list[str] = []
-    leaf = recorder("leaf", life)
+    lifecycle: list[str] = []
+    leaf = recorder("leaf", lifecycle)
     tree = Supervisor("outer", [Child("inner", lambda: Supervisor("inner", (leaf,)))])
     async with trio.open_nursery() as nursery:
         await nursery.start(tree.serve)

@@ -1,4 +1,4 @@
-"""Supervised tasks."""
+"""Tests for supervised tasks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dledger_py.actors import Child, SupervisedTask, Supervisor
 
 @define(eq=False)
 class Task(SupervisedTask):
-    """Crashes as often as it is told, then waits."""
+    """A task that crashes a given number of times and then waits."""
 
     crashes: int
     runs: int = 0
@@ -30,7 +30,7 @@ class Task(SupervisedTask):
             raise
 
 
-async def test_a_task_is_restarted_after_a_crash_and_cancelled_at_the_stop() -> None:
+async def test_task_is_restarted_after_a_crash_and_cancelled_at_shutdown() -> None:
     task = Task(crashes=1)
     async with trio.open_nursery() as nursery:
         await nursery.start(Supervisor("s", (Child("task", lambda: task),)).serve)
@@ -40,7 +40,7 @@ async def test_a_task_is_restarted_after_a_crash_and_cancelled_at_the_stop() -> 
     assert (2, "cancelled") == (task.runs, task.ended)
 
 
-async def test_a_task_whose_work_has_ended_waits_for_the_stop() -> None:
+async def test_finished_task_waits_for_shutdown() -> None:
     class Short(SupervisedTask):
         runs = 0
 

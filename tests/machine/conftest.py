@@ -1,4 +1,4 @@
-"""A resolver that the test controls."""
+"""A fake DNS resolver that tests can control."""
 
 import socket
 
@@ -9,7 +9,10 @@ from dledger_py.runtime import addresses
 
 @pytest.fixture
 def hosts(monkeypatch) -> dict[str, list[str]]:
-    """The addresses of each name. Other names do not exist, and the DNS is never asked."""
+    """Return a table that maps host names to addresses.
+
+    Other names do not resolve, and the real DNS is never queried.
+    """
     table: dict[str, list[str]] = {}
     real = socket.getaddrinfo
 

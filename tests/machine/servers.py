@@ -1,4 +1,4 @@
-"""Name servers behind one name, and waiting for what has no event."""
+"""Helpers that run several name servers under one host name and poll for conditions."""
 
 from contextlib import asynccontextmanager
 
@@ -19,7 +19,7 @@ async def until(condition) -> None:
 
 @asynccontextmanager
 async def name_servers(folder, port, *ips, **settings):
-    """One at each address, all with the same port."""
+    """Run one name server at each address, all on the same port."""
     async with trio.open_nursery() as nursery:
         servers = [
             NameServer(NamesrvConfig(listen=f"{ip}:{port}", data_dir=folder / ip, **settings))

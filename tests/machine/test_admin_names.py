@@ -1,4 +1,4 @@
-"""The admin tools reach every name server that a name stands for."""
+"""The admin tools reach every name server that a host name resolves to."""
 
 from dledger_py.admin import Admin
 from dledger_py.runtime.client_tls import TlsSettings
@@ -7,10 +7,11 @@ from tests.machine.servers import knows_a_broker, name_servers, until
 from tests.runtime.test_tls import write_files
 
 
-async def test_changes_and_health_checks_reach_every_name_server_of_a_name(
+async def test_changes_and_health_checks_reach_every_name_server_behind_a_host_name(
     hosts, tmp_path, reserved_port
 ):
-    files = write_files(tmp_path, "names.test")  # not valid for the addresses
+    # The certificate is not valid for the IP addresses.
+    files = write_files(tmp_path, "names.test")
     (tmp_path / files["key"]).chmod(0o600)
     ips, name = ["127.0.0.1", "127.0.0.2"], f"names.test:{reserved_port}"
     hosts["names.test"] = ips

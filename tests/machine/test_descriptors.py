@@ -30,7 +30,7 @@ from tests.machine.servers import PATIENCE_S, until
 FILE_LIMIT = 512
 
 
-async def test_a_broker_opens_files_and_answers_probes_while_its_ports_are_full(tmp_path):
+async def test_broker_opens_files_and_serves_probes_at_its_connection_limit(tmp_path):
     process.raise_file_limit()
     with closing(PortReservations()) as ports, ExitStack() as stack:
         port, metrics = ports.take_any_with_vip(), ports.take_any()
@@ -49,7 +49,7 @@ async def test_a_broker_opens_files_and_answers_probes_while_its_ports_are_full(
                 address = ("127.0.0.1", port - 2 * (number % 2))
                 stack.enter_context(socket.create_connection(address))
             warning = json.loads(wait_line(broker, "connections.refused"))
-            for _ in range(4):  # each starts a log file
+            for _ in range(4):  # Each iteration starts a new log file.
                 await send(client, "t", bytes(1 << 20))
         text = fetch(f"http://127.0.0.1:{metrics}/metrics")
 
@@ -58,7 +58,7 @@ async def test_a_broker_opens_files_and_answers_probes_while_its_ports_are_full(
     assert re.search(r'dledger_client_connections_refused_total{port="remoting"} [1-9]\d\d', text)
 
 
-async def test_a_silent_connection_gives_way_and_one_in_use_does_not(mock_clock):
+async def test_idle_connection_is_evicted_but_an_active_connection_is_not(mock_clock):
     budget, closed = ConnectionBudget(limit=2), []
 
     def connect(name):
@@ -107,7 +107,7 @@ async def test_grpc_and_the_console_share_one_budget(monkeypatch):
 
 
 @pytest.mark.parametrize(("idle_from", "silent_s"), [("127.0.0.2", PATIENCE_S), ("127.0.0.1", 0)])
-async def test_idle_connections_do_not_keep_a_member_from_the_peer_port(
+async def test_idle_connections_do_not_lock_a_member_out_of_the_peer_port(
     monkeypatch, idle_from, silent_s
 ):
     monkeypatch.setattr(peer_listener, "UNIDENTIFIED_MAX", 2)

@@ -1,4 +1,4 @@
-"""Host names that appear late, change, or have several addresses."""
+"""Tests for host names that resolve late, change their address, or have several addresses."""
 
 import socket
 import threading
@@ -38,7 +38,7 @@ def _short_pauses(monkeypatch):
     monkeypatch.setattr(endpoint, "WAITING_S", 0)
     monkeypatch.setattr(name_server_addresses, "RESOLVE_S", 0.02)
     monkeypatch.setattr(name_server_addresses, "RESOLVE_MIN_S", 0.01)
-    # These two would change the process that runs the tests.
+    # These two functions would affect the process that runs the tests.
     monkeypatch.setattr(process, "freeze_heap", lambda: None)
     monkeypatch.setattr(process, "return_freed_memory", trio.sleep_forever)
 
@@ -55,7 +55,7 @@ async def probe(address: str, path: str) -> str:
 
 
 @pytest.mark.parametrize("server", ["broker", "broker at every address", "namesrv"])
-async def test_a_server_waits_for_its_name_and_answers_probes_meanwhile(
+async def test_server_serves_probes_while_waiting_for_its_host_name_to_resolve(
     server, hosts, tmp_path, reserved_port
 ):
     address, metrics = f"late.test:{reserved_port}", BrokerMetricsSettings(listen="127.0.0.1:0")
@@ -84,7 +84,7 @@ async def test_a_server_waits_for_its_name_and_answers_probes_meanwhile(
     assert 1 == len(logged(logs, "address.waiting"))
 
 
-async def test_a_name_with_its_old_address_is_waited_for_and_then_kept(hosts):
+async def test_server_waits_for_a_stale_host_name_to_update_and_keeps_the_address(hosts):
     wanted, names = ListenAddress(setting="listen", host="pod.test", port=0), NameWaiter()
     hosts["pod.test"] = [NOT_HERE]
     async with trio.open_nursery() as nursery:
@@ -97,7 +97,7 @@ async def test_a_name_with_its_old_address_is_waited_for_and_then_kept(hosts):
         assert "127.0.0.1" == listener.getsockname()[0]
 
 
-async def test_the_name_of_another_machine_is_refused_in_the_end(hosts, monkeypatch):
+async def test_host_name_of_another_machine_is_eventually_rejected(hosts, monkeypatch):
     monkeypatch.setattr(port_checks, "STALE_S", 0.02)
     hosts["other.test"] = [NOT_HERE]
     wanted = ListenAddress(setting="listen", host="other.test", port=0)
@@ -107,7 +107,7 @@ async def test_the_name_of_another_machine_is_refused_in_the_end(hosts, monkeypa
         listen_at(wanted)
 
 
-async def test_a_name_that_cannot_exist_is_refused_immediately():
+async def test_invalid_host_name_is_rejected_immediately():
     wanted = ListenAddress(setting="listen", host="two..dots", port=0)
     await NameWaiter().wait_local(wanted)
 
@@ -119,7 +119,7 @@ async def test_a_name_that_cannot_exist_is_refused_immediately():
     ("found", "bound"),
     [(["::1", "127.0.0.1"], "127.0.0.1"), (["::1"], "::1"), ([NOT_HERE, "::1"], "::1")],
 )
-async def test_all_ports_listen_at_the_same_address_of_a_name(hosts, found, bound):
+async def test_all_ports_bind_to_the_same_address_of_a_host_name(hosts, found, bound):
     hosts["own.test"] = found
     _, for_clients = await RealHost().resolve("own.test", 0)
     with (
@@ -129,10 +129,11 @@ async def test_all_ports_listen_at_the_same_address_of_a_name(hosts, found, boun
         assert {bound} == {for_clients[0], for_peers.getsockname()[0], for_grpc.getsockname()[0]}
 
 
-async def test_a_broker_registers_with_every_name_server_of_a_name_and_follows_it(
+async def test_broker_registers_with_every_address_of_a_host_name_and_follows_changes(
     hosts, tmp_path, reserved_port
 ):
-    files = write_files(tmp_path, "names.test")  # not valid for the addresses
+    # The certificate is not valid for the IP addresses.
+    files = write_files(tmp_path, "names.test")
     (tmp_path / files["key"]).chmod(0o600)
     ips, tls = ("127.0.0.1", "127.0.0.2", "127.0.0.3"), TlsSettings(mode="enforcing", **files)
     settings = {
@@ -178,7 +179,7 @@ async def test_a_name_server_with_both_address_families_counts_once(
             assert not logged(logs, "registrar.failed", "warning")
 
 
-async def test_a_slow_resolver_takes_one_thread_and_its_late_result_is_used(hosts, monkeypatch):
+async def test_slow_lookup_uses_one_thread_and_its_late_result_is_used(hosts, monkeypatch):
     hosts["slow.test"] = ["127.0.0.1"]
     resolver, respond, asked, fast = SharedResolver(), threading.Event(), [], socket.getaddrinfo
 
@@ -198,12 +199,13 @@ async def test_a_slow_resolver_takes_one_thread_and_its_late_result_is_used(host
     found = await resolver.getaddrinfo(b"slow.test", 1)
 
     assert (1, ("127.0.0.1", 1)) == (len(asked), found[0][4])
-    assert found == await resolver.getaddrinfo(b"slow.test", 1)  # while the DNS fails
+    # The result is still used while DNS is failing.
+    assert found == await resolver.getaddrinfo(b"slow.test", 1)
     with pytest.raises(socket.gaierror):
         await resolver.getaddrinfo(b"other.test", 1)
 
 
-async def test_a_message_id_is_matched_to_a_member_by_name_or_in_brackets(hosts):
+async def test_message_id_is_matched_to_a_member_by_host_name_or_bracketed_address(hosts):
     hosts["broker.test"] = ["10.0.0.1"]
 
     assert await is_at("broker.test:10911", "10.0.0.1", 10911)
@@ -222,14 +224,14 @@ async def test_a_message_id_is_matched_to_a_member_by_name_or_in_brackets(hosts)
         ("brokerIP1=b.test", "10.0.0.7", "0.0.0.0:10911"),
     ],
 )
-def test_a_broker_conf_listens_for_ipv6_where_clients_need_it(tmp_path, text, machine, listen):
+def test_broker_conf_listens_on_ipv6_when_clients_need_it(tmp_path, text, machine, listen):
     (file := tmp_path / "broker.conf").write_text(text)
     conf = broker_conf({}, address=lambda: machine)
 
     assert listen == load_with_origins(BrokerConfig, file, other_format=conf).config.listen
 
 
-def test_a_namesrv_conf_listens_for_ipv6_on_a_machine_without_ipv4(tmp_path, monkeypatch):
+def test_namesrv_conf_listens_on_ipv6_on_a_machine_without_ipv4(tmp_path, monkeypatch):
     (listed := tmp_path / "if_inet6").write_text(
         f"fe80{1:028x} 02 40 20 80 eth0\nfd00{7:028x} 02 40 00 80 eth0\n"
     )
@@ -241,7 +243,7 @@ def test_a_namesrv_conf_listens_for_ipv6_on_a_machine_without_ipv4(tmp_path, mon
     assert ("fd00::7", "[::]:9876") == (interfaces.own_address(), loaded.config.listen)
 
 
-def test_advertising_ipv6_while_listening_for_ipv4_logs_a_warning(tmp_path, reserved_port):
+def test_advertising_ipv6_while_listening_on_ipv4_logs_a_warning(tmp_path, reserved_port):
     members, listen = {"n0": f"[::1]:{reserved_port}"}, f"0.0.0.0:{reserved_port}"
     with capture_logs() as logs:
         check_start(BrokerConfig(members=members, listen=listen, vip=False, data_dir=tmp_path))

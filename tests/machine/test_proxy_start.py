@@ -1,4 +1,4 @@
-"""A proxy in a process of its own waits for its name, and limits its connections."""
+"""A standalone proxy waits for its host name to resolve, and limits its connections."""
 
 import trio
 from structlog.testing import capture_logs
@@ -9,7 +9,7 @@ from dledger_py.runtime import descriptors, port_checks, process
 from tests.machine.servers import until
 
 
-async def test_a_proxy_waits_for_its_name_and_reserves_descriptors(
+async def test_proxy_waits_for_its_host_name_and_reserves_descriptors(
     hosts, tmp_path, monkeypatch, reserved_port
 ):
     monkeypatch.setattr(port_checks, "RESOLVE_PAUSE_S", 0.01)

@@ -1,4 +1,4 @@
-"""Members that share a low limit of open files keep fewer consume queue files open."""
+"""Members that share a low open-file limit keep fewer consume queue files open."""
 
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.runtime import descriptors

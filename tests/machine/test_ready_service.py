@@ -1,4 +1,4 @@
-"""The systemd units keep servers up, and their readiness check works on a protected cluster."""
+"""The systemd units restart servers, and their readiness check works on a secured cluster."""
 
 from configparser import ConfigParser
 
@@ -36,7 +36,7 @@ def service(name: str):
 
 
 @pytest.mark.parametrize("name", ["broker", "namesrv"])
-def test_a_server_is_restarted_after_every_exit_except_for_wrong_settings(name):
+def test_server_is_restarted_after_every_exit_except_a_configuration_error(name):
     assert ("always", "78") == (service(name)["Restart"], service(name)["RestartPreventExitStatus"])
 
 

@@ -1,4 +1,4 @@
-"""Signals other than SIGTERM, terminals that close, and logs that cannot be written."""
+"""Tests for signals other than SIGTERM, closed terminals, and logs that cannot be written."""
 
 import os
 import pty
@@ -50,7 +50,7 @@ def test_a_server_survives_other_signals_and_the_exit_of_its_log_reader():
         assert 0 == server.wait(WAIT_S)
 
 
-def test_a_server_stops_in_order_when_its_terminal_closes():
+def test_server_stops_gracefully_when_its_terminal_closes():
     terminal, inside = pty.openpty()
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), inside)
     command = [sys.executable, "-c", ON_A_TERMINAL]
@@ -65,7 +65,7 @@ def test_a_server_stops_in_order_when_its_terminal_closes():
             server.kill()
 
 
-def test_sighup_renews_the_certificate_of_the_console(tmp_path, reserved_port):
+def test_sighup_reloads_the_console_certificate(tmp_path, reserved_port):
     files = write_files(tmp_path, "127.0.0.1")
     options = ["--certificate", files["certificate"], "--key", files["key"]]
     addresses = ["--listen", "0", "-n", f"127.0.0.1:{reserved_port}"]

@@ -1,4 +1,4 @@
-"""Reads an endpoint as Prometheus does."""
+"""Scrapes a metrics endpoint the way Prometheus does."""
 
 import trio
 from attrs import frozen
@@ -14,7 +14,7 @@ class Scraped:
     text: str
 
     def values(self, name: str, **labels: str) -> list[float]:
-        """Of the series that have these labels."""
+        """Return the values of the series that have these labels."""
         lines = "\n".join(line for line in self.text.splitlines() if line.startswith(name))
         return [
             sample.value
@@ -30,11 +30,11 @@ async def scrape(*sources) -> Scraped:
 
 
 async def exchange(port: int, request: bytes) -> tuple[int, str]:
-    """The status and the body of the answer."""
+    """Send the request, and return the status and body of the response."""
     with trio.fail_after(PATIENCE_S):
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
             await stream.send_all(request)
-            head, _, body = b"".join([each async for each in stream]).partition(b"\r\n\r\n")
+            head, _, body = b"".join([chunk async for chunk in stream]).partition(b"\r\n\r\n")
     return int(head.split()[1]), body.decode()
 
 

@@ -1,4 +1,4 @@
-"""The client's metrics and trace context, against a broker in this process."""
+"""Tests for the client's metrics and trace context, against an in-process broker."""
 
 from datetime import timedelta
 
@@ -32,7 +32,7 @@ def spans(monkeypatch) -> InMemorySpanExporter:
 
 
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
-async def test_sends_and_deliveries_are_measured_until_the_client_ends(address, kind) -> None:
+async def test_sends_and_deliveries_are_measured_until_the_client_closes(address, kind) -> None:
     registry = CollectorRegistry()
     options = {"metrics": registry, "timeout_s": PATIENCE_S}
     async with connect(address, **options) as sender, connect(address, **options) as mq:
@@ -67,13 +67,13 @@ async def test_a_trace_continues_through_every_kind_of_message(address, spans) -
                     assert number < 2
 
     _order, *handled = spans.get_finished_spans()
-    assert [order.context.span_id] * 3 == [each.parent.span_id for each in handled]
-    assert [True, True, False] == [each.status.is_ok for each in handled]
+    assert [order.context.span_id] * 3 == [span.parent.span_id for span in handled]
+    assert [True, True, False] == [span.status.is_ok for span in handled]
     assert not trace.get_current_span().get_span_context().is_valid
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
-async def test_a_span_within_another_is_linked_also_without_async(address, spans, backend) -> None:
+async def test_nested_span_is_linked_with_the_blocking_client_too(address, spans, backend) -> None:
     def work() -> None:
         span = trace.get_tracer("shop").start_as_current_span
         with sync.connect(address, backend=backend, timeout_s=PATIENCE_S) as mq:
@@ -90,10 +90,10 @@ async def test_a_span_within_another_is_linked_also_without_async(address, spans
 
     order, handled, job = spans.get_finished_spans()
     assert job.context.span_id == handled.parent.span_id
-    assert [order.context.span_id] == [each.context.span_id for each in handled.links]
+    assert [order.context.span_id] == [link.context.span_id for link in handled.links]
 
 
-def test_only_a_current_span_is_added_and_the_callers_own_wins(spans) -> None:
+def test_trace_context_is_added_only_for_a_current_span_and_never_overwritten(spans) -> None:
     assert {"a": "b"} == with_context({"a": "b"})
     with trace.get_tracer("shop").start_as_current_span("order"):
         assert {"traceparent": "own"} == with_context({"traceparent": "own"})

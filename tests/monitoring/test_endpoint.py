@@ -1,4 +1,4 @@
-"""The HTTP port: its answers, its limits, and where it listens."""
+"""Tests for the metrics HTTP port: its responses, its limits and its listen address."""
 
 import socket
 from contextlib import AsyncExitStack
@@ -50,7 +50,7 @@ async def port(nursery, source) -> int:
     return listener.getsockname()[1]
 
 
-async def test_a_scrape_in_slices_is_one_valid_text(port) -> None:
+async def test_scrape_collected_in_slices_is_one_valid_document(port) -> None:
     status, text = await get(port, "/metrics?any=1")
 
     assert (200, 1) == (status, text.count("# TYPE sent_total counter"))
@@ -60,7 +60,9 @@ async def test_a_scrape_in_slices_is_one_valid_text(port) -> None:
     assert [24] == Scraped(text).values("took_sum")
 
 
-async def test_a_server_that_is_not_ready_lives_and_says_why(port, source) -> None:
+async def test_unready_server_passes_the_liveness_probe_and_reports_the_reason(
+    port, source
+) -> None:
     assert (200, "ok\n") == await get(port, "/readyz")
     source.reasons = ["no leader"]
 
@@ -85,7 +87,7 @@ async def test_bad_requests_and_a_failed_scrape_leave_the_port_open(port, source
     assert 200 == (await get(port, "/metrics"))[0]
 
 
-async def test_idle_connections_are_closed_for_a_probe(port, monkeypatch) -> None:
+async def test_idle_connections_are_closed_to_make_room_for_a_probe(port, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.monitoring.http.CONNECTION_S", 3600)
     async with AsyncExitStack() as stack:
         idle = [
@@ -98,7 +100,7 @@ async def test_idle_connections_are_closed_for_a_probe(port, monkeypatch) -> Non
             assert b"" == await idle[0].receive_some()
 
 
-async def test_requests_during_a_scrape_share_it(source) -> None:
+async def test_concurrent_requests_share_one_scrape(source) -> None:
     endpoint = Endpoint([source])
     async with trio.open_nursery() as nursery, source.busy:
         for _ in range(5):
@@ -108,7 +110,7 @@ async def test_requests_during_a_scrape_share_it(source) -> None:
     assert 1 == source.scrapes
 
 
-def test_a_taken_port_ends_the_start_only_if_it_was_asked_for() -> None:
+def test_port_in_use_fails_startup_only_if_it_was_configured_explicitly() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         host, port = taken.getsockname()
 
@@ -127,16 +129,18 @@ def test_a_taken_port_ends_the_start_only_if_it_was_asked_for() -> None:
         ({}, False, (5557,), []),
     ],
 )
-def test_where_the_port_is_opened(monkeypatch, given, protected, own_ports, expected) -> None:
+def test_listen_address_of_the_metrics_port_follows_the_settings(
+    monkeypatch, given, protected, own_ports, expected
+) -> None:
     asked = []
     with socket.socket() as unbound:
         monkeypatch.setattr(settings, "listen_at", lambda wanted: asked.append(wanted) or unbound)
         MetricsSettings(**given).open_port("wide", 5557, protected=protected, own_ports=own_ports)
 
-    assert expected == [(each.host, each.port) for each in asked]
+    assert expected == [(address.host, address.port) for address in asked]
 
 
 @pytest.mark.parametrize("listen", ["5557", ":5557", "host:", "host:70000"])
-def test_an_address_that_is_none_is_refused(listen) -> None:
+def test_invalid_listen_address_is_rejected(listen) -> None:
     with pytest.raises(ValueError, match="expected host:port"):
         MetricsSettings(listen=listen)

@@ -1,4 +1,4 @@
-"""Lags, totals and events of a member whose clock and ledger the test moves."""
+"""Tests for a member's lags, totals and events, with a clock and ledger that the test controls."""
 
 import pytest
 from attrs import evolve
@@ -16,7 +16,7 @@ from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from tests.broker.harness import BrokerHarness
 
-TOPIC = "BenchmarkTest"  # every broker has it
+TOPIC = "BenchmarkTest"  # Every broker has this topic.
 
 
 @pytest.fixture
@@ -38,17 +38,17 @@ def survey_after(member, events):
     async def after(seconds: int) -> dict[str, tuple[int, int, bool]]:
         member.ticks_ms += seconds * 1000
         await survey.refresh()
-        lags = (each for each in survey.lags if each.topic in (TOPIC, OTHER))
-        return {each.group: (each.ready, each.in_flight, each.stuck) for each in lags}
+        lags = (lag for lag in survey.lags if lag.topic in (TOPIC, OTHER))
+        return {lag.group: (lag.ready, lag.in_flight, lag.stuck) for lag in lags}
 
     return after
 
 
-def told(events: Events) -> list[str]:
-    return [f"{each.key} {each.subject}" for each in events.all()]
+def event_lines(events: Events) -> list[str]:
+    return [f"{event.key} {event.subject}" for event in events.all()]
 
 
-async def test_lag_is_what_is_ready_and_what_is_in_flight(member, survey_after) -> None:
+async def test_lag_consists_of_ready_and_in_flight_messages(member, survey_after) -> None:
     member.beat("pulls", TOPIC)
     member.beat("broadcasts", TOPIC, model=MessageModel.BROADCASTING)
     member.machine.offsets.put("pulls", TOPIC, 0, 10)
@@ -70,7 +70,7 @@ async def test_a_group_is_stuck_only_while_it_lags_without_progress(
         offsets.put(group, TOPIC, 0, offset)
     await survey_after(0)
     await survey_after(299)
-    assert [] == told(events)
+    assert [] == event_lines(events)
 
     offsets.put("slow", TOPIC, 0, 6)
     await survey_after(1)
@@ -78,7 +78,7 @@ async def test_a_group_is_stuck_only_while_it_lags_without_progress(
     offsets.put("stopped", TOPIC, 0, 6)
     await survey_after(1)
 
-    assert ["consumer.stuck stopped", "consumer.resumed stopped"] == told(events)
+    assert ["consumer.stuck stopped", "consumer.resumed stopped"] == event_lines(events)
 
 
 async def test_the_largest_lags_are_named_and_the_others_summed(
@@ -92,10 +92,10 @@ async def test_the_largest_lags_are_named_and_the_others_summed(
     await survey_after(300)
 
     assert {"g29": 29, "g28": 28, OTHER: sum(range(28))} == lags
-    assert EVENTS_MAX == len(told(events))
+    assert EVENTS_MAX == len(event_lines(events))
 
 
-def test_totals_outlast_idle_meters_and_are_limited() -> None:
+def test_totals_survive_idle_meters_and_are_limited_in_number() -> None:
     rates = Rates(names_max=2)
     rates.put_by_topic.of("only looked at")
     for second in range(100):
@@ -119,13 +119,13 @@ def test_totals_outlast_idle_meters_and_are_limited() -> None:
         ("candidate 1 -, follower 1 n1", ["leader.lost n1", "member.came_back n1"]),
     ],
 )
-def test_a_handover_is_told_from_a_lost_leader(events, views, expected) -> None:
+def test_leadership_transfer_is_distinguished_from_a_lost_leader(events, views, expected) -> None:
     group = GroupEvents(events)
     for role, term, leader in map(str.split, f"follower 1 n1, {views}".split(",")):
         known = leader.strip("-") or None
         group.role_changed(RoleView(role=role, term=int(term), leader=known, ready=False))
 
-    assert ["leader.elected n1", *expected] == told(events)
+    assert ["leader.elected n1", *expected] == event_lines(events)
 
 
 def test_a_member_is_reported_once_for_each_outage(events) -> None:
@@ -133,7 +133,7 @@ def test_a_member_is_reported_once_for_each_outage(events) -> None:
     for up in (True, False, False, True, True):
         group.update_followers({"n1": True, "n2": up})
 
-    assert ["member.went_down n2", "member.came_back n2"] == told(events)
+    assert ["member.went_down n2", "member.came_back n2"] == event_lines(events)
 
 
 def test_frequent_events_do_not_displace_rare_ones(events) -> None:
@@ -141,7 +141,7 @@ def test_frequent_events_do_not_displace_rare_ones(events) -> None:
     for number in range(KEPT_MAX + 1):
         events.keep("consumer.stuck", f"g{number}", "")
 
-    assert ["leader.elected n0", "consumer.stuck g1"] == told(events)[:2]
+    assert ["leader.elected n0", "consumer.stuck g1"] == event_lines(events)[:2]
 
 
 def test_an_election_that_two_members_saw_is_one_event(events) -> None:
@@ -153,7 +153,7 @@ def test_an_election_that_two_members_saw_is_one_event(events) -> None:
     assert (first, following) == merged_events([again, following, first])
 
 
-def test_versions_are_named_as_by_rocketmq() -> None:
-    named = [version_text(each) for each in (213, 412, 479, 63, 10**9)]
+def test_version_names_match_rocketmq() -> None:
+    named = [version_text(version) for version in (213, 412, 479, 63, 10**9)]
 
     assert ["v4_0_0", "v5_0_0_snapshot", "v5_3_3", "other", "other"] == named

@@ -1,4 +1,4 @@
-"""Metrics, readiness and events of real members in this process."""
+"""Tests for the metrics, readiness and events of real in-process members."""
 
 from datetime import timedelta
 
@@ -13,7 +13,7 @@ from tests.monitoring.scraping import PATIENCE_S, scrape
 
 
 @pytest.fixture(autouse=True)
-def _patient_and_quick(monkeypatch) -> None:
+def _test_timings(monkeypatch) -> None:
     monkeypatch.setattr("tests.broker.running_brokers.PATIENCE_S", PATIENCE_S)
     monkeypatch.setattr("dledger_py.broker.monitoring.monitor.SCRAPE_STEP_TIMEOUT_S", PATIENCE_S)
     monkeypatch.setattr("dledger_py.broker.monitoring.monitor.CHECK_INTERVAL_S", 0.05)
@@ -30,7 +30,9 @@ def address_of(name_server: NameServer) -> str:
     return "{}:{}".format(*name_server.server.addresses[0])
 
 
-async def test_what_clients_do_shows_under_rocketmqs_names(name_server, tmp_path) -> None:
+async def test_client_activity_is_exported_under_rocketmq_metric_names(
+    name_server, tmp_path
+) -> None:
     address = address_of(name_server)
     assert ["no broker is registered"] == name_server.monitor.why_not_ready()
     async with brokers(tmp_path, 1, namesrv=(address,), flush="sync") as group:
@@ -70,8 +72,8 @@ async def test_what_clients_do_shows_under_rocketmqs_names(name_server, tmp_path
 async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start("n0", "n1", "n2")
-        monitors = [each.broker.monitor for each in group.members.values()]
-        await group.wait_until(lambda: not any(each.why_not_ready() for each in monitors))
+        monitors = [member.broker.monitor for member in group.members.values()]
+        await group.wait_until(lambda: not any(monitor.why_not_ready() for monitor in monitors))
 
         await group.stop("n2")
         await group.wait_until(lambda: any(m.events.counts["member.went_down"] for m in monitors))
@@ -84,7 +86,7 @@ async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> 
         assert ["n2 of broker-a is starting or stopping"] == monitors[2].why_not_ready()
 
 
-async def test_a_missing_route_makes_unready_and_a_low_disk_an_event(
+async def test_missing_route_fails_readiness_and_low_disk_space_raises_an_event(
     tmp_path, reserved_port
 ) -> None:
     absent = f"127.0.0.1:{reserved_port}"

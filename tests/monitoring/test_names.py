@@ -1,4 +1,4 @@
-"""The manual, the alert rules and the dashboard name the metrics that the code has."""
+"""The manual, the alert rules and the dashboard use the same metric names as the code."""
 
 import re
 from pathlib import Path

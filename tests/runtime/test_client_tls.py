@@ -1,4 +1,4 @@
-"""The table `[tls]`: errors at the start, renewed files, and the warning before the expiry."""
+"""Tests for the `[tls]` settings: startup errors, renewed files, and the expiry warning."""
 
 import os
 import re
@@ -38,12 +38,12 @@ def settings_in(folder, *, issuer=CA, not_after=None, **settings):
         ({"issuer": trustme.CA(), "connect": True}, "failed verification against ca"),
     ],
 )
-def test_wrong_settings_are_named_at_the_start(tmp_path, changes, message):
+def test_invalid_settings_are_reported_at_startup(tmp_path, changes, message):
     with pytest.raises(ValueError, match=message):
         ClientTls(settings_in(tmp_path, **changes))
 
 
-def test_only_connect_gives_a_context_for_other_servers_and_it_checks_names(tmp_path):
+def test_only_the_connect_setting_creates_an_outgoing_context_which_checks_host_names(tmp_path):
     settings = TlsSettings(ca=settings_in(tmp_path).ca)
 
     assert ClientTls.of(settings) is None
@@ -51,7 +51,7 @@ def test_only_connect_gives_a_context_for_other_servers_and_it_checks_names(tmp_
     assert ClientTls.of(evolve(settings, connect=True)).outgoing.check_hostname
 
 
-def test_a_key_that_others_can_read_is_not_used_until_its_mode_is_right(tmp_path):
+def test_key_that_others_can_read_is_not_used_until_its_mode_is_fixed(tmp_path):
     settings = settings_in(tmp_path)
     tls = ClientTls(settings)
     old = tls.listening
@@ -68,28 +68,28 @@ def test_a_key_that_others_can_read_is_not_used_until_its_mode_is_right(tmp_path
         tls.files.look()
         tls.files.look()
 
-    assert ["tls.not_loaded", "tls.loaded"] == [each["event"] for each in logs]
+    assert ["tls.not_loaded", "tls.loaded"] == [event["event"] for event in logs]
     assert tls.listening is not old
 
 
-def test_the_expiry_is_logged_daily_from_30_days_before(tmp_path):
+def test_expiry_is_logged_daily_during_the_last_30_days(tmp_path):
     tls = ClientTls(settings_in(tmp_path, not_after=NOW + timedelta(days=40, minutes=30)))
     with capture_logs() as logs:
         for hour in range(42 * 24):
             tls.files.warn_of_expiry(NOW.timestamp() + hour * 3600)
 
-    assert [*range(29, -1, -1), None, None] == [each.get("days_left") for each in logs]
-    assert {"error"} == {each["log_level"] for each in logs}
+    assert [*range(29, -1, -1), None, None] == [event.get("days_left") for event in logs]
+    assert {"error"} == {event["log_level"] for event in logs}
 
 
-def test_a_ca_that_expires_before_the_certificate_is_the_one_to_warn_of(tmp_path):
+def test_warning_names_the_ca_if_it_expires_before_the_certificate(tmp_path):
     settings = settings_in(tmp_path, not_after=datetime(9000, 1, 1, tzinfo=UTC))
 
     assert settings.ca == ClientTls(settings).files.loaded.expires.file
 
 
 @pytest.mark.e2e
-def test_the_commands_of_the_documentation_make_certificates_that_servers_take(tmp_path):
+def test_commands_in_the_manual_create_certificates_that_servers_accept(tmp_path):
     page = (Path(__file__).parents[2] / "docs/operations/tls.md").read_text()
     commands, _ = re.findall(r"```sh\n(openssl .*?)```", page, re.DOTALL)
     subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)

@@ -1,4 +1,4 @@
-"""Property files as Java reads them."""
+"""Property files are parsed the way Java parses them."""
 
 import pytest
 
@@ -43,10 +43,10 @@ def test_every_form_of_an_entry_is_read_as_java_reads_it() -> None:
         "letters": "Café \td 😀",
         "even": "ends\\",
         "last": "8",
-    } == {each.key: each.value for each in parse_properties(SYNTAX)}
+    } == {entry.key: entry.value for entry in parse_properties(SYNTAX)}
 
 
-def test_entries_know_their_lines() -> None:
+def test_entries_record_their_line_numbers() -> None:
     text = "a=1\n\nb=2\\\n3\nc=4"
 
     assert (Property("a", "1", 1), Property("b", "23", 3), Property("c", "4", 5)) == (
@@ -54,10 +54,10 @@ def test_entries_know_their_lines() -> None:
     )
 
 
-def test_a_licence_in_an_xml_comment_is_no_entry() -> None:
+def test_licence_in_an_xml_comment_is_not_an_entry() -> None:
     assert (Property("a", "1", 4),) == parse_properties("<!--\n to You under\n-->\na=1")
 
 
-def test_a_broken_escape_is_named_with_its_line() -> None:
+def test_invalid_escape_is_reported_with_its_line_number() -> None:
     with pytest.raises(ValueError, match=r"line 2: \\u needs four hexadecimal digits"):
         parse_properties("a=1\npath=D:\\users\\store")

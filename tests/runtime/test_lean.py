@@ -1,4 +1,4 @@
-"""What a server's process does not load."""
+"""Tests for the modules that a server process avoids importing."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ import pytest
 
 
 @pytest.mark.parametrize("server", ["broker", "namesrv"])
-def test_a_server_loads_neither_grpc_nor_rich_which_stays_importable(server: str) -> None:
+def test_server_imports_neither_grpc_nor_rich_but_rich_stays_importable(server: str) -> None:
     program = (
         f"import sys, {server}.__main__\n"
         "print(*(each in sys.modules for each in ('structlog', 'rich')))\n"

@@ -1,4 +1,4 @@
-"""JSON for machines, lines for people, nothing on standard output."""
+"""Logs are written as JSON or as human-readable lines, and never to standard output."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def restore() -> Iterator[None]:
     structlog.contextvars.clear_contextvars()
 
 
-def test_a_line_is_one_json_object_with_what_was_bound() -> None:
+def test_log_line_is_one_json_object_that_includes_bound_values() -> None:
     stream = io.StringIO()
-    logs.configure(stream=stream)  # a test's streams are no terminals
+    logs.configure(stream=stream)  # The test's streams are not terminals.
     structlog.contextvars.bind_contextvars(node="n1")
     structlog.get_logger().info("raft.leader_elected", term=7, data_dir=Path("/x"))
 
@@ -38,7 +38,7 @@ def test_a_line_is_one_json_object_with_what_was_bound() -> None:
     assert expected == line
 
 
-def test_a_traceback_stays_in_its_line() -> None:
+def test_traceback_stays_on_one_line() -> None:
     stream = io.StringIO()
     logs.configure(stream=stream)
     error = ExceptionGroup("several", [ValueError("inner")])
@@ -48,7 +48,7 @@ def test_a_traceback_stays_in_its_line() -> None:
     assert "ValueError: inner" in json.loads(line)["exception"]
 
 
-def test_what_is_below_the_level_is_left_out() -> None:
+def test_events_below_the_log_level_are_omitted() -> None:
     stream = io.StringIO()
     logs.configure(level="warning", stream=stream)
     structlog.get_logger().info("raft.ticked")
@@ -57,7 +57,7 @@ def test_what_is_below_the_level_is_left_out() -> None:
     assert ["raft.stalled"] == [json.loads(x)["event"] for x in stream.getvalue().splitlines()]
 
 
-def test_people_get_plain_lines() -> None:
+def test_human_readable_format_writes_plain_lines() -> None:
     stream = io.StringIO()
     logs.configure(json=False, stream=stream)
     structlog.get_logger().info("raft.leader_elected", term=7)
@@ -66,6 +66,6 @@ def test_people_get_plain_lines() -> None:
     assert "term=7" in stream.getvalue()
 
 
-def test_an_unknown_level_is_refused() -> None:
+def test_unknown_level_is_rejected() -> None:
     with pytest.raises(ValueError, match="log_level = 'loud': expected one of debug, info"):
         logs.configure(level="loud")

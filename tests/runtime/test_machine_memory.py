@@ -1,4 +1,4 @@
-"""How much memory a process may use, as the machine, systemd or a container says."""
+"""Tests for detecting the memory limit set by the machine, systemd or a container."""
 
 from pathlib import Path
 
@@ -39,10 +39,10 @@ def write(root: Path, files: dict[str, str]) -> Path:
     ],
     ids=["container", "container_v1", "systemd", "pod", "v1"],
 )
-def test_a_control_group_limits_it(tmp_path: Path, files: dict[str, str]) -> None:
+def test_cgroup_limit_is_used(tmp_path: Path, files: dict[str, str]) -> None:
     assert memory_bytes(write(tmp_path, files)) == 64 * MB
 
 
-def test_without_a_limit_it_is_the_machines(tmp_path: Path) -> None:
+def test_machine_memory_is_used_without_a_cgroup_limit(tmp_path: Path) -> None:
     assert memory_bytes(tmp_path / "empty") > 256 * MB
     assert memory_bytes(write(tmp_path, {"sys/fs/cgroup/memory.max": "max\n"})) > 256 * MB

@@ -1,4 +1,4 @@
-"""Signals, readiness and exit codes of a real child process."""
+"""Tests for the signals, readiness reports and exit codes of a real child process."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ sys.exit(process.run(main, len(sys.argv) > 1))
 
 
 def start(*arguments: str) -> tuple[subprocess.Popen[str], str]:
-    """A server that has reported readiness, and its report."""
+    """Start a server, wait until it is ready, and return the process and its readiness report."""
     read_end, write_end = os.pipe()
     server = subprocess.Popen(
         [sys.executable, "-c", SERVER, *arguments],
@@ -52,7 +52,7 @@ def start(*arguments: str) -> tuple[subprocess.Popen[str], str]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_stops_in_order(number: signal.Signals) -> None:
+def test_signal_causes_a_graceful_shutdown(number: signal.Signals) -> None:
     server, ready = start()
     server.send_signal(number)
     out, err = server.communicate(timeout=20)
@@ -68,7 +68,7 @@ def test_a_signal_stops_in_order(number: signal.Signals) -> None:
     )
 
 
-def test_a_second_signal_ends_at_once() -> None:
+def test_second_signal_exits_immediately() -> None:
     server, _ = start("stubborn")
     server.send_signal(signal.SIGTERM)
     assert server.stdout is not None
@@ -91,7 +91,7 @@ class Stop(Exception):
         (SettingsError("name: no"), 78, "stopped: name: no\n"),
     ],
 )
-def test_an_error_with_an_exit_code_is_one_line(
+def test_error_with_an_exit_code_is_printed_as_one_line(
     error: Exception, code: int, line: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def main() -> None:
@@ -128,14 +128,14 @@ def test_readiness_is_reported_once_and_not_inherited(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("fd", ["no number", "99999"])
-def test_a_parent_that_does_not_read_the_readiness_is_no_error(
+def test_parent_that_does_not_read_the_readiness_report_causes_no_error(
     fd: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DLEDGER_READY_FD", fd)
     process.announce_ready()
 
 
-def test_the_file_limit_is_raised_to_the_hard_one() -> None:
+def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, before[1]))
     try:
@@ -175,4 +175,4 @@ def test_large_blocks_go_back_to_the_kernel_when_freed() -> None:
         return int(subprocess.run(command, capture_output=True, check=True).stdout) / (1 << 20)
 
     assert kept_mib("return") < 4
-    assert kept_mib() > 24  # otherwise the setting has no effect here
+    assert kept_mib() > 24  # If this fails, the setting has no effect on this system.

@@ -1,4 +1,4 @@
-"""When the course of long work is shown, and what it estimates."""
+"""Tests for when the progress of long-running work is shown, and for its time estimates."""
 
 from dledger_py.runtime.progress import TimedProgress
 
@@ -21,7 +21,7 @@ def test_a_short_step_is_never_shown():
     assert [] == progress.steps
 
 
-def test_a_long_step_is_shown_sparsely_and_once_at_its_end():
+def test_long_step_is_shown_occasionally_and_once_when_it_completes():
     progress = Recorded()
     progress.begin("copying", 50, done=25)
     for _ in range(40):

@@ -1,4 +1,4 @@
-"""Four sources, one result; errors name their source."""
+"""Tests for merging settings from four sources, and for errors that name their source."""
 
 from __future__ import annotations
 
@@ -113,13 +113,15 @@ def test_later_sources_win(toml: Any) -> None:
         ("limit=7", "limit", 7),
     ],
 )
-def test_text_means_what_its_setting_is(override: str, attribute: str, expected: Any) -> None:
+def test_string_values_are_parsed_according_to_the_settings_type(
+    override: str, attribute: str, expected: Any
+) -> None:
     value = getattr(load(Config, overrides=[override]), attribute)
 
     assert (type(expected), expected) == (type(value), value)
 
 
-def test_entries_of_a_table_add_up(toml: Any) -> None:
+def test_table_entries_from_several_sources_are_merged(toml: Any) -> None:
     path = toml('[members]\nn0 = "a:1"\nn1 = "b:1"')
 
     config = load(Config, path, {"DLEDGER_MEMBERS__N1": "b:2"}, ["members.n2=c:1"])
@@ -167,7 +169,7 @@ def test_entries_of_a_table_add_up(toml: Any) -> None:
         ('data_dir = "a\\u0000"', "data_dir = 'a\\x00': expected a path"),
     ],
 )
-def test_a_mistake_in_the_file_names_the_file(toml: Any, text: str, complaint: str) -> None:
+def test_error_in_the_file_names_the_file(toml: Any, text: str, complaint: str) -> None:
     path = toml(text)
     with pytest.raises(SettingsError) as caught:
         load(Config, path)
@@ -188,7 +190,7 @@ def test_a_mistake_in_the_file_names_the_file(toml: Any, text: str, complaint: s
         ({}, ["name=Caf\udce9"], "--set name = 'Caf\\udce9': the value is not UTF-8"),
     ],
 )
-def test_a_mistake_elsewhere_names_its_source(
+def test_error_in_another_source_names_that_source(
     environ: dict[str, str], overrides: list[str], complaint: str
 ) -> None:
     with pytest.raises(SettingsError) as caught:
@@ -197,14 +199,14 @@ def test_a_mistake_elsewhere_names_its_source(
     assert str(caught.value).startswith(complaint)
 
 
-def test_a_file_that_is_not_there_is_a_mistake(tmp_path: Path) -> None:
+def test_missing_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"none\.toml: No such file"):
         load(Config, tmp_path / "none.toml")
     with pytest.raises(SettingsError, match="Is a directory"):
         load(Config, tmp_path)
 
 
-def test_an_empty_file_is_noted(toml: Any) -> None:
+def test_empty_file_is_reported(toml: Any) -> None:
     path = toml("# nothing yet\n")
 
     loaded = load_with_origins(Config, path)
@@ -224,7 +226,7 @@ KUBERNETES = {
 }
 
 
-def test_variables_that_are_no_settings_are_noted_and_ignored() -> None:
+def test_unknown_environment_variables_are_reported_and_ignored() -> None:
     loaded = load_with_origins(Config, environ={**KUBERNETES, "DLEDGER_NMAE": "x"})
 
     (note,) = loaded.notes
@@ -233,7 +235,7 @@ def test_variables_that_are_no_settings_are_noted_and_ignored() -> None:
     assert "DLEDGER_NMAE (did you mean DLEDGER_NAME?)" in note
 
 
-def test_a_service_named_like_an_entry_of_a_table_sets_nothing() -> None:
+def test_service_variable_named_like_a_table_entry_is_ignored() -> None:
     loaded = load_with_origins(Config, environ={"DLEDGER_MEMBERS__N0_PORT": "tcp://10.96.0.12:1"})
 
     assert {} == loaded.config.members
@@ -241,7 +243,7 @@ def test_a_service_named_like_an_entry_of_a_table_sets_nothing() -> None:
 
 
 @pytest.mark.parametrize("config", [BrokerConfig, NamesrvConfig])
-def test_no_setting_has_the_name_of_a_variable_of_kubernetes(config: type) -> None:
+def test_no_setting_collides_with_a_kubernetes_variable(config: type) -> None:
     names = [variable_of(name) for name in setting_names(config)]
 
     assert "DLEDGER_LISTEN" in names
@@ -266,7 +268,7 @@ def test_text_is_utf8_whatever_the_locale(tmp_path: Path) -> None:
     assert 'broker_name = "Tür"  # --set broker_name' in shown
 
 
-def test_a_broken_rule_names_who_took_part() -> None:
+def test_validation_error_lists_the_sources_involved() -> None:
     with pytest.raises(SettingsError) as caught:
         load(Config, None, {"DLEDGER_LEDGER__HEARTBEAT_MS": "400"}, ["name=x"])
 
@@ -277,7 +279,7 @@ def test_a_broken_rule_names_who_took_part() -> None:
     assert expected == str(caught.value)
 
 
-def test_a_broken_rule_that_names_a_setting_is_blamed_on_its_source() -> None:
+def test_validation_error_for_one_setting_names_its_source() -> None:
     @frozen(kw_only=True)
     class Listening:
         name: str = setting("", doc="not looked at")
@@ -294,7 +296,7 @@ def test_a_broken_rule_that_names_a_setting_is_blamed_on_its_source() -> None:
     assert "listen = 'x': host:port is expected (from --set listen)" == str(caught.value)
 
 
-def test_the_readiness_variable_is_no_setting() -> None:
+def test_readiness_variable_is_not_a_setting() -> None:
     assert Config() == load(Config, environ={"DLEDGER_READY_FD": "3"})
 
 
@@ -306,7 +308,7 @@ def test_only_reloadable_settings_may_change() -> None:
         reload(config, ["name=new", "vip=false"])
 
 
-def test_a_list_of_tables_comes_from_a_file_or_a_line(toml: Any) -> None:
+def test_list_of_tables_can_come_from_a_file_or_an_override(toml: Any) -> None:
     expected = (Shed(gates={"front": 2}), Shed(colour=Colour.BLUE))
     path = toml('[[sheds]]\ngates = { front = 2 }\n[[sheds]]\ncolour = "blue"')
     line = 'sheds=[{gates = {front = 2}}, {colour = "blue"}]'
@@ -325,12 +327,12 @@ def test_a_list_of_tables_comes_from_a_file_or_a_line(toml: Any) -> None:
         ("sheds=3", "expected tables with colour, gates$"),
     ],
 )
-def test_what_is_wrong_in_a_list_of_tables_is_named_with_its_place(line, complaint) -> None:
+def test_error_in_a_list_of_tables_includes_its_position(line, complaint) -> None:
     with pytest.raises(SettingsError, match=complaint):
         load(Config, overrides=[line])
 
 
-def test_the_printed_settings_say_what_and_whence(toml: Any) -> None:
+def test_printed_settings_show_values_and_sources(toml: Any) -> None:
     path = toml("[ledger]\nheartbeat_ms = 10")
 
     printed = print_config(load_with_origins(Config, path, {"DLEDGER_VIP": "false"}, ["limit=3"]))
@@ -347,7 +349,9 @@ def test_the_printed_settings_say_what_and_whence(toml: Any) -> None:
     members=st.dictionaries(st.text("ab.\"'=", max_size=4), st.text("x:1 #\n", max_size=4)),
     ratio=st.floats(allow_nan=False),
 )
-def test_what_is_printed_is_read_back(name: str, members: dict[str, str], ratio: float) -> None:
+def test_printed_settings_can_be_read_back(
+    name: str, members: dict[str, str], ratio: float
+) -> None:
     sheds = (Shed(colour=Colour.BLUE, gates={name: 3}), Shed())
     config = Config(
         name=name, members=members, ratio=ratio, colour=Colour.BLUE, limit=4, sheds=sheds

@@ -1,4 +1,7 @@
-"""The portable stand-ins for Linux's calls. tests/dev/test_dev.py runs whole servers on them."""
+"""Tests for the portable replacements for Linux system calls.
+
+tests/dev/test_dev.py runs complete servers on them.
+"""
 
 import errno
 import os
@@ -25,14 +28,14 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class OneEventEach(selectors.DefaultSelector):
-    """Reports reading and writing separately, as kqueue does."""
+    """A selector that reports read and write events separately, as kqueue does."""
 
     def select(self, timeout):
         return [(key, bit) for key, bits in super().select(timeout) for bit in (1, 2) if bits & bit]
 
 
 @pytest.mark.parametrize("kind", [select.epoll, SelectorPoller])
-def test_the_portable_poller_behaves_as_epoll(kind, monkeypatch):
+def test_portable_poller_behaves_like_epoll(kind, monkeypatch):
     monkeypatch.setattr(selectors, "DefaultSelector", OneEventEach)
     left, right = socket.socketpair()
     with left, right, closing(kind()) as poller:
@@ -52,7 +55,7 @@ def test_the_portable_poller_behaves_as_epoll(kind, monkeypatch):
         assert [(b, WRITABLE)] == poller.poll(0, 9)
 
 
-def test_a_hard_limit_of_files_that_the_system_refuses_gives_way_to_a_lower_one(monkeypatch):
+def test_lower_open_file_limit_is_used_if_the_system_rejects_the_hard_limit(monkeypatch):
     def set_limit(_which, limits):
         if limits[0] > 24_576:
             raise ValueError("current limit exceeds maximum limit")
@@ -63,7 +66,9 @@ def test_a_hard_limit_of_files_that_the_system_refuses_gives_way_to_a_lower_one(
     assert system.OPEN_MAX == system.set_file_limit(2**63 - 1)
 
 
-async def test_a_cluster_of_processes_says_what_to_use_without_linux(monkeypatch, tmp_path):
+async def test_process_cluster_suggests_an_alternative_on_systems_other_than_linux(
+    monkeypatch, tmp_path
+):
     monkeypatch.setattr(system, "IS_LINUX", False)
     with pytest.raises(ClusterError, match="dledger dev --nodes 3"):
         async with LocalCluster(tmp_path).running():
@@ -100,7 +105,7 @@ def test_cached_reads_give_the_same_result_in_a_python_without_the_flag(request,
         buffer = bytearray(8)
         try:
             return system.read_cached(fd, memoryview(buffer)[1:], 4), buffer
-        except BlockingIOError:  # the file system does not support such reads
+        except BlockingIOError:  # The file system does not support such reads.
             return None
 
     (tmp_path / "file").write_bytes(b"0123456789")
@@ -121,7 +126,7 @@ def test_a_kernel_without_pidfds_is_named_as_the_cause(monkeypatch):
         check_system()
 
 
-def test_only_one_module_names_calls_of_linux():
+def test_only_one_module_uses_linux_specific_calls():
     calls = [re.compile(rf"{m.__name__}\.({names})\b(?!`)") for m, names in ONLY_LINUX.items()]
     paths = (p for top in ("dledger_py", "broker", "namesrv") for p in (ROOT / top).rglob("*.py"))
     texts = {path: path.read_text() for path in paths}

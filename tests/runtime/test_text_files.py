@@ -1,4 +1,4 @@
-"""Text files as people save them: read correctly, or refused with advice."""
+"""Text files in any common encoding are either read correctly or rejected with advice."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ TEXT = '# Größe 集群\nname = "Café"\n'
         ("utf-32-be", b""),
     ],
 )
-def test_a_file_is_read_alike_in_every_unicode_encoding(encoding, mark, ends) -> None:
+def test_file_is_read_the_same_in_every_unicode_encoding(encoding, mark, ends) -> None:
     assert TEXT == decode_text(mark + TEXT.replace("\n", ends).encode(encoding))
 
 
-def test_an_empty_file_is_an_empty_text() -> None:
+def test_empty_file_is_an_empty_string() -> None:
     assert "" == decode_text(b"") == decode_text(b"\xef\xbb\xbf") == decode_text(b"\xff\xfe")
 
 
@@ -45,7 +45,7 @@ def test_an_empty_file_is_an_empty_text() -> None:
         ("# 클러스터 이름", "cp949"),
     ],
 )
-def test_a_legacy_code_page_is_refused_with_its_line_and_its_likely_name(line, page) -> None:
+def test_legacy_code_page_is_rejected_with_the_line_number_and_likely_encoding(line, page) -> None:
     data = f"vip = true\r\n{line}\r\nnode = 'n0'\r\n".encode(page)
     with pytest.raises(NotText) as refusal:
         decode_text(data)
@@ -73,14 +73,14 @@ def test_short_texts_that_fit_two_code_pages_are_shown_in_both() -> None:
         (b"a = \x81\n", "line 1: byte 0x81 is not UTF-8"),
     ],
 )
-def test_a_damaged_file_is_refused_with_the_place(data: bytes, reason: str) -> None:
+def test_corrupt_file_is_rejected_with_the_position_of_the_error(data: bytes, reason: str) -> None:
     with pytest.raises(NotText) as refusal:
         decode_text(data)
 
     assert reason in str(refusal.value)
 
 
-def test_a_file_too_large_for_text_is_not_read(tmp_path, monkeypatch) -> None:
+def test_oversized_file_is_not_read(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("dledger_py.runtime.text_files.FILE_BYTES_MAX", 1 << 20)
     path = tmp_path / "log"
     path.write_bytes(b"a" * ((1 << 20) + 1))

@@ -1,4 +1,4 @@
-"""Lines arrive as their author wrote them, whichever program saved the file."""
+"""Lines are read as their author wrote them, whichever program saved the file."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def split(data, chunk_bytes=1 << 16):
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
-def test_unicode_lines_become_utf8_without_a_mark(encoding, mark):
+def test_unicode_lines_become_utf8_without_a_byte_order_mark(encoding, mark):
     for line_end in ("\n", "\r\n", "\r"):
         for chunk_bytes in (1, 3, 1 << 16):
             data = (mark + line_end.join(LINES)).encode(encoding)
@@ -27,11 +27,11 @@ def test_unicode_lines_become_utf8_without_a_mark(encoding, mark):
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-def test_utf16_without_a_mark_may_start_with_any_script(encoding):
+def test_utf16_without_a_byte_order_mark_may_start_with_any_script(encoding):
     assert ["订单".encode(), b"b"] == split("订单\nb\n".encode(encoding))
 
 
-def test_the_marks_of_concatenated_files_are_removed():
+def test_byte_order_marks_of_concatenated_files_are_removed():
     assert [b"a", b"b"] == split("\ufeffa\n\ufeffb\n".encode())
 
 
@@ -46,7 +46,7 @@ def test_the_marks_of_concatenated_files_are_removed():
         [b"10%\r100%", b"10%\r50%"],
     ],
 )
-def test_other_bytes_stay_as_they_are(lines):
+def test_other_bytes_are_unchanged(lines):
     assert lines == split(b"\n".join(lines)) == split(b"\n".join(lines) + b"\n")
 
 
@@ -55,7 +55,7 @@ def test_a_short_first_line_is_not_held_back():
 
 
 @pytest.mark.parametrize("damage", [b"x", b"\x00\xd8x\x00\n\x00"])
-def test_damaged_utf16_is_refused_after_the_lines_before_it(damage):
+def test_corrupt_utf16_is_rejected_after_the_preceding_lines_are_returned(damage):
     splitter = LineSplitter()
     lines = splitter.feed("\ufeffgood\nbad".encode("utf-16-le") + damage) + splitter.feed(b"")
 

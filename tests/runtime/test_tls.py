@@ -1,4 +1,4 @@
-"""TLS on a socket that transfers any number of bytes at a time, and unusable certificate files."""
+"""Tests for TLS over sockets with partial reads and writes, and for unusable certificate files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CA = trustme.CA()
 
 
 def write_files(folder: Path, name: str, *, ca=CA, believed=None, **how) -> dict[str, str]:
-    """A certificate for `name`, its key and the CA, as settings."""
+    """Write a certificate for `name`, its key and the CA, and return them as settings."""
     folder.mkdir(parents=True, exist_ok=True)
     issued = ca.issue_cert(name, **how)
     files = {kind: str(folder / f"{name}.{kind}") for kind in ("certificate", "key", "ca")}
@@ -38,7 +38,7 @@ def write_files(folder: Path, name: str, *, ca=CA, believed=None, **how) -> dict
 
 
 class Wire:
-    """One end of a pair of sockets whose buffers hold little and move a little at a time."""
+    """One end of a fake socket pair that has small buffers and transfers a few bytes at a time."""
 
     def __init__(self, random: Random, capacity: int = 100_000) -> None:
         self.random = random
@@ -85,15 +85,15 @@ class YieldingEnvironment:
 
 
 def wires(seed: int) -> tuple[Wire, Wire]:
-    one, other = Wire(Random(seed)), Wire(Random(seed + 1))
-    one.other, other.other = other, one
-    return one, other
+    first, other = Wire(Random(seed)), Wire(Random(seed + 1))
+    first.other, other.other = other, first
+    return first, other
 
 
-async def shaken(one: Wire, other: Wire, tmp_path) -> tuple[TlsSocket, TlsSocket]:
+async def connected_pair(first: Wire, other: Wire, tmp_path) -> tuple[TlsSocket, TlsSocket]:
     here = TlsFiles(**write_files(tmp_path, "n0")).load("n0")
     there = TlsFiles(**write_files(tmp_path, "n1")).load("n1")
-    dialler = TlsSocket(one, here.dialling, server_side=False)
+    dialler = TlsSocket(first, here.dialling, server_side=False)
     listener = TlsSocket(other, there.listening, server_side=True)
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
@@ -104,12 +104,11 @@ async def shaken(one: Wire, other: Wire, tmp_path) -> tuple[TlsSocket, TlsSocket
 
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(20))
-async def test_what_is_sent_arrives_in_order_whatever_the_socket_takes(tmp_path, seed):
-    """The sender repeats what was not counted, in other pieces, as `PeerLink` does after a full
-    socket."""
+async def test_data_arrives_in_order_despite_partial_socket_writes(tmp_path, seed):
+    """The sender resends unaccepted bytes in new chunks, as `PeerLink` does after a full socket."""
     random = Random(seed)
-    one, other = wires(seed)
-    dialler, listener = await shaken(one, other, tmp_path)
+    first, other = wires(seed)
+    dialler, listener = await connected_pair(first, other, tmp_path)
     content = random.randbytes(1_500_000)
     unsent = deque([content])
     received = bytearray()
@@ -141,11 +140,11 @@ async def test_what_is_sent_arrives_in_order_whatever_the_socket_takes(tmp_path,
 
 
 @pytest.mark.parametrize("size", [READ_MIN_BYTES, READ_MIN_BYTES + 1, 100_000])
-async def test_no_read_leaves_anything_behind_that_could_be_read(tmp_path, size):
-    """Records of the largest size, one in part, and then as much as the reader asks for."""
-    one, other = wires(1)
-    dialler, listener = await shaken(one, other, tmp_path)
-    one.send = lambda content: (other.arrived.extend(content), len(content))[1]
+async def test_read_leaves_no_readable_data_buffered(tmp_path, size):
+    """Send maximum-size records, including a partial one, and then as much as the reader wants."""
+    first, other = wires(1)
+    dialler, listener = await connected_pair(first, other, tmp_path)
+    first.send = lambda content: (other.arrived.extend(content), len(content))[1]
     for content in (bytes(16384), bytes(16384), b"x" * 5, bytes(16384), bytes(16384), bytes(9)):
         dialler.send(content)
     received = 0
@@ -162,24 +161,24 @@ async def test_no_read_leaves_anything_behind_that_could_be_read(tmp_path, size)
     assert 4 * 16384 + 14 == received
 
 
-async def test_what_comes_with_the_end_of_the_handshake_is_there_to_be_read(tmp_path):
+async def test_data_sent_with_the_end_of_the_handshake_can_be_read(tmp_path):
     """The listener's last read of the handshake includes the first data."""
-    one, other = wires(1)
+    first, other = wires(1)
     here = TlsFiles(**write_files(tmp_path, "n0")).load("n0")
-    dialler = TlsSocket(one, here.dialling, server_side=False)
+    dialler = TlsSocket(first, here.dialling, server_side=False)
     listener = TlsSocket(other, here.listening, server_side=True)
-    for wire in (one, other):
+    for wire in (first, other):
         wire.send = lambda content, wire=wire: (wire.other.arrived.extend(content), len(content))[1]
     assert not dialler.try_handshake()
     dialler.push()
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listener.do_tls_handshake, YieldingEnvironment())
-            while not one.arrived:
+            while not first.arrived:
                 await trio.lowlevel.checkpoint()
-            dialler._received.write(one.recv(100_000))
+            dialler._received.write(first.recv(100_000))
             assert dialler.try_handshake()
-            dialler.send(b"hello")  # in one piece with the end of the handshake
+            dialler.send(b"hello")  # This is sent together with the end of the handshake.
 
     assert not other.arrived
     assert b"hello" == listener.recv(READ_MIN_BYTES)
@@ -187,10 +186,10 @@ async def test_what_comes_with_the_end_of_the_handshake_is_there_to_be_read(tmp_
         listener.recv(READ_MIN_BYTES)
 
 
-async def test_a_changed_byte_ends_the_connection_behind_what_was_whole(tmp_path):
-    one, other = wires(1)
-    dialler, listener = await shaken(one, other, tmp_path)
-    one.send = lambda content: (other.arrived.extend(content), len(content))[1]
+async def test_corrupt_byte_closes_the_connection_after_the_intact_data(tmp_path):
+    first, other = wires(1)
+    dialler, listener = await connected_pair(first, other, tmp_path)
+    first.send = lambda content: (other.arrived.extend(content), len(content))[1]
     dialler.send(b"whole")
     dialler.send(b"broken")
     other.arrived[-1] ^= 1
@@ -202,15 +201,15 @@ async def test_a_changed_byte_ends_the_connection_behind_what_was_whole(tmp_path
         listener.recv(READ_MIN_BYTES)
 
 
-async def test_the_end_of_the_bytes_is_the_end(tmp_path):
-    one, other = wires(1)
-    dialler, listener = await shaken(one, other, tmp_path)
+async def test_closed_socket_is_reported_as_end_of_stream(tmp_path):
+    first, other = wires(1)
+    dialler, listener = await connected_pair(first, other, tmp_path)
     dialler.close()
 
     assert b"" == listener.recv(READ_MIN_BYTES)
 
 
-def goodbye(tls_socket: TlsSocket) -> None:
+def send_close_notify(tls_socket: TlsSocket) -> None:
     """Send close_notify, and leave the connection open."""
     with suppress(ssl.SSLWantReadError):
         tls_socket._tls.unwrap()
@@ -218,12 +217,12 @@ def goodbye(tls_socket: TlsSocket) -> None:
 
 
 @pytest.mark.parametrize("more", [b"", b"more", bytes(40_000), b"\x17\x03\x03\0\x05hello"])
-async def test_close_notify_is_the_end_whatever_bytes_follow_it(tmp_path, more):
-    one, other = wires(1)
-    dialler, listener = await shaken(one, other, tmp_path)
-    one.send = lambda content: (other.arrived.extend(content), len(content))[1]
+async def test_close_notify_ends_the_stream_whatever_bytes_follow_it(tmp_path, more):
+    first, other = wires(1)
+    dialler, listener = await connected_pair(first, other, tmp_path)
+    first.send = lambda content: (other.arrived.extend(content), len(content))[1]
     dialler.send(b"last words")
-    goodbye(dialler)
+    send_close_notify(dialler)
     other.arrived += more
 
     assert b"last words" == listener.recv(READ_MIN_BYTES)
@@ -232,18 +231,18 @@ async def test_close_notify_is_the_end_whatever_bytes_follow_it(tmp_path, more):
     assert b"" == listener.recv(READ_MIN_BYTES)
 
 
-async def test_close_notify_alone_is_the_end(tmp_path):
-    one, other = wires(1)
-    dialler, listener = await shaken(one, other, tmp_path)
-    one.send = lambda content: (other.arrived.extend(content), len(content))[1]
-    goodbye(dialler)
+async def test_close_notify_alone_ends_the_stream(tmp_path):
+    first, other = wires(1)
+    dialler, listener = await connected_pair(first, other, tmp_path)
+    first.send = lambda content: (other.arrived.extend(content), len(content))[1]
+    send_close_notify(dialler)
     other.arrived += b"more"
 
     assert b"" == listener.recv(READ_MIN_BYTES)
 
 
-async def test_a_reader_without_room_for_two_records_is_a_bug(tmp_path):
-    _dialler, listener = await shaken(*wires(1), tmp_path)
+async def test_read_buffer_must_have_room_for_two_records(tmp_path):
+    _dialler, listener = await connected_pair(*wires(1), tmp_path)
     with pytest.raises(AssertionError, match="two records"):
         listener.recv(READ_MIN_BYTES - 1)
 
@@ -259,8 +258,8 @@ async def test_a_peer_without_tls_is_recognised(tmp_path, content):
         )
 
 
-async def test_older_versions_are_refused(tmp_path):
-    one, other = wires(1)
+async def test_older_tls_versions_are_rejected(tmp_path):
+    first, other = wires(1)
     files = TlsFiles(**write_files(tmp_path, "n0")).load("n0")
     files.dialling.minimum_version = ssl.TLSVersion.TLSv1_2
     files.dialling.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -274,7 +273,7 @@ async def test_older_versions_are_refused(tmp_path):
 
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(shake, TlsSocket(one, files.dialling, server_side=False))
+            nursery.start_soon(shake, TlsSocket(first, files.dialling, server_side=False))
             nursery.start_soon(shake, TlsSocket(other, files.listening, server_side=True))
 
     assert [
@@ -286,7 +285,7 @@ async def test_older_versions_are_refused(tmp_path):
 # ---- files
 
 
-def test_all_files_or_none():
+def test_tls_files_must_be_configured_together():
     assert TlsFiles.of(certificate="", key="", ca="") is None
     assert TlsFiles("c", "k", "a") == TlsFiles.of(certificate="c", key="k", ca="a")
     with pytest.raises(ValueError, match=r"^tls_key and tls_ca missing: "):
@@ -307,7 +306,7 @@ def without(kind):
     return files
 
 
-def rubbish(kind):
+def garbage_file(kind):
     def files(folder):
         written = write_files(folder, "n0")
         Path(written[kind]).write_bytes(b"rubbish")
@@ -316,12 +315,12 @@ def rubbish(kind):
     return files
 
 
-def folder_instead(folder):
+def directory_instead(folder):
     written = write_files(folder, "n0")
     return written | {"ca": str(folder)}
 
 
-def anothers_key(folder):
+def mismatched_key(folder):
     return write_files(folder, "n0") | {"key": write_files(folder, "n1")["key"]}
 
 
@@ -340,15 +339,15 @@ def encrypted(folder):
         (without("certificate"), "tls_certificate = .*n0.certificate': No such file"),
         (without("key"), "tls_key = .*n0.key': No such file"),
         (without("ca"), "tls_ca = .*n0.ca': No such file"),
-        (folder_instead, "tls_ca = .*: Is a directory"),
+        (directory_instead, "tls_ca = .*: Is a directory"),
         (
-            rubbish("certificate"),
+            garbage_file("certificate"),
             "n0.certificate' and tls_key = .* are not a matching certificate and key",
         ),
-        (rubbish("key"), "tls_key = .*n0.key' are not a matching certificate and key"),
-        (rubbish("ca"), "tls_ca = .*n0.ca': the file has no certificates in PEM"),
+        (garbage_file("key"), "tls_key = .*n0.key' are not a matching certificate and key"),
+        (garbage_file("ca"), "tls_ca = .*n0.ca': the file has no certificates in PEM"),
         (
-            anothers_key,
+            mismatched_key,
             "n1.key' are not a matching certificate and key in PEM format: key values mismatch",
         ),
         (encrypted, "tls_key = .*n0.key': the key is encrypted"),
@@ -367,16 +366,16 @@ def encrypted(folder):
         ),
     ],
 )
-def test_files_that_are_of_no_use_are_named(tmp_path, make, complaint):
+def test_error_names_the_unusable_file(tmp_path, make, complaint):
     assert TlsFiles(**write_files(tmp_path / "good", "n0")).load("n0").expires
     with pytest.raises(ValueError, match=complaint):
         TlsFiles(**make(tmp_path)).load("n0")
 
 
-def test_names_are_matched_letter_by_letter(tmp_path):
+def test_certificate_names_must_match_exactly(tmp_path):
     with pytest.raises(ValueError, match=r"is for '\*\.a\.b'"):
         TlsFiles(**write_files(tmp_path, "*.a.b")).load("n0.a.b")
 
 
-def test_a_record_is_never_longer_than_believed():
+def test_tls_record_never_exceeds_the_assumed_maximum_size():
     assert tls.RECORD_MAX_BYTES > 5 + (1 << 14) + 256

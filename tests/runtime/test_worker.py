@@ -7,7 +7,7 @@ import trio
 from dledger_py.runtime.host import RealWorker
 
 
-async def test_each_call_comes_once_on_the_loop_whether_in_time_or_late() -> None:
+async def test_each_callback_runs_once_on_the_event_loop_whether_on_time_or_late() -> None:
     worker, disk = RealWorker("test"), threading.Event()
     report, reports = trio.open_memory_channel(10)
 
@@ -21,7 +21,7 @@ async def test_each_call_comes_once_on_the_loop_whether_in_time_or_late() -> Non
     disk.set()
     with trio.fail_after(60):
         assert "late" == await reports.receive()
-        for number in range(1, 200):  # the thread and the timeout race
+        for number in range(1, 200):  # The thread races with the timeout.
             worker.put_and_wait(number, number / 2e6)
             assert number == await reports.receive()
     worker.put_and_wait("in time", 60)

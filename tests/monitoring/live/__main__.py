@@ -1,4 +1,7 @@
-"""Prometheus scrapes a live cluster; each alert is caused and ends, and dashboards are queried."""
+"""Checks the alert rules and dashboards against a live cluster that Prometheus scrapes.
+
+Each alert is triggered and then resolved, and the dashboard queries are run.
+"""
 
 import argparse
 import json
@@ -50,7 +53,9 @@ def main() -> None:
         places = [Path(name, "cluster", node) for node in ("n0", "n1", "n2")]
         try:
             with small_disks(*places, size_bytes=256 << 20) as disks:
-                trio.run(check, Path(name), {each.name: disks[each] for each in places}, dashboards)
+                trio.run(
+                    check, Path(name), {place.name: disks[place] for place in places}, dashboards
+                )
         except CannotMount:
             sys.exit("it mounts small disks: run it as root, or by unshare --map-root-user --mount")
 

@@ -10,17 +10,17 @@ from tests.monitoring.live.prometheus import Prometheus
 
 VARIABLE = re.compile(r"\$\{(\w+)(?::\w+)?\}|\$([A-Za-z_]\w*)")
 LABEL_VALUES = re.compile(r"label_values\((?:(.+),)?\s*(\w+)\s*\)")
-ATTEMPTS = 5  # a scrape that takes more than its second leaves a gap
+ATTEMPTS = 5  # A scrape that exceeds its one-second timeout leaves a gap in the data.
 PREFERRED = {"Orders", "billing"}
 
 
 async def empty_queries(prometheus: Prometheus, dashboard: dict[str, Any]) -> list[str]:
-    """Those that return no number, with each variable set to one value that it offers."""
+    """Return the queries that yield no number when each variable is set to one of its options."""
     empty = await _empty_now(prometheus, dashboard)
     for _ in range(ATTEMPTS if empty else 0):
         await trio.sleep(1)
         still = await _empty_now(prometheus, dashboard)
-        empty = [each for each in empty if each in still]
+        empty = [query for query in empty if query in still]
     return empty
 
 
@@ -36,13 +36,17 @@ async def _empty_now(prometheus: Prometheus, dashboard: dict[str, Any]) -> list[
         query = query.get("query", "") if isinstance(query, dict) else query
         if found := LABEL_VALUES.fullmatch(query):
             series = await prometheus.query(filled(found[1] or f'{{{found[2]}!=""}}'))
-            if offered := {each[found[2]] for each in series if found[2] in each}:
+            if offered := {labels[found[2]] for labels in series if found[2] in labels}:
                 values[variable["name"]] = min(offered & PREFERRED or offered)
             else:
                 empty.append(query)
         elif variable.get("type") in ("interval", "custom", "constant"):
             values[variable["name"]] = query.split(",")[0]
-    return empty + [each for each in queries(dashboard) if not await prometheus.query(filled(each))]
+    return empty + [
+        expression
+        for expression in queries(dashboard)
+        if not await prometheus.query(filled(expression))
+    ]
 
 
 def queries(part: dict[str, Any]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Causes what each alert reports, and repairs it."""
+"""Injects the fault that each alert reports, and then repairs it."""
 
 import os
 import random
@@ -64,13 +64,13 @@ class Faults:
 
     async def consumer_stopped(self) -> None:
         await self.mq.send("Letters", b"x")
-        await self._consume_letters(1)
+        await self._consume_dead_letters(1)
         for _ in range(11):
             await self.mq.send_batch("Letters", [b"x"] * 1000)
         await self.prometheus.fires("ConsumerLagging", consumer_group="post")
         await self.prometheus.fires("ConsumerStuck", consumer_group="post", topic="Letters")
         await self._wait_event("consumer.stuck", "post")
-        await self._consume_letters(11_000)
+        await self._consume_dead_letters(11_000)
         await self._wait_event("consumer.resumed", "post")
 
     async def certificate_expiring(self) -> None:
@@ -142,7 +142,7 @@ class Faults:
         await self.cluster.start("namesrv")
 
     async def transaction_left_open(self) -> None:
-        with suppress(ClientError):  # it is too late to commit
+        with suppress(ClientError):  # It is too late to commit.
             async with self.mq.transaction("Orders", b"x"):
                 await self.prometheus.fires("TransactionsExpired")
 
@@ -160,7 +160,7 @@ class Faults:
         await settings.update(admin, {"retentionBytes": "0"}, cluster="DefaultCluster")
         await groups.delete(admin, "post", clean=True, cluster="DefaultCluster")
 
-    async def _consume_letters(self, count: int) -> None:
+    async def _consume_dead_letters(self, count: int) -> None:
         with trio.fail_after(PATIENCE_S):
             async with self.mq.consumer("post", "Letters", from_="first") as messages:
                 for _ in range(count):

@@ -23,7 +23,7 @@ LOOK_S = 0.25
 
 
 def shortened(rules: str) -> str:
-    """The same expressions and thresholds, with seconds in place of minutes."""
+    """Return the rules with the same expressions and thresholds, but seconds instead of minutes."""
     return re.sub(r"(\[|offset )\d+m", r"\g<1>15s", re.sub(r"for: \w+", "for: 2s", rules))
 
 
@@ -37,11 +37,11 @@ class Prometheus:
     fired: set[str] = field(factory=set)
 
     async def query(self, expression: str) -> list[dict[str, str]]:
-        """The labels of the series that have a number."""
+        """Run the query, and return the labels of each series whose value is a number."""
         status, body = await get(self.port, f"/api/v1/query?{urlencode({'query': expression})}")
         assert 200 == status, f"{expression}: {body}"
         found = json.loads(body)["data"]["result"]
-        return [each["metric"] for each in found if each["value"][1] != "NaN"]
+        return [series["metric"] for series in found if series["value"][1] != "NaN"]
 
     async def wait(self, expression: str) -> None:
         with trio.move_on_after(PATIENCE_S):
@@ -56,11 +56,13 @@ class Prometheus:
         await self.wait(f'ALERTS{{alertname="Dledger{name}",alertstate="firing"{about}}}')
         self.fired.add(f"Dledger{name}")
         alerts = json.loads((await get(self.port, "/api/v1/alerts"))[1])["data"]["alerts"]
-        texts = {each["labels"]["alertname"]: each["annotations"]["summary"] for each in alerts}
+        texts = {
+            active["labels"]["alertname"]: active["annotations"]["summary"] for active in alerts
+        }
         print(f"  Dledger{name}: {texts.get(f'Dledger{name}')}", flush=True)
 
     async def wait_quiet(self) -> None:
-        """Until all servers are ready and no alert fires or is pending."""
+        """Wait until all servers are ready and no alert is firing or pending."""
         await self.wait("sum(dledger_ready) == 4 unless on () ALERTS")
 
 
