@@ -1,4 +1,4 @@
-"""Policies in one line each: `[Default] Allow Pub,Sub Topic:orders [sources]`."""
+"""Builds policies from one-line descriptions: `[Default] Allow Pub,Sub Topic:orders [sources]`."""
 
 from dledger_py.remoting.commands.access import AclInfo, PolicyEntryInfo, PolicyInfo
 

@@ -1,4 +1,4 @@
-"""A broker under access control, with messages of `orders` and `Payroll` in every place."""
+"""A broker with access control that has `orders` and `Payroll` messages in every kind of queue."""
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
@@ -18,7 +18,7 @@ from tests.broker.test_delays import go_on
 from tests.broker.transaction_requests import position_of, prepared
 
 SECRET = "salary"
-"""The body, tag and key of each message of Payroll."""
+"""The body, tag and key of every Payroll message."""
 
 WORDS = {"Payroll": SECRET, "orders": "order"}
 RETRY, DEAD, TRACE = "%RETRY%hr", "%DLQ%hr", "RMQ_SYS_TRACE_TOPIC"
@@ -26,7 +26,7 @@ TIMER, HALF = "rmq_sys_wheel_timer", "RMQ_SYS_TRANS_HALF_TOPIC"
 
 
 def guarded_broker(folder, mode="enforcing"):
-    """Its own client may do everything."""
+    """Create a broker with access control whose default client has all permissions."""
     keys = ClusterKeys.create(folder / "key")
     access = AccessSettings(mode=mode, key_file=str(folder / "key"))
     broker = PopHarness(folder / "data", access=access)
@@ -38,12 +38,12 @@ def guarded_broker(folder, mode="enforcing"):
 
 
 def eve(broker, denied="All"):
-    """The connection of a user that is denied only Payroll."""
+    """Return a connection for a user who may access everything except Payroll."""
     return user(broker, "Allow All *", f"Deny {denied} Topic:Payroll", name="eve")
 
 
 def send(broker, topic, body=None, sys_flag=0, **properties):
-    """Returns the log position of the message."""
+    """Send a message and return its log position."""
     word = WORDS.get(topic, "other")
     text = props.encode({"TAGS": word, "KEYS": f"all {word}"} | properties)
     request = SendMessage(
@@ -57,7 +57,7 @@ def send_back(broker, position, delay_level, group="hr"):
 
 
 def retry(broker, *topics):
-    """Put a message of each topic into the retry topic of the group hr."""
+    """Put one message from each topic into the retry topic of the consumer group `hr`."""
     for topic in topics:
         send_back(broker, send(broker, topic), 1)
     go_on(broker, 1000)
@@ -68,7 +68,7 @@ def pub_trace(topic, word):
 
 
 async def fill(broker):
-    """Put a message of both topics wherever the broker stores messages."""
+    """Put messages from both topics into every place where the broker stores messages."""
     checks = Asking(broker)
     for topic, word in WORDS.items():
         prepared(broker, word.encode(), topic, TAGS=word, KEYS=f"all {word}", UNIQ_KEY=word)
@@ -86,7 +86,7 @@ async def fill(broker):
 
 
 def stored_places(broker):
-    """Topic, queue id, offset and log position of each stored message."""
+    """Return the topic, queue id, offset and log position of each stored message."""
     for topic in broker.machine.topics.names():
         for queue_id in broker.queues.of_topic(topic):
             units = UNIT.iter_unpack(broker.queues.range(topic, queue_id, 0, 100))

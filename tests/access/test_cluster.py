@@ -1,4 +1,4 @@
-"""Denied topics and actions as users meet them: with the client and in the console."""
+"""Tests for denied topics and actions, as users see them in the client and the console."""
 
 import trio
 
@@ -7,7 +7,7 @@ from dledger_py.client import connect
 from tests.console.test_pages import open_orders, signed_in
 
 
-async def test_a_user_denied_one_direction_keeps_the_other_and_sees_only_its_dead_letters(tmp_path):
+async def test_user_denied_pub_or_sub_keeps_the_other_and_sees_only_allowed_dead_letters(tmp_path):
     ClusterKeys.create(tmp_path / "key")
     async with open_orders(tmp_path / "key") as (visitor, admin):
         for name, denied in (("writer", ["Sub", "Get"]), ("reader", ["Pub"])):
@@ -15,7 +15,7 @@ async def test_a_user_denied_one_direction_keeps_the_other_and_sees_only_its_dea
             await admin.allow(name, ["*"], ["All"])
             await admin.deny(name, ["Topic:Orders"], denied)
         await admin.create_user("last", "a secret")
-        await signed_in(visitor.port, "last")  # the name server has all policies
+        await signed_in(visitor.port, "last")  # After this, the name server has all the policies.
         address = ";".join(admin.name_servers)
         with trio.fail_after(60):
             async with connect(address, access_key="writer", secret_key="a secret") as client:

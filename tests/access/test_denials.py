@@ -47,7 +47,7 @@ def test_a_consumer_that_is_denied_get_and_update_keeps_its_offsets(broker):
     assert 0 == broker.ask(QueryConsumerOffset(**queue), by=by).code
 
 
-async def test_denying_sub_also_closes_lookups_and_denying_get_does_not(broker):
+async def test_denying_sub_also_denies_message_lookups_but_denying_get_does_not(broker):
     view = ViewMessage(offset=payroll.send(broker, "Payroll"))
     query = QueryMessage(topic="Payroll", key="k", max_num=1, begin_timestamp=0, end_timestamp=1)
     by = payroll.eve(broker, denied="Sub")
@@ -67,7 +67,7 @@ def test_creating_and_updating_a_group_are_denied_separately(broker, denied, cod
     assert codes == [broker.ask(CreateGroup(), config, by=by).code for config in configs]
 
 
-async def test_grpc_clients_get_their_routes_with_one_direction_denied(tmp_path):
+async def test_grpc_clients_get_routes_when_only_pub_or_sub_is_denied(tmp_path):
     async with open_site(tmp_path, secured=True) as site:
         await site.create_topic("orders")
         await site.add_user("writer", "Allow All *", "Deny Sub,Get Topic:orders")

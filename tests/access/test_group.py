@@ -1,4 +1,4 @@
-"""Three members and a name server under access control."""
+"""Tests for access control in a group of three members with a name server."""
 
 import pytest
 
@@ -23,7 +23,7 @@ SHOP = Credentials("shop", "secret")
 
 
 @pytest.mark.parametrize("anonymous_routes", [False, True])
-async def test_every_server_decides_alike_also_after_a_failover(
+async def test_all_servers_make_the_same_access_decisions_before_and_after_failover(
     tmp_path, nursery, anonymous_routes
 ):
     server = Credentials(SERVER_USER, ClusterKeys.create(tmp_path / "key").server_secrets[0])

@@ -1,4 +1,4 @@
-"""One broker under access control."""
+"""Tests for access control on a single broker."""
 
 import json
 
@@ -48,7 +48,7 @@ def mode():
 
 @pytest.fixture
 def broker(tmp_path, mode):
-    """Its own client may do everything."""
+    """Create a broker whose default client has all permissions."""
     keys = ClusterKeys.create(tmp_path / "key")
     access = AccessSettings(mode=mode, key_file=str(tmp_path / "key"))
     broker = BrokerHarness(tmp_path / "data", access=access)
@@ -67,7 +67,7 @@ def info(**fields):
 
 
 def user(broker, *lines, name="shop", **fields):
-    """The connection of a new user."""
+    """Create a user and return a connection for it."""
     assert 0 == broker.ask(CreateUser(username=name), info(password=SECRET, **fields)).code
     if lines:
         assert 0 == broker.ask(CreateAcl(subject=f"User:{name}"), encode_body(acl(*lines))).code
@@ -79,33 +79,33 @@ def send(broker, by):
 
 
 def raw(broker, by, code, fields, body=b"x"):
-    """The answer's code."""
+    """Send a raw request and return the response code."""
     assert None is broker.routes.answer(by, Frame(code=code, fields=fields, body=body))
     broker.end_iteration()
     return by.answers.pop().code
 
 
-def test_only_the_log_says_why_a_client_was_not_recognised(broker):
+def test_reason_for_authentication_failure_appears_only_in_the_log(broker):
     user(broker, "Allow All *")
     disabled = user(broker, "Allow All *", name="left", user_status="disable")
     clients = [broker.connect(), connect(broker, "x"), connect(broker, "shop", "guess"), disabled]
     with capture_logs() as logs:
         answers = [send(broker, client) for client in clients]
 
-    assert [16] == [code for code, _ in {(each.code, each.remark) for each in answers}]
+    assert [16] == [code for code, _ in {(response.code, response.remark) for response in answers}]
     assert not any(client.authenticated for client in clients)
     assert ["no access key", "unknown access key", "wrong signature", "the user is disabled"] == [
-        each["reason"] for each in logs
+        event["reason"] for event in logs
     ]
 
 
-def test_a_user_without_policies_is_refused_nearly_every_request_and_changes_nothing(broker):
+def test_user_without_policies_is_denied_almost_all_requests_and_changes_nothing(broker):
     shop, unsigned = user(broker), broker.connect()
     names = {"topic": "t", "consumerGroup": "g", "groupName": "g", "clientId": "c", "clientID": "c"}
     row = names | {"topicName": "t", "r": "0", "so": 0, "q": 0, "pt": 0}
     lists = ("consumerDataSet", "acks", "topicConfigList", "groupConfigList")
-    body = json.dumps(names | {each: [row] for each in lists}).encode()
-    wire_names = {each.code: each.names.values() for each in spellings()}
+    body = json.dumps(names | {list_name: [row] for list_name in lists}).encode()
+    wire_names = {spelling.code: spelling.names.values() for spelling in spellings()}
     before = broker.ledger.entries
     for code in {*RequestCode, *broker.routes.by_code, 12345}:
         fields = dict.fromkeys(wire_names.get(code, ()), "1")
@@ -156,7 +156,7 @@ async def test_a_log_position_gives_no_access_to_another_topic(broker):
         await broker.ask_async(ViewMessage(offset=position, topic="mine"), by=shop)
 
 
-async def test_only_publishers_of_its_topic_see_and_end_a_transaction(broker):
+async def test_only_publishers_of_the_topic_can_view_and_end_a_transaction(broker):
     asking, half = Asking(broker), prepared(broker)
     other = user(broker, "Allow All Topic:mine", name="other")
     shop = user(broker, "Allow Pub Topic:orders")
@@ -170,7 +170,7 @@ async def test_only_publishers_of_its_topic_see_and_end_a_transaction(broker):
     assert 0 == broker.ask(verdict(half), by=shop).code
 
 
-def test_only_a_member_can_name_the_address_of_a_client(broker):
+def test_only_a_member_can_forward_a_client_address(broker):
     shop = user(broker, "Allow Pub * 192.0.2.7")
     fields = shop.credentials.signed(encode(SEND, 310), b"x")
     keys = broker.context.guard.keys
@@ -187,7 +187,7 @@ def test_only_a_member_can_name_the_address_of_a_client(broker):
     assert 0 == raw(broker, shop, 310, forwarded("192.0.2.7", keys))
 
 
-def test_wrong_signatures_lock_new_connections_of_their_address_for_the_minute(broker):
+def test_wrong_signatures_lock_out_new_connections_from_that_address_for_the_minute(broker):
     shop, elsewhere = user(broker, "Allow Pub *"), connect(broker, "shop")
     elsewhere.remote = ("10.0.0.10", 1)
     send(broker, shop)
@@ -195,39 +195,39 @@ def test_wrong_signatures_lock_new_connections_of_their_address_for_the_minute(b
         send(broker, connect(broker, "shop", str(guess)))
     late = connect(broker, "shop")
 
-    assert [16, 0, 0] == [send(broker, each).code for each in (late, shop, elsewhere)]
+    assert [16, 0, 0] == [send(broker, connection).code for connection in (late, shop, elsewhere)]
     broker.ticks_ms += 60_000
     assert 0 == send(broker, late).code
 
 
-def test_refusals_cannot_fill_the_log(broker):
+def test_denied_requests_cannot_flood_the_log(broker):
     with capture_logs() as logs:
         for number in range(2 * LINES_MAX):
             send(broker, connect(broker, f"\n{number}" + "x" * 1000))
 
     assert LINES_MAX == len(logs)
-    assert all(each["user"].isprintable() and len(each["user"]) < 200 for each in logs)
+    assert all(event["user"].isprintable() and len(event["user"]) < 200 for event in logs)
 
 
 @pytest.mark.parametrize(
     "mode, events", [("disabled", []), ("permissive", ["access.would_refuse"])]
 )
-def test_an_open_broker_serves_all_but_requests_about_users(broker, events):
+def test_broker_without_access_control_serves_everything_except_user_management(broker, events):
     unsigned = broker.connect()
     with capture_logs() as logs:
         assert 0 == send(broker, unsigned).code
 
-    assert events == [each["event"] for each in logs if each["event"].startswith("access.")]
+    assert events == [event["event"] for event in logs if event["event"].startswith("access.")]
     assert {16} == {raw(broker, unsigned, code, {}) for code in range(3001, 3011)}
 
 
-def test_a_member_that_catches_up_tells_refused_users_to_try_again(broker):
+def test_member_that_is_catching_up_asks_denied_users_to_retry(broker):
     broker.ledger.current = False
 
     assert 14 == send(broker, connect(broker, "shop")).code
 
 
-def test_only_a_super_user_makes_and_changes_super_users(broker):
+def test_only_a_super_user_can_create_or_change_super_users(broker):
     shop, root = user(broker, "Allow All *"), user(broker, name="root", user_type="Super")
     for request, body in (
         (CreateUser(username="new"), info(password="x", user_type="Super")),
@@ -254,9 +254,7 @@ def test_only_a_super_user_makes_and_changes_super_users(broker):
         (29, DeleteAcl(subject="User:shop", resource="misspelled"), b""),
     ],
 )
-def test_a_refused_or_repeated_change_leaves_the_users_as_they_are(
-    broker, monkeypatch, code, asked, body
-):
+def test_rejected_or_repeated_change_leaves_users_unchanged(broker, monkeypatch, code, asked, body):
     monkeypatch.setattr(users, "TABLE_BYTES_MAX", 600)
     user(broker, "Allow Pub *")
     before = broker.machine.state()
@@ -266,7 +264,7 @@ def test_a_refused_or_repeated_change_leaves_the_users_as_they_are(
     assert SECRET not in (answer.remark or "")
 
 
-def test_answers_log_and_snapshot_hold_the_user_without_its_secret(broker):
+def test_secrets_do_not_appear_in_responses_the_log_or_snapshots(broker):
     shop = user(broker, "Allow Pub Topic:orders 10.0.0.0/8")
     snapshot = encode_snapshot(broker.machine, SnapshotPoint(index=1, term=1, position=1))
     broker.machine.replace_with(restore_snapshot(snapshot)[0])
@@ -283,8 +281,8 @@ def test_answers_log_and_snapshot_hold_the_user_without_its_secret(broker):
 
 
 @pytest.mark.parametrize("host, lines", [("127.0.0.1", 0), ("0.0.0.0", 1)])
-def test_an_open_server_beyond_loopback_says_so(host, lines):
+def test_server_without_access_control_warns_unless_it_listens_on_loopback(host, lines):
     with capture_logs() as logs:
         AccessSettings().check_start(host, 10911)
 
-    assert ["access.not_enforced"] * lines == [each["event"] for each in logs]
+    assert ["access.not_enforced"] * lines == [event["event"] for event in logs]

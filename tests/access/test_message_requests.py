@@ -1,4 +1,4 @@
-"""Every request that the broker serves is tried on every stored message of a denied topic."""
+"""Tries every request that the broker serves against every stored message of a denied topic."""
 
 from contextlib import suppress
 
@@ -21,7 +21,8 @@ from tests.broker.harness import CLUSTER, STORE_HOST
 from tests.broker.pop_harness import INVISIBLE_MS, pop
 from tests.proxy.sites import message, open_site
 
-# These show no message in a response. Other tests cover what they copy, move or send to others.
+# These requests return no messages. Other tests cover the messages that they copy, move or send to
+# other clients.
 WITHOUT_MESSAGES_IN_THE_RESPONSE = {
     Code.QUERY_CONSUME_QUEUE,
     Code.CONSUME_MESSAGE_DIRECTLY,
@@ -31,7 +32,7 @@ WITHOUT_MESSAGES_IN_THE_RESPONSE = {
     Code.RESUME_CHECK_HALF_MESSAGE,
     Code.RECALL_MESSAGE,
 }
-# These would remove what the sweep looks for.
+# These requests would delete the messages that the test searches for.
 DESTRUCTIVE = {Code.DELETE_TOPIC_IN_BROKER, Code.UPDATE_AND_CREATE_TOPIC}
 NAMING_A_PLACE = {"topic", "offset", "msgId"}
 
@@ -42,7 +43,7 @@ def broker(tmp_path):
 
 
 async def responses(broker, by):
-    """Code, topic and response body of each request that can name a topic or a message."""
+    """Return the code, topic and response body of each request that can name a topic or message."""
     by.answers.clear()
     places = list(payroll.stored_places(broker))
     queues = {place[:2]: place for place in reversed(places)}.values()
@@ -81,7 +82,7 @@ async def responses(broker, by):
 
 
 async def test_no_request_shows_a_message_of_a_denied_topic(broker, monkeypatch):
-    async def scan(search, wanted, found):  # the harness has no key index
+    async def scan(search, wanted, found):  # The harness has no key index.
         places = payroll.stored_places(broker)
         await search._collect([place[3] for place in places if place[0] == wanted.topic], found)
         return SearchResult(records=tuple(found.records), complete=True)
@@ -116,14 +117,14 @@ async def test_no_message_of_a_denied_topic_can_be_sent_back_to_another_group(br
     assert SECRET not in copied
 
 
-def test_a_producer_cannot_give_a_copy_the_permissions_of_another_topic(broker):
+def test_producer_cannot_make_a_copy_inherit_another_topics_permissions(broker):
     payroll.send_back(broker, send(broker, "Payroll", RETRY_TOPIC="orders"), -1)
     payroll.send_back(broker, send(broker, "orders", RETRY_TOPIC="Payroll"), -1)
 
     assert ["order"] == bodies(payroll.pull(broker, eve(broker), DEAD))
 
 
-def test_a_pop_is_refused_a_retry_that_a_colleague_with_more_permissions_has_left(broker):
+def test_pop_cannot_receive_a_denied_retry_left_by_a_more_privileged_consumer(broker):
     payroll.send_back(broker, send(broker, "Payroll"), -1)
     request = pop(consumer_group="audit", topic=DEAD, init_mode=0)
     assert [SECRET] == bodies(broker.ask(request))
@@ -171,7 +172,7 @@ async def test_a_grpc_consumer_receives_only_the_dead_letters_of_allowed_topics(
             await site.client(user="root").send(message(topic, word.encode()))
             (record,) = await site.stored(topic)
             await site.ask(SendBack(offset=record.physical_offset, group="hr", delay_level=-1))
-        await site.create_topic(DEAD)  # waits until it has a route
+        await site.create_topic(DEAD)  # This waits until the topic has a route.
         request = rpc.ReceiveMessageRequest(
             group={"name": "mine"},
             message_queue={"topic": {"name": DEAD}, "id": -1, "broker": {"name": "broker-a"}},
@@ -185,12 +186,12 @@ async def test_a_grpc_consumer_receives_only_the_dead_letters_of_allowed_topics(
     assert [b"order"] == received
 
 
-def test_a_pop_of_an_allowed_topic_gets_nothing_denied_from_a_shared_retry_topic(broker):
+def test_pop_of_an_allowed_topic_returns_no_denied_messages_from_a_shared_retry_topic(broker):
     broker.beat("shop_orders", "Payroll")
     send(broker, "%RETRY%shop_orders", SECRET.encode(), RETRY_TOPIC="Payroll")
     by = eve(broker)
 
-    for _ in range(2):  # the second time it is in the group's own retry topic
+    for _ in range(2):  # The second time, the message is in the group's own retry topic.
         answer = broker.ask(pop(consumer_group="shop", topic="orders", init_mode=0), by=by)
         assert SECRET.encode() not in answer.body
         broker.passes(INVISIBLE_MS + 1)

@@ -1,4 +1,4 @@
-"""A message keeps the permissions of its own topic wherever the broker stores it."""
+"""A message keeps the permissions of its original topic wherever the broker stores it."""
 
 import json
 import zlib
@@ -70,7 +70,7 @@ def test_a_filter_reveals_nothing_about_a_withheld_message(broker):
     assert (0, "2", ["order"]) == outcome("order", "TAG") == outcome("TAGS = 'order'", "SQL92")
 
 
-def test_a_held_pull_is_checked_when_it_is_answered(broker):
+def test_long_poll_is_authorised_when_its_response_is_sent(broker):
     dead_letters(broker, "orders")
     by, flags = eve(broker), CARRIES_SUBSCRIPTION | MAY_SUSPEND
     assert None is pull(broker, by, DEAD, 1, sys_flag=flags, suspend_timeout_millis=15_000)
@@ -79,7 +79,7 @@ def test_a_held_pull_is_checked_when_it_is_answered(broker):
     assert [(20, b"")] == [(answer.code, answer.body) for answer in by.answers]
 
 
-def test_a_group_waits_at_its_own_retry_until_the_topic_is_allowed(broker):
+def test_consumer_group_is_blocked_at_a_denied_retry_until_the_topic_is_allowed(broker):
     payroll.retry(broker, "orders", "Payroll", "orders")
     by = eve(broker)
     first, refused = pull(broker, by, RETRY, 0, "hr"), pull(broker, by, RETRY, 1, "hr")
@@ -121,7 +121,7 @@ def test_the_index_shows_tags_only_to_a_user_that_may_see_every_topic(broker):
     assert 0 == tags_code(eve(broker)) != tags_code(user(broker, "Allow Get Topic:*"))
 
 
-async def test_a_message_is_not_handed_directly_to_a_consumer_that_may_not_read_it(broker):
+async def test_message_is_not_delivered_directly_to_a_consumer_without_permission(broker):
     message_id = offset_message_id(STORE_HOST, send(broker, "Payroll"))
     by = eve(broker)
     broker.beat("mine", "orders", by=by)
@@ -142,7 +142,7 @@ def delivery_trace(group):
         (True, payroll.pub_trace("orders", "key")),
         (False, payroll.pub_trace("orders", "key") + delivery_trace("shop")),
         (False, payroll.pub_trace("orders", "key") + payroll.pub_trace("Payroll", "key")),
-        (False, payroll.pub_trace("wages", "key")),  # of the topic ns%wages
+        (False, payroll.pub_trace("wages", "key")),  # This trace is for the topic `ns%wages`.
         (False, delivery_trace("hr")),
         (False, delivery_trace("unknown")),
         (False, b"Pub\x011\x02"),
@@ -178,7 +178,7 @@ def test_a_trace_needs_the_permissions_of_all_topics_that_it_describes(
         ([UNKNOWN], HALF, {}),
     ],
 )
-def test_the_own_topic_of_a_copy(broker, expected, topic, properties):
+def test_original_topic_of_a_copied_message_is_resolved(broker, expected, topic, properties):
     broker.ask(CreateTopic(topic="ns%wages", read_queue_nums=1, write_queue_nums=1, perm=6))
 
     assert expected == list(OriginalTopics(broker.context).of_properties(topic, properties))
@@ -192,7 +192,7 @@ def test_both_names_of_a_pop_retry_topic_count_as_the_popped_topic():
 
 
 def fullest_message(broker, topic):
-    """Send a message whose copies have no room for `RETRY_TOPIC`; returns its log position."""
+    """Send a message whose copies have no room for `RETRY_TOPIC`, and return its log position."""
     broker.ask(CreateTopic(topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6))
     for size in range(32_767, 0, -1):
         properties = f"p\x01{'x' * size}\x02"
@@ -202,7 +202,7 @@ def fullest_message(broker, topic):
 
 
 @pytest.mark.parametrize("name, is_shown", [("Payroll", False), ("orders", True)])
-def test_a_copy_without_room_for_its_topic_keeps_the_permissions_of_it(broker, name, is_shown):
+def test_copy_without_room_for_retry_topic_keeps_the_original_permissions(broker, name, is_shown):
     by = user(broker, "Allow All *", "Deny All Topic:Payroll*")
     payroll.send_back(broker, fullest_message(broker, name + "x" * 100), 1)
     go_on(broker, 1000)

@@ -1,4 +1,7 @@
-"""Decisions and signatures. `make interop` compares generated cases with Apache's classes."""
+"""Tests for policy decisions and signatures.
+
+`make interop` also compares generated cases with Apache's classes.
+"""
 
 import hmac
 from base64 import b64decode
@@ -35,7 +38,7 @@ from tests.access.acls import acl
         (True, ["Deny Pub Topic:orders 10.0.0.8", "Allow Pub * *"]),
     ],
 )
-def test_the_most_specific_matching_entry_decides_in_any_order(allowed, lines):
+def test_most_specific_matching_rule_wins_regardless_of_order(allowed, lines):
     for ordered in permutations(lines):
         policies = Policies(parse_acl(acl(*ordered)))
         for source in ("10.0.0.9", "::ffff:10.0.0.9"):
@@ -56,7 +59,7 @@ def test_the_most_specific_matching_entry_decides_in_any_order(allowed, lines):
         ("two entries", ["Allow Pub *", "Deny Sub *"]),
     ],
 )
-def test_an_invalid_entry_is_named(complaint, lines):
+def test_error_identifies_the_invalid_policy_rule(complaint, lines):
     with pytest.raises(ValueError, match=complaint):
         parse_acl(acl(*lines))
 
@@ -88,7 +91,7 @@ def test_a_signature_covers_fields_and_body(valid, added, version, body):
 
 
 @pytest.mark.parametrize("length", [0, 1, 64, 65, 256])
-def test_a_signature_is_the_hmac_of_the_standard_library(length):
+def test_signature_matches_the_standard_library_hmac(length):
     secret = bytes(range(length))
 
     assert hmac.digest(secret, b"vbody", "sha1") == b64decode(
@@ -96,7 +99,7 @@ def test_a_signature_is_the_hmac_of_the_standard_library(length):
     )
 
 
-def test_a_secret_is_decrypted_with_its_key_and_for_its_user_only():
+def test_secret_can_be_decrypted_only_with_its_key_and_for_its_user():
     old, new = b"o" * 32, b"n" * 32
     stored = ClusterKeys((old,)).encrypt("shop", "sécret")
 
@@ -106,7 +109,7 @@ def test_a_secret_is_decrypted_with_its_key_and_for_its_user_only():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_key_file_is_read_as_editors_save_it_if_only_its_owner_may(tmp_path, encoding):
+def test_key_file_may_use_any_editor_encoding_but_must_be_private(tmp_path, encoding):
     path = tmp_path / "cluster.key"
     keys = ClusterKeys.create(path)
     path.write_text(path.read_text() + "\n", encoding, newline="\r\n")

@@ -1,4 +1,4 @@
-"""Brokers, name servers and proxies treat a client behind a load balancer as that client."""
+"""Brokers, name servers and proxies see the real address of a client behind a load balancer."""
 
 import socket
 from contextlib import ExitStack, suppress
@@ -55,7 +55,7 @@ async def add_shop(site):
     await site.add_user("shop", f"Allow Pub Topic:orders {sources}")
 
 
-async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monkeypatch):
+async def test_leader_and_follower_use_the_real_client_address(tmp_path, monkeypatch):
     async with open_site(tmp_path, 3, secured=True, proxy_protocol_from=TRUSTED) as site:
         await add_shop(site)
         leader, (follower, _) = await site.group.wait_leader(), await site.group.wait_followers()
@@ -63,7 +63,8 @@ async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monke
         for member in (leader, follower):
             for header in (v2(), v1(IPV6_CLIENT, ("2001:db8::100", 10901))):
                 async with through_balancer(member.address, header) as shop:
-                    for _ in range(2):  # the first send of a connection is not compiled
+                    # The first send on a connection does not use the C extension.
+                    for _ in range(2):
                         await send(shop, "orders", properties=f"UNIQ_KEY\1{uuid4().hex}\2")
             for header in (v2(STRANGER), LOCAL):
                 async with through_balancer(member.address, header) as shop:
@@ -75,7 +76,7 @@ async def test_leader_and_follower_use_the_address_of_the_client(tmp_path, monke
         assert any(compiled) or not native.compiled
 
 
-async def test_every_member_lists_a_consumer_with_its_own_address(tmp_path, reserved_port):
+async def test_every_member_lists_a_consumer_with_its_real_address(tmp_path, reserved_port):
     stable_address = f"127.0.0.1:{reserved_port}"
     heartbeat = HeartbeatData(client_id="c", consumer_data_set=(ConsumerData(group_name="shop"),))
     async with brokers(
@@ -90,7 +91,7 @@ async def test_every_member_lists_a_consumer_with_its_own_address(tmp_path, rese
 
 
 async def wait_listed(member, consumer_group):
-    """The addresses of the group's consumers, once the member knows one."""
+    """Wait until the member knows a consumer of the group, and return the consumers' addresses."""
     request = GetConsumerConnections(consumer_group=consumer_group)
     async with open_connection(*member.address) as admin:
         while True:
@@ -114,10 +115,11 @@ def count_compiled_sends(monkeypatch):
     return counts
 
 
-async def test_wrong_signatures_lock_out_only_their_own_client(tmp_path):
+async def test_wrong_signatures_lock_out_only_the_client_that_sent_them(tmp_path):
     async with open_site(tmp_path, secured=True, proxy_protocol_from=TRUSTED) as site:
         await add_shop(site)
-        (await site.broker()).guard._refusals = Refusals(lambda: 0)  # the minute never ends
+        # Freeze the clock so that the lockout minute never ends.
+        (await site.broker()).guard._refusals = Refusals(lambda: 0)
         address = (await site.group.wait_leader()).address
         with capture_logs() as logs:
             async with through_balancer(address, v2(), Credentials("shop", "wrong")) as guesser:
@@ -133,7 +135,7 @@ async def test_wrong_signatures_lock_out_only_their_own_client(tmp_path):
         assert {CLIENT[0]} == {line["source"] for line in logs if line["event"] == "access.refused"}
 
 
-async def test_the_grpc_port_of_a_broker_uses_the_address_of_the_client(tmp_path):
+async def test_broker_grpc_port_uses_the_real_client_address(tmp_path):
     async with open_site(tmp_path, secured=True, proxy_protocol_from=TRUSTED) as site:
         await add_shop(site)
         config, listener = (
@@ -154,7 +156,7 @@ async def test_the_grpc_port_of_a_broker_uses_the_address_of_the_client(tmp_path
         assert [CLIENT] == [unpack_host(record.born_host) for record in await site.stored()]
 
 
-async def test_a_name_server_knows_the_address_that_the_client_has_reached(tmp_path, nursery):
+async def test_name_server_knows_the_address_that_the_client_connected_to(tmp_path, nursery):
     config = NamesrvConfig(
         listen="127.0.0.1:0",
         data_dir=tmp_path,
@@ -171,7 +173,7 @@ async def test_a_name_server_knows_the_address_that_the_client_has_reached(tmp_p
         assert f'"192.0.2.100:{group.members["n0"].address[1]}"' in cluster.body.decode()
 
 
-async def test_probes_ignore_a_header(nursery):
+async def test_health_probes_ignore_a_proxy_header(nursery):
     listener = socket.create_server(("127.0.0.1", 0))
     nursery.start_soon(Endpoint().serve, listener)
     port, probe = listener.getsockname()[1], b"GET /livez HTTP/1.0\r\n\r\n"

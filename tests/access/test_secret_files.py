@@ -1,4 +1,4 @@
-"""Cluster keys, credentials and TLS keys, as deployments mount them and as people type them."""
+"""Tests for cluster key, credentials and TLS key files, both mounted and written by hand."""
 
 import os
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.runtime.test_client_tls import settings_in
 
 
 def mount(folder, text, mode, owner, monkeypatch):
-    """A file as Kubernetes mounts it. Only root could really change its owner."""
+    """Create a file as Kubernetes mounts it. The owner is faked, as only root can change it."""
     (folder / "..2026").mkdir()
     (folder / "..data").symlink_to("..2026")
     path = folder / "secret"
@@ -52,7 +52,7 @@ def mount(folder, text, mode, owner, monkeypatch):
         (False, 0, 0o660),
     ],
 )
-def test_only_the_owner_or_the_group_of_a_file_of_root_may_read_a_secret(
+def test_secret_file_may_be_group_readable_only_if_root_owns_it(
     tmp_path, monkeypatch, kind, is_accepted, owner, mode
 ):
     if kind == "TLS key":
@@ -97,7 +97,7 @@ def test_only_the_owner_or_the_group_of_a_file_of_root_may_read_a_secret(
         ("hunter2", 'line 3: the line must have the form name = "value"'),
     ],
 )
-def test_a_fault_in_a_credentials_file_is_explained_without_quoting_it(line, complaint):
+def test_credentials_file_error_does_not_quote_the_file(line, complaint):
     with pytest.raises(ValueError, match=complaint) as caught:
         parse_credentials(f'# The shop\r\naccess_key = "shop"\r\n{line}')
 
@@ -105,7 +105,7 @@ def test_a_fault_in_a_credentials_file_is_explained_without_quoting_it(line, com
 
 
 @pytest.mark.parametrize("encoding, line", [("cp1252", 2), ("utf-16-le", 1)])
-def test_a_secret_file_in_another_encoding_is_refused_with_its_line(tmp_path, encoding, line):
+def test_secret_file_in_another_encoding_is_rejected_with_a_line_number(tmp_path, encoding, line):
     (tmp_path / "keys").touch(0o600)
     (tmp_path / "keys").write_text(Credentials("shop", "sécret").as_file(), encoding)
 
@@ -113,7 +113,7 @@ def test_a_secret_file_in_another_encoding_is_refused_with_its_line(tmp_path, en
         read_secret_file(tmp_path / "keys")
 
 
-def test_a_fault_in_a_key_file_is_reported_with_its_line(tmp_path):
+def test_key_file_error_includes_the_line_number(tmp_path):
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text("k" * 32 + "\n# the old key\n")
 

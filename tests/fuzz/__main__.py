@@ -1,7 +1,11 @@
-"""Runs the coverage-guided fuzzers one after the other: `python -m tests.fuzz [TARGET…]`.
+"""Runs the coverage-guided fuzzers in sequence: `python -m tests.fuzz [TARGET…]`.
 
-Each target is a module of this folder with `check(data)`, which raises only for a bug, `seeds()`,
-`WORDS` for libFuzzer's dictionary, and `GUIDED_BY`, the modules whose coverage guides the search.
+Each target is a module in this directory that defines:
+
+- `check(data)`, which raises an exception only if it finds a bug;
+- `seeds()`, which returns the initial inputs;
+- `WORDS`, the dictionary for libFuzzer;
+- `GUIDED_BY`, the modules whose coverage guides the search.
 
 See also: docs/development/fuzzing.md.
 """
@@ -21,13 +25,13 @@ from pathlib import Path
 from tests.fuzz.engine import BUILD, EXTENSION, ROOT, TARGETS
 
 TIMEOUT_S = 10
-"""One input that takes longer is a hang. Inputs take milliseconds, even with instrumentation."""
+"""An input that takes longer counts as a hang. Even instrumented inputs take only milliseconds."""
 
 MEMORY_MAX_MB = 1024
-"""The limit for the whole process. The address sanitizer takes about half of it."""
+"""The memory limit for the whole process. The address sanitizer uses about half of it."""
 
 INPUT_BYTES_MAX = 16 << 10
-"""Larger than the C code's buffers on the stack and than the longest filter expression."""
+"""The input size limit. It exceeds the C code's stack buffers and the longest filter expression."""
 
 COMPILER_OPTIONS = "-fsanitize=address,undefined,fuzzer-no-link -fno-sanitize-recover=all -O1 -g"
 
@@ -35,7 +39,7 @@ COMPILER_OPTIONS = "-fsanitize=address,undefined,fuzzer-no-link -fno-sanitize-re
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz")
     parser.add_argument("targets", nargs="*", help=f"default: {' '.join(TARGETS)}")
-    parser.add_argument("--seconds", type=int, default=600, help="for each target")
+    parser.add_argument("--seconds", type=int, default=600, help="how long to fuzz each target")
     parser.add_argument("--input", type=Path, help="run only this file, to reproduce a finding")
     parser.add_argument("--clang", default="clang", help="the compiler for the C extension")
     options = parser.parse_args()
@@ -55,7 +59,10 @@ def main() -> int:
 
 
 def calls_c(name: str) -> bool:
-    """The other targets run without the sanitizers, which slow the interpreter down."""
+    """Check whether the target calls the C extension.
+
+    Other targets run without the sanitizers, which slow down the interpreter.
+    """
     return "dledger_py.native" in import_module(f"tests.fuzz.{name}").GUIDED_BY
 
 
@@ -75,7 +82,7 @@ def build_extension(clang: str) -> None:
 
 
 def run(name: str, seconds: int, only_input: Path | None) -> bool:
-    """Fuzz one target in a process of its own. Returns False if that found something."""
+    """Fuzz one target in a separate process. Return False if the fuzzer found a failure."""
     command = [sys.executable, "-m", "tests.fuzz.engine", name]
     command += [f"-timeout={TIMEOUT_S}", f"-rss_limit_mb={MEMORY_MAX_MB}"]
     environment = os.environ | (sanitizer_variables() if calls_c(name) else {})
@@ -94,8 +101,10 @@ def run(name: str, seconds: int, only_input: Path | None) -> bool:
 
 
 def prepare(name: str, folder: Path) -> list[str]:
-    """Write the seeds and the dictionary, and return the options that name them. The corpus of
-    earlier runs is kept."""
+    """Write the seeds and the dictionary, and return the libFuzzer options that refer to them.
+
+    The corpus from earlier runs is kept.
+    """
     target, corpus = import_module(f"tests.fuzz.{name}"), folder / "corpus"
     corpus.mkdir(parents=True, exist_ok=True)
     for seed in target.seeds():
@@ -111,11 +120,14 @@ def prepare(name: str, folder: Path) -> list[str]:
 
 
 def sanitizer_variables() -> dict[str, str]:
-    """Python is not built with the sanitizers, so their library must be loaded before it."""
+    """Return the environment variables that enable the sanitizers.
+
+    Python is not built with the sanitizers, so their library must be preloaded.
+    """
     return {
         "LD_PRELOAD": str(Path(import_module("atheris").path()) / "asan_with_fuzzer.so"),
-        "ASAN_OPTIONS": "detect_leaks=0:malloc_context_size=0",  # Python leaks at its exit
-        "PYTHONMALLOC": "malloc",  # so that each object has guard zones
+        "ASAN_OPTIONS": "detect_leaks=0:malloc_context_size=0",  # Python leaks memory at exit.
+        "PYTHONMALLOC": "malloc",  # This gives every object its own guard zones.
     }
 
 

@@ -1,4 +1,4 @@
-"""The process in which libFuzzer calls one target; `python -m tests.fuzz` starts it."""
+"""The process in which libFuzzer calls one target. It is started by `python -m tests.fuzz`."""
 
 import gc
 import os
@@ -24,7 +24,8 @@ def main(name: str, *libfuzzer_options: str) -> None:
         load_instrumented_extension()
     target = import_module(f"tests.fuzz.{name}")
     for seed in target.seeds()[:1]:
-        target.check(seed)  # imports and first-use setup do not count towards the timeout
+        # Warm up, so that imports and first-use setup do not count towards the timeout.
+        target.check(seed)
     for function in functions_of(target.GUIDED_BY):
         atheris.instrument_func(function)
     atheris.Setup([name, *libfuzzer_options], target.check)
@@ -32,13 +33,13 @@ def main(name: str, *libfuzzer_options: str) -> None:
 
 
 def load_instrumented_extension() -> None:
-    """Load it in place of the installed one, before anything imports that."""
+    """Load the instrumented extension before anything can import the installed version."""
     spec = spec_from_file_location("dledger_py.native._hot_path", EXTENSION)
     sys.modules[spec.name] = module_from_spec(spec)
 
 
 def functions_of(modules: tuple[str, ...]) -> list[FunctionType]:
-    """The functions of these modules and packages, including methods and closures."""
+    """Return the functions in these modules and packages, including methods and closures."""
     return [
         function
         for function in gc.get_objects()

@@ -1,8 +1,8 @@
-"""Fuzz target: HTTP/2 frames, HPACK and gRPC's message framing, on a connection with real calls.
+"""Fuzz target for HTTP/2 frames, HPACK and gRPC message framing, on a connection with real calls.
 
-A client's mistake raises only `Http2Error` or `GrpcError`. What the server writes is valid for
-`hyperframe` and `hpack`. Closing the connection ends all its tasks and frees all its memory. Header
-blocks are decoded as `hpack` decodes them.
+Invalid client input raises only `Http2Error` or `GrpcError`. The server's output is valid according
+to `hyperframe` and `hpack`. Closing the connection stops all of its tasks and frees all of its
+memory. Header blocks are decoded the same way as by `hpack`.
 """
 
 from contextlib import suppress
@@ -25,14 +25,18 @@ from tests.grpc import wire
 GUIDED_BY = ("dledger_py.grpc",)
 WORDS = [inputs.SEPARATOR, b"grpc-timeout", b"/refuse", b"/large", b"/held", b"\x7f\xff\xff\xff"]
 
-RAW, HPACK_ONLY = 1, 2  # options; without them, a piece is a type, flags, a stream id and a payload
-FILLED, SAME_READ = 0x10, 0x20  # added to a type: fill up the payload; let no task run afterwards
+# These are the options. Without them, a piece consists of a type, flags, a stream id and a payload.
+RAW, HPACK_ONLY = 1, 2
+# These flags are added to a frame type. FILLED pads the payload, and SAME_READ prevents tasks from
+# running after the frame.
+FILLED, SAME_READ = 0x10, 0x20
 
-LIMITS = GrpcLimits(calls_max=4, control_frames_max=20)  # so low that short inputs reach them
+# The limits are low so that short inputs can reach them.
+LIMITS = GrpcLimits(calls_max=4, control_frames_max=20)
 
 
 class Server:
-    """What a connection needs of `GrpcServer`, without sockets, and the service."""
+    """A socket-free substitute for `GrpcServer` that also acts as the service."""
 
     limits = LIMITS
     message_bytes_max = 200_000
@@ -45,10 +49,10 @@ class Server:
         self.nursery.start_soon(stream.run, self)
 
     def flush_soon(self, connection: Http2Connection) -> None:
-        """The output is collected after each read."""
+        """Do nothing, because the output is collected after each read."""
 
     def may_log(self, connection: Http2Connection, reason: str) -> bool:
-        raise AssertionError(reason)  # a call asks only after an unexpected exception
+        raise AssertionError(reason)  # A call only tries to log after an unexpected exception.
 
     async def serve(self, call) -> None:
         if call.method == "/held":
@@ -80,9 +84,10 @@ def reads_of(pieces: list[bytes]) -> list[bytes]:
 
 
 async def converse(_agenda, reads: list[bytes]) -> bytes:
-    """Returns what the server wrote."""
+    """Feed the reads to a connection, and return the bytes that the server wrote."""
     output = bytearray()
-    async with trio.open_nursery() as nursery:  # a task that survives its stream hangs here
+    # A task that outlives its stream makes this block hang.
+    async with trio.open_nursery() as nursery:
         connection = Http2Connection(Server(nursery), ("192.0.2.1", 1), trio.current_time())
         connection.start()
         try:
@@ -121,7 +126,7 @@ def check_output(output: bytes) -> None:
 
 def check_header_blocks(blocks: list[bytes]) -> None:
     ours, reference = HeaderDecoder(), hpack.Decoder()
-    with suppress(Http2Error):  # ours is stricter, for example about overlong integers
+    with suppress(Http2Error):  # Our decoder is stricter, for example about overlong integers.
         for block in blocks:
             decoded, size = ours.decode(block)
             fields = reference.decode(block, raw=True)

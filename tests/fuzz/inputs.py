@@ -1,10 +1,10 @@
-"""The input format that the binary targets share: a byte of options, then separated pieces.
+"""The input format of the binary targets: an options byte, followed by delimited pieces.
 
-A target computes lengths, checksums and signatures from the pieces. Otherwise nearly every mutation
-would be refused by the first length check. Each target also has an option for unchanged bytes.
+A target computes lengths, checksums and signatures from the pieces. Otherwise the first length
+check would reject nearly every mutation. Each target also has an option to use the bytes unchanged.
 """
 
-SEPARATOR = b"\xf5|"  # not valid UTF-8, so no text contains it
+SEPARATOR = b"\xf5|"  # This is not valid UTF-8, so it cannot occur in text.
 
 
 def join(options: int, *pieces: bytes) -> bytes:
@@ -16,11 +16,11 @@ def split(data: bytes) -> tuple[int, list[bytes]]:
 
 
 def pairs(pieces: list[bytes]) -> list[tuple[bytes, bytes]]:
-    """The pieces as headers and bodies; the last body may be missing."""
+    """Pair up the pieces as headers and bodies. The last body may be missing."""
     return list(zip(pieces[::2], [*pieces[1::2], b""], strict=False))
 
 
 def chunks(stream: bytes, options: int) -> list[bytes]:
-    """The stream as a socket may deliver it. The upper half of `options` chooses the size."""
+    """Split the stream as a socket might. The upper four bits of `options` select the size."""
     size = 1 + (options >> 4) + len(stream) // 32
     return [stream[at : at + size] for at in range(0, len(stream), size)]

@@ -1,7 +1,7 @@
-"""Fuzz target: the frames between members, on the Raft channel and on the fetch channel.
+"""Fuzz target for the frames that members exchange on the Raft channel and the fetch channel.
 
-Decoding raises only `PeerFrameError`, and gives the same result compiled and in Python, however the
-stream is split. What is accepted is encoded to the same bytes again.
+Decoding raises only `PeerFrameError`. The C and Python decoders give the same result, however the
+stream is split. Every accepted frame is re-encoded to the same bytes.
 """
 
 import struct
@@ -26,7 +26,7 @@ GUIDED_BY = (
 )
 WORDS = [inputs.SEPARATOR, b"\x1b\x7f" + 7 * b"\xff", b"\x40" + bytes(7), 8 * b"\xff"]
 
-RAW, SEALED = 1, 2  # options; without RAW, the pieces are headers and bodies
+RAW, SEALED = 1, 2  # These are the options. Without RAW, the pieces are headers and bodies.
 
 
 def check(data: bytes) -> None:
@@ -40,7 +40,7 @@ def check(data: bytes) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
         both = BothWays(monkeypatch)
         for header, body in (frames or ())[:4]:
-            header = header[: peer_frames.HELLO_LIMIT_BYTES]  # as `FrameReader` guarantees
+            header = header[: peer_frames.HELLO_LIMIT_BYTES]  # `FrameReader` guarantees this limit.
             body = sealed(body) if options & SEALED else body
             both.agree(check_message, header, body, raising=(PeerFrameError,))
             check_other_frames(header, body)
@@ -58,7 +58,7 @@ def read_frames(reads: list[bytes]) -> list[tuple[bytes, bytes]] | None:
 
 
 def sealed(body: bytes) -> bytes:
-    """The log entries in `body` with correct checksums, each chained to the one before."""
+    """Return the log entries in `body` with correct checksums, each chained to its predecessor."""
     entries, at, crc = bytearray(body), 0, None
     while (start := at + ENTRY_HEADER_BYTES) <= len(entries):
         stop = start + int.from_bytes(entries[at + 4 : at + 8])
@@ -91,7 +91,7 @@ def check_other_frames(header: bytes, body: bytes) -> None:
 
 
 def seeds() -> list[bytes]:
-    """Every tag with several numbers of fields, so that a new message needs no new seed."""
+    """Return every tag with several field counts, so that new messages need no new seeds."""
     numbers = [1, 24, 1 << 8, 1 << 16, 1 << 32, *range(9)]
     headers = [encode_array([tag, *numbers[:count]])[8:] for tag in range(20) for count in range(5)]
     hello = peer_frames.encode_hello(

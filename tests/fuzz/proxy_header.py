@@ -1,7 +1,8 @@
-"""Fuzz target: the PROXY protocol. The input is a packet size, then the start of a connection.
+"""Fuzz target for the PROXY protocol.
 
-Reading raises only `ProxyHeaderError`. The result does not depend on how the stream is split, the
-client's own data stays whole, and the addresses are in the form that records hold.
+The input is a packet size, followed by the first bytes of a connection. Reading raises only
+`ProxyHeaderError`. The result does not depend on how the stream is split, the client's data stays
+intact, and the addresses have the format that stored records use.
 """
 
 import socket
@@ -19,7 +20,7 @@ REFUSED = "refused"
 
 
 class Socket:
-    """A stream of which one more packet arrives whenever everything was read."""
+    """A fake socket that receives the next packet whenever all earlier data has been read."""
 
     def __init__(self, stream: bytes, packet_bytes: int) -> None:
         self.unread, self._packet_bytes, self._arrived_bytes = stream, packet_bytes, 0

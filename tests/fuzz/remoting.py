@@ -1,7 +1,7 @@
-"""Fuzz target: remoting frames, both kinds of header, and the bodies of requests and responses.
+"""Fuzz target for remoting frames, JSON and binary headers, and request and response bodies.
 
-Framing raises only `FrameError`, and gives the same frames however the stream is split. Headers and
-bodies raise only `Malformed`. Whatever is accepted can be written and read back.
+Framing raises only `FrameError`, and produces the same frames however the stream is split. Decoding
+headers and bodies raises only `Malformed`. Every accepted value can be encoded and decoded again.
 """
 
 import struct
@@ -35,7 +35,8 @@ GUIDED_BY = ("dledger_py.remoting.wire", "dledger_py.remoting.commands")
 WORDS = [inputs.SEPARATOR, *rb'null true \ud800 \u0001 1e999 -1 2147483648 {0: {{ "":'.split()]
 WORDS += [400 * b"9", 600 * b"[", 200 * b'{"a":']
 
-# The lower three bits of the options; with the first two, the pieces are headers and bodies.
+# These modes are the lower three bits of the options. In the first two modes, the pieces are
+# headers and bodies.
 JSON, BINARY, RAW, BODY, JSON_BODY, COMPRESSED, TEXT = range(7)
 
 BODY_TYPES = [
@@ -71,13 +72,13 @@ def framed(header: bytes, body: bytes, serialization: int = JSON) -> bytes:
 
 
 def compressible_registration(pieces: list[bytes]) -> bytes:
-    """The pieces are the data version, the topics and the filter servers."""
+    """Build a registration from three pieces: the data version, topics and filter servers."""
     version, *others = (len(piece).to_bytes(4) + piece for piece in pieces)
     return version + (len(others) - 1).to_bytes(4, signed=True) + b"".join(others)
 
 
 def read_frames(reads: list[bytes]) -> tuple[list[Frame], bool]:
-    """The frames, and whether the stream was refused after them."""
+    """Return the decoded frames, and whether the rest of the stream was rejected."""
     framer, frames = Framer(), []
     try:
         for received in reads:
@@ -127,7 +128,7 @@ def check_json_body(kind: type, body: bytes) -> None:
 
 
 def check_text(text: str) -> None:
-    """The formats inside header fields."""
+    """Check the parsers for the formats that are used inside header fields."""
     decoded = properties.decode(text)
     assert decoded == properties.decode(properties.encode(decoded))
     for key in (*list(decoded)[:4], properties.TAGS):
@@ -142,13 +143,13 @@ def check_text(text: str) -> None:
 
 
 def example(kind):
-    """A value of this type in which every member is present."""
+    """Return a value of this type with every field present."""
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is tuple:
         return (example(arguments[0]),)
     if origin in (Mapping, dict):
         return {example(arguments[0]): example(arguments[1])}
-    if origin is not None:  # optional
+    if origin is not None:  # The type is optional.
         return example(arguments[0])
     if attrs.has(kind):
         hints = get_type_hints(kind)

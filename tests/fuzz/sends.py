@@ -1,7 +1,7 @@
-"""Fuzz target: sends, batches, signatures and pulls, on one broker in Python and one compiled.
+"""Fuzz target that runs sends, batches, signatures and pulls on a Python and a compiled broker.
 
-No handler raises. Both brokers store the same log and send the same responses, with and without
-access control, and what they stored can be pulled and decoded.
+No handler raises an exception. Both brokers store the same log and send the same responses, with
+and without access control. The stored messages can be pulled and decoded.
 """
 
 import atexit
@@ -28,20 +28,24 @@ GUIDED_BY = ("dledger_py.native", "dledger_py.broker.produce")
 WORDS = [inputs.SEPARATOR, *rb'\u0001 \u0002 \u0000 \" \\ \/ "m":"true", 2147483648 other'.split()]
 WORDS += [b"UNIQ_KEY\1", b"TAGS\1", b"DELAY", b"TIMER_DELAY_MS", b"TRAN_MSG", 18 * b"9"]
 
-# Options. Without RAW, the pieces are headers and bodies. SIGNED corrects signatures, ITEMS builds
-# a batch from the lines of a body, and the upper half limits the pull.
+# These are the options. Without RAW, the pieces are headers and bodies. SIGNED corrects the
+# signatures, and ITEMS builds a batch from the lines of a body. The upper four bits set the limit
+# for the pull.
 RAW, GUARDED, SIGNED, ITEMS = 1, 2, 4, 8
 
 ENTRIES_MAX = 2000
-"""Starting brokers costs as much as many inputs, so they are kept until their log is this long."""
+"""Brokers are slow to start, so they are reused until their log reaches this length."""
 
-QUEUE_ID = 1  # of the seeds
+QUEUE_ID = 1  # The seeds send to this queue.
 
 _pairs: dict[bool, tuple[Pair, TemporaryDirectory]] = {}
 
 
 class Unordered(Recording):
-    """Sorts its responses. The protocol does not order them, and fast paths respond first."""
+    """A connection that sorts its responses.
+
+    The protocol does not order responses, and fast paths respond first.
+    """
 
     def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
         super().respond_all(requests, request_bytes, answers)
@@ -89,7 +93,10 @@ def with_signature(header: bytes, body: bytes) -> bytes:
 
 
 def exactly_allocated(data: bytes) -> array:
-    """The hidden NUL at the end of `bytes` would hide a read of one byte too many."""
+    """Copy the data into a buffer of exactly its size.
+
+    The hidden NUL at the end of a `bytes` object would mask a one-byte overread.
+    """
     return array("B", data)[:]
 
 
@@ -123,7 +130,7 @@ def remove_folders() -> None:
 
 
 def take_identities(harness: BrokerHarness) -> dict[int, int]:
-    """Empties the deduplication cache, so that no input is a duplicate of an earlier one."""
+    """Empty the deduplication cache, so that no input is a duplicate of an earlier input."""
     cache = harness.deduplication_cache
     cache.read_entry()
     identities, cache._newest = cache._newest, {}
@@ -157,7 +164,8 @@ def seeds() -> list[bytes]:
     captured = [read(file.read_text()) for file in sorted(files)]
     signed_batch = encode_request(320, 1, ALICE.signed(common_send() | {"m": "true"}, b""))
     lines = b"UNIQ_KEY\1A\2TAGS\1t\2\nfirst\nUNIQ_KEY\1B\nsecond"
-    long_properties = "UNIQ_KEY\1U\2k\1" + 4000 * "v"  # near the size of the C code's buffer
+    # This is close to the size of the C code's buffer.
+    long_properties = "UNIQ_KEY\1U\2k\1" + 4000 * "v"
     return [
         inputs.join(0, *pieces(send(1), send(2, b="other"), send(3), send(3))),
         inputs.join(RAW, send(1) + batch(items(2, 3))),

@@ -1,6 +1,7 @@
-"""Fuzz target: SQL92 filters. The input is an expression, then property values, with NULs between.
+"""Fuzz target for SQL92 filters.
 
-Compiling raises only `FilterError`, with a position inside the text. Matching never raises, and no
+The input is an expression followed by property values, separated by NULs. Compiling raises only
+`FilterError`, with a position inside the expression. Matching never raises an exception, and no
 message matches both an expression and its negation.
 """
 
@@ -25,7 +26,7 @@ def check(data: bytes) -> None:
         refusal = error
     else:
         if compiled.matches(properties):
-            with suppress(FilterError):  # the negation may exceed a limit
+            with suppress(FilterError):  # The negation may exceed a limit.
                 assert not compile_sql(f"NOT ({text}\n)").matches(properties)
         return
     assert 1 <= refusal.column <= len(text.split("\n")[refusal.line - 1]) + 1

@@ -1,4 +1,4 @@
-"""Inputs on which a fuzz target failed, reduced to their cause."""
+"""Regression tests for failures that the fuzzers found, with minimised inputs."""
 
 import sys
 
@@ -13,14 +13,14 @@ def nested(depth: int) -> bytes:
     return depth * b"[" + depth * b"]"
 
 
-def test_a_member_that_barely_fits_on_the_stack_is_refused_like_any_other() -> None:
+def test_json_field_nested_close_to_the_recursion_limit_is_rejected_normally() -> None:
     limit = sys.getrecursionlimit()
     for depth in range(limit - 150, limit):
         with pytest.raises(MalformedBody):
             decode_body(GroupConfig, b'{"groupName":"g","retryMaxTimes":%b}' % nested(depth))
 
 
-def test_a_retry_policy_that_would_be_too_deep_to_write_is_refused() -> None:
+def test_retry_policy_too_deeply_nested_to_encode_is_rejected() -> None:
     body = b'{"groupName":"g","groupRetryPolicy":{"a":%b}}'
 
     assert "a" in decode_body(GroupConfig, body % nested(NESTING_MAX)).group_retry_policy
@@ -29,6 +29,6 @@ def test_a_retry_policy_that_would_be_too_deep_to_write_is_refused() -> None:
 
 
 @pytest.mark.parametrize("value", [400 * b"9", b'"nan"', b'"1e999"'], ids=["huge", "nan", "inf"])
-def test_a_rate_that_is_not_a_finite_number_is_refused(value) -> None:
+def test_non_finite_rate_is_rejected(value) -> None:
     with pytest.raises(MalformedBody, match=r"Sum\.tps: .* is not a number"):
         decode_body(Sum, b'{"avgpt":1.5,"sum":1,"tps":%b}' % value)

@@ -25,7 +25,8 @@ def test_a_target_passes_on_its_seeds_and_their_mutations(name) -> None:
     for data in (b"", bytes(100), 100 * b"\xff", *seeds, *mutations):
         target.check(data)
 
-    assert set(target.GUIDED_BY) <= set(sys.modules)  # a renamed module would guide nothing
+    # A stale module name would provide no coverage guidance.
+    assert set(target.GUIDED_BY) <= set(sys.modules)
 
 
 def test_the_seeds_reach_the_compiled_code(monkeypatch) -> None:
@@ -43,4 +44,5 @@ def test_the_seeds_reach_the_compiled_code(monkeypatch) -> None:
 
     functions = {name for name in vars(HotPath) if not name.startswith("_")}
     assert functions == set(taken)
-    assert {"add_identities"} == functions - set(+taken)  # it has no result, so it counts as 0
+    # This function has no result, so its count is 0.
+    assert {"add_identities"} == functions - set(+taken)

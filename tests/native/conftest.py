@@ -1,4 +1,4 @@
-"""Runs a piece of code with the compiled functions and without them."""
+"""Fixtures that run code both with and without the C extension."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -10,7 +10,7 @@ from dledger_py import native
 
 
 class BothWays:
-    """Stands in for the extension module, and counts the calls that it did not decline."""
+    """A proxy for the extension module that counts the calls that the extension did not decline."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._module = import_module("dledger_py.native._hot_path")
@@ -30,7 +30,7 @@ class BothWays:
         return function(*arguments)
 
     def agree(self, function: Callable, *arguments, raising=()):
-        """The result, or the error, which must be the same both ways."""
+        """Assert that C and Python produce the same result or error, and return it."""
         outcomes = []
         for compiled in (False, True):
             try:
@@ -43,5 +43,5 @@ class BothWays:
 
 @pytest.fixture
 def both(monkeypatch: pytest.MonkeyPatch) -> BothWays:
-    """Fails, and does not skip, if the extension was not built."""
+    """Return a `BothWays`. The test fails, rather than skips, if the extension was not built."""
     return BothWays(monkeypatch)

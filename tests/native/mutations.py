@@ -1,4 +1,4 @@
-"""Small random changes to valid bytes."""
+"""Makes small random changes to valid bytes."""
 
 from random import Random
 
@@ -10,7 +10,7 @@ _TELLING = b'\x00\x01\x02\x17\x18\x1b\x7f\x80\xff"\\{}:,-019u '
 
 
 def mutated(data: bytes, random: Random) -> bytes:
-    """One byte replaced, inserted or removed, a range repeated, or the end missing."""
+    """Replace, insert or remove one byte, repeat a range, or cut off the end."""
     at = random.randrange(len(data))
     byte = bytes([random.choice([random.choice(_TELLING), data[at] ^ 1 << random.randrange(8)])])
     return random.choice(

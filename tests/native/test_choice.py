@@ -1,4 +1,4 @@
-"""A process uses the compiled code unless it is told not to, and its first log line says so."""
+"""A process uses the C extension unless it is disabled, and its first log line reports this."""
 
 import json
 
@@ -11,7 +11,9 @@ from dledger_py.runtime.interpreter import describe_interpreter
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("pure, logged", [("0", "compiled"), ("1", "Python (DLEDGER_PURE is set)")])
-async def test_a_group_stores_and_delivers(tmp_path, monkeypatch, pure, logged) -> None:
+async def test_group_stores_and_delivers_with_and_without_the_extension(
+    tmp_path, monkeypatch, pure, logged
+) -> None:
     monkeypatch.setenv("DLEDGER_PURE", pure)
     async with LocalCluster(tmp_path).running() as cluster:
         await cluster.wait_leader()

@@ -1,4 +1,4 @@
-"""Log entries are accepted and refused alike, compiled and in Python."""
+"""The C and Python code accept and reject the same log entries."""
 
 from random import Random
 
@@ -16,7 +16,7 @@ BEFORE = End(7, 2, 2**40, 0xFFFF_FFFE)
 
 @seeds
 @pytest.mark.sampled(2)
-def test_whole_and_mutated_entries(both, seed) -> None:
+def test_c_and_python_agree_on_intact_and_mutated_entries(both, seed) -> None:
     random = Random(seed)
     for _ in range(300):
         entries = [
@@ -33,7 +33,7 @@ def test_whole_and_mutated_entries(both, seed) -> None:
         both.agree(walk, mutated(encoded.data, random), BEFORE)
 
 
-def test_each_wrong_bit_of_a_header_under_a_matching_crc(both) -> None:
+def test_c_and_python_agree_on_every_flipped_header_bit_with_a_matching_crc(both) -> None:
     header = int.from_bytes(batch.encode(BEFORE, [Entry(8, 2, 1, b"abc")]).data[:36])
     accepted = 0
     for bit in range(36 * 8):
@@ -41,7 +41,7 @@ def test_each_wrong_bit_of_a_header_under_a_matching_crc(both) -> None:
         data = changed + crc32c(changed + b"abc").to_bytes(4) + b"abc"
         accepted += both.agree(walk, data, BEFORE).bad is None
 
-    assert 63 + 1 == accepted  # higher terms, and the kind of a no-op
+    assert 63 + 1 == accepted  # The accepted changes are higher terms and the no-op entry kind.
 
 
 @pytest.mark.parametrize("field", ["index", "term", "position", "crc"])

@@ -1,4 +1,4 @@
-"""Batches, commands, pulls and members' headers: the same results, compiled and in Python."""
+"""The C and Python code give the same results for batches, commands, pulls and Raft headers."""
 
 import struct
 from random import Random
@@ -33,7 +33,7 @@ def batch(random: Random, properties: list[bytes]) -> bytes:
     )
 
 
-def test_batches(both, seed) -> None:
+def test_c_and_python_agree_on_batches(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         whole = batch(random, 9 * PROPERTIES + UNUSUAL)
@@ -43,7 +43,7 @@ def test_batches(both, seed) -> None:
     assert ROUNDS / 5 < both.taken["encode_batch"]
 
 
-def test_put_commands(both, seed) -> None:
+def test_c_and_python_agree_on_put_commands(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         messages = [
@@ -60,7 +60,7 @@ def test_put_commands(both, seed) -> None:
     assert ROUNDS == both.taken["encode_put_messages"]
 
 
-def test_plans_of_reads(both, seed) -> None:
+def test_c_and_python_agree_on_read_plans(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         units, position = b"", 10**6
@@ -70,13 +70,13 @@ def test_plans_of_reads(both, seed) -> None:
             position += size + random.choice([0, 0, 8192, 8193, -2000])
         chosen = random.choice([range(12), sorted(random.sample(range(12), 5)), ()])
         limits = (random.randrange(14), random.choice([0, 1200, 1 << 62]))
-        for each in (units, mutated(units, random)):
-            both.agree(_runs, each, chosen, *limits, raising=(struct.error,))
+        for variant in (units, mutated(units, random)):
+            both.agree(_runs, variant, chosen, *limits, raising=(struct.error,))
 
     assert ROUNDS <= both.taken["plan_reads"]
 
 
-def test_records_of_a_pull(both, seed) -> None:
+def test_c_and_python_agree_on_pulled_records(both, seed) -> None:
     def extract(log: bytes, units: bytes, numbers: range) -> bytearray:
         buffer = bytearray(log)
         return buffer[: _extract_records(buffer, units, numbers, 2**33)]
@@ -88,10 +88,10 @@ def test_records_of_a_pull(both, seed) -> None:
             units += UNIT.pack(2**40 + len(log), len(record), 7) + bytes(UNIT.size)
             log += record + bytes(random.choice([0, 0, 40]))
         every_other = range(0, len(units) // UNIT.size, 2)
-        for each in ((log, units), (mutated(log, random), units), (log, mutated(units, random))):
+        for variant in ((log, units), (mutated(log, random), units), (log, mutated(units, random))):
             both.agree(
                 extract,
-                *each,
+                *variant,
                 every_other,
                 raising=(Reopen, struct.error, OverflowError, IndexError),
             )
@@ -99,14 +99,14 @@ def test_records_of_a_pull(both, seed) -> None:
     assert ROUNDS < both.taken["extract_records"] < 3 * ROUNDS
 
 
-def test_headers_of_raft_messages(both, seed) -> None:
+def test_c_and_python_agree_on_raft_message_headers(both, seed) -> None:
     random = Random(seed)
     edges = [edge + step for edge in (1, 24, 2**8, 2**16, 2**32) for step in (-1, 0)] + [2**63 - 1]
     for _ in range(ROUNDS):
         count = random.choice([0, 1, 4, 7, 23, 24])
         values = random.choices(9 * edges + [2**63, -1, True, "text"], k=count)
         header = both.agree(encode_array, values, random.randrange(2**24))[8:]
-        for each in (header, *(mutated(header, random) for _ in range(5))):
-            both.agree(_decode_integers, each, raising=(PeerFrameError,))
+        for variant in (header, *(mutated(header, random) for _ in range(5))):
+            both.agree(_decode_integers, variant, raising=(PeerFrameError,))
 
     assert ROUNDS / 3 < min(both.taken["encode_integers"], both.taken["decode_integers"])

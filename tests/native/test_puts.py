@@ -1,4 +1,4 @@
-"""Applying and indexing `PutMessages`: the same results and state, compiled and in Python."""
+"""The C and Python code give the same results and state when they apply and index `PutMessages`."""
 
 from random import Random
 
@@ -41,7 +41,7 @@ def applied(payload: bytes):
 
 @seeds
 @pytest.mark.sampled(2)
-def test_replies_effects_and_state(both, seed) -> None:
+def test_c_and_python_agree_on_replies_effects_and_state(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         messages = [
@@ -49,8 +49,8 @@ def test_replies_effects_and_state(both, seed) -> None:
             for queue in random.choices(15 * USUAL + UNUSUAL, k=random.randrange(9))
         ]
         payload = encode_put_messages(random.choice([-1, 2**41]), messages)
-        for each in (payload, mutated(payload, random), mutated(payload, random)):
-            both.agree(applied, each)
+        for variant in (payload, mutated(payload, random), mutated(payload, random)):
+            both.agree(applied, variant)
 
     assert ROUNDS / 2 < both.taken["apply_put_messages"]
 
@@ -71,7 +71,7 @@ def test_tables_that_no_leader_writes_are_declined(both, queue_ids, numbers) -> 
 
 @seeds
 @pytest.mark.sampled(2)
-def test_consume_queues(both, seed, tmp_path_factory) -> None:
+def test_c_and_python_write_the_same_consume_queues(both, seed, tmp_path_factory) -> None:
     keys = [(topic, queue_id) for topic in "ab" for queue_id in (0, 1, 399)]
 
     def indexed():

@@ -1,4 +1,4 @@
-"""The same received bytes give the same log, answers and state, compiled and in Python."""
+"""The C and Python code produce the same log, responses and state from the same received bytes."""
 
 import gc
 import struct
@@ -22,7 +22,7 @@ from tests.remoting.test_captured_frames import FOLDER, read
 
 
 class Recording(Connection):
-    """Keeps the bytes of its answers."""
+    """A connection that records the bytes of its responses."""
 
     sent = b""
 
@@ -35,7 +35,7 @@ class Recording(Connection):
 
 
 def receive(harness: BrokerHarness, connection: Connection, data: bytes) -> None:
-    """As the server does: the bulk handler first, then one frame for the routes."""
+    """Process the data like the server: run the bulk handler first, then route one frame."""
     received, framer = memoryview(data), Framer()
     while received:
         _requests, used = harness.routes.bulk.try_handle_bulk(connection, received, 10_000)
@@ -51,7 +51,7 @@ def receive(harness: BrokerHarness, connection: Connection, data: bytes) -> None
 
 
 class Pair:
-    """Two brokers: the first runs in Python, the second compiled."""
+    """Two brokers, of which the first uses only Python and the second uses the C extension."""
 
     def __init__(self, folder, both, **settings) -> None:
         self.both = both
@@ -67,17 +67,22 @@ class Pair:
         return Recording(number)
 
     def receive(self, *reads: bytes) -> int:
-        """One iteration with a read from each of some connections. Returns how many sends the
-        compiled code took."""
+        """Run one event loop iteration in which each read arrives on its own connection.
+
+        Return the number of sends that the C code handled.
+        """
 
         def run(harness):
-            seed_globally(0)  # for the queue of a send that names none
+            seed_globally(0)  # Seed the choice of queue for sends that do not specify one.
             logged = len(harness.ledger.data)
             connections = [self.connect(harness, number) for number in range(len(reads))]
             for connection, data in zip(connections, reads, strict=True):
                 receive(harness, connection, data)
             harness.end_iteration()
-            answers = [(each.sent, each.completed, each.completed_bytes) for each in connections]
+            answers = [
+                (connection.sent, connection.completed, connection.completed_bytes)
+                for connection in connections
+            ]
             return answers, harness.ledger.data[logged:], harness.machine.queues, totals(harness)
 
         before = self.both.taken["read_sends"]
@@ -112,7 +117,7 @@ def framed(header: bytes, body: bytes) -> bytes:
     return struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body
 
 
-def test_a_captured_send_of_the_java_client_is_compiled_if_it_is_ascii(pair) -> None:
+def test_captured_java_send_is_handled_in_c_if_it_is_ascii(pair) -> None:
     data = read((FOLDER / "java-310.txt").read_text()).data
     pair.create(Framer().feed(data)[0].fields["b"])
 
@@ -122,16 +127,16 @@ def test_a_captured_send_of_the_java_client_is_compiled_if_it_is_ascii(pair) -> 
 
 @pytest.mark.sampled(2)
 @seeds
-def test_a_captured_send_of_the_go_client_and_its_mutations(pair, seed) -> None:
+def test_c_and_python_agree_on_a_captured_go_send_and_its_mutations(pair, seed) -> None:
     random, data = Random(seed), read((FOLDER / "go-10.txt").read_text()).data
     pair.create("golden")
     headers = [mutated(data[8:].removesuffix(b"hello"), random) for _ in range(600)]
 
     assert 1 == pair.receive(data)
-    assert 30 < sum(pair.receive(framed(each, b"%d" % n)) for n, each in enumerate(headers))
+    assert 30 < sum(pair.receive(framed(variant, b"%d" % n)) for n, variant in enumerate(headers))
 
 
-def test_all_captured_sends(pair) -> None:
+def test_c_and_python_agree_on_all_captured_sends(pair) -> None:
     pair.create("golden")
     for file in sorted(FOLDER.glob("*-310*.txt")):
         pair.receive(read(file.read_text()).data)
@@ -139,19 +144,23 @@ def test_all_captured_sends(pair) -> None:
     assert 5 < pair.brokers[1].rates.put.total
 
 
-def test_common_and_special_sends(pair) -> None:
-    assert 6 < sum(pair.receive(send(1, name.encode(), **each)) for name, each in COMMON.items())
-    assert 0 == sum(pair.receive(send(1, name.encode(), **each)) for name, each in SPECIAL.items())
+def test_common_sends_are_handled_in_c_and_special_sends_in_python(pair) -> None:
+    assert 6 < sum(
+        pair.receive(send(1, name.encode(), **fields)) for name, fields in COMMON.items()
+    )
+    assert 0 == sum(
+        pair.receive(send(1, name.encode(), **fields)) for name, fields in SPECIAL.items()
+    )
 
 
-def test_connections_topics_and_queues_in_one_entry(pair) -> None:
+def test_one_entry_can_combine_several_connections_topics_and_queues(pair) -> None:
     sends = [send(n, b=("orders", "other")[n % 5 > 2], e=str(n % 4)) for n in range(30)]
 
     assert 31 == pair.receive(b"".join(sends[:9]), send(-(2**31) + 1), b"".join(sends[9:]))
 
 
 @pytest.mark.parametrize("count, body_bytes", [(600, 1), (80, 10_000)])
-def test_a_full_entry_ends_at_the_same_message(pair, count, body_bytes) -> None:
+def test_c_and_python_end_a_full_entry_at_the_same_message(pair, count, body_bytes) -> None:
     assert count - 1 == pair.receive(b"".join(send(n, bytes(body_bytes)) for n in range(count)))
 
 
@@ -163,7 +172,7 @@ def test_without_deduplication_every_send_is_stored(tmp_path, both) -> None:
     assert 2 == Pair(tmp_path, both, deduplication_messages=0).receive(send(1) * 2)
 
 
-def test_a_topic_that_is_deleted_while_its_sends_are_gathered(pair) -> None:
+def test_c_and_python_agree_when_a_topic_is_deleted_while_its_sends_are_batched(pair) -> None:
     for harness in pair.brokers:
         harness.put(DeleteTopic(topic="other"))
 
@@ -171,22 +180,22 @@ def test_a_topic_that_is_deleted_while_its_sends_are_gathered(pair) -> None:
     assert 1 == pair.brokers[1].rates.put_refused.total
 
 
-def test_batches_beside_single_sends(pair) -> None:
+def test_c_and_python_agree_on_batches_mixed_with_single_sends(pair) -> None:
     assert 3 == pair.receive(send(9) + batch(items(1, 2, 3)), batch(items(4), V2, f="1", j="2"))
     assert 0 == pair.receive(batch(items(5), m="false"))
 
 
-def test_a_batch_or_a_part_of_it_that_comes_again_is_left_to_python(pair) -> None:
+def test_fully_or_partly_duplicate_batch_is_left_to_python(pair) -> None:
     assert 1 == pair.receive(batch(items(1, 2, 3)) * 2)
     assert 0 == pair.receive(batch(items(1, 2, 3)), batch(items(2, 3)))
     assert 3 == pair.brokers[1].rates.put.total
 
 
-def test_a_batch_that_the_entry_has_no_room_for(pair) -> None:
+def test_c_and_python_agree_on_a_batch_that_does_not_fit_in_the_entry(pair) -> None:
     assert 1 == pair.receive(batch(items(*range(500))) + batch(items(*range(500, 513))))
 
 
-def test_a_refused_batch_beside_a_stored_one(pair) -> None:
+def test_c_and_python_agree_on_a_rejected_batch_next_to_a_stored_batch(pair) -> None:
     for harness in pair.brokers:
         harness.put(DeleteTopic(topic="other"))
 
@@ -196,27 +205,27 @@ def test_a_refused_batch_beside_a_stored_one(pair) -> None:
 
 @pytest.mark.sampled(1)
 @seeds
-def test_mutated_batches_each_sent_twice(pair, seed) -> None:
+def test_c_and_python_agree_on_mutated_batches_sent_twice(pair, seed) -> None:
     random = Random(seed)
     frames = [batch(mutated(items(n, n + 1), random)) for n in range(1000, 1600, 2)]
 
     assert 30 < sum(map(pair.receive, frames + frames)) < 200
 
 
-def test_properties_around_the_size_of_their_buffer(pair) -> None:
+def test_c_and_python_agree_on_properties_near_the_buffer_size(pair) -> None:
     sends = [send(n, i=f"UNIQ_KEY\x01U{n}\x02k\x01" + "v" * n) for n in range(3950, 4100)]
 
     assert 0 < sum(map(pair.receive, sends)) < len(sends)
 
 
-def test_a_follower_takes_nothing(pair) -> None:
+def test_c_code_handles_no_sends_on_a_follower(pair) -> None:
     for harness in pair.brokers:
         harness.leadership.leads = False
 
     assert 0 == pair.receive(send(1))
 
 
-def test_no_part_of_a_frame_is_taken(pair) -> None:
+def test_c_code_does_not_consume_an_incomplete_frame(pair) -> None:
     whole = send(1)
 
     assert 0 == sum(pair.receive(whole[:end]) for end in range(len(whole)))
@@ -224,7 +233,7 @@ def test_no_part_of_a_frame_is_taken(pair) -> None:
 
 @pytest.mark.sampled(2)
 @seeds
-def test_mutated_frames(pair, seed) -> None:
+def test_c_and_python_agree_on_mutated_frames(pair, seed) -> None:
     random, taken = Random(seed), 0
     for number in range(600):
         header = mutated(send(number, b"")[8:], random)
@@ -233,7 +242,7 @@ def test_mutated_frames(pair, seed) -> None:
     assert 100 < taken < 1000
 
 
-def test_sends_leave_no_objects_behind(pair) -> None:
+def test_sends_do_not_leak_objects(pair) -> None:
     harness = pair.brokers[1]
     data = memoryview(b"".join(map(send, range(300, 398))) + batch(items(1, 2)) * 2)
 

@@ -1,4 +1,4 @@
-"""The compiled code takes signed sends, and none that the guard refuses."""
+"""The C code handles signed sends, but never accepts a send that the guard would reject."""
 
 import gc
 import sys
@@ -40,7 +40,7 @@ LONG_NAMES = {
 
 
 class GuardedPair(Pair):
-    """Its connections go on from one on which each user has signed a request."""
+    """A `Pair` whose connections inherit the state of one on which every user has authenticated."""
 
     def __init__(self, folder, both) -> None:
         key_file = folder / "cluster.key"
@@ -92,16 +92,16 @@ def signed(user: Credentials = ALICE, **changed: str) -> bytes:
 
 @pytest.mark.sampled(1)
 @seeds
-def test_captured_sends_and_their_mutations(pair, seed) -> None:
+def test_c_and_python_agree_on_captured_signed_sends_and_their_mutations(pair, seed) -> None:
     for name in ("java-310", "go-10"):
         random, data = Random(seed), read((FOLDER / f"{name}-signed.txt").read_text()).data
         headers = [mutated(data[8:].removesuffix(b"hello"), random) for _ in range(500)]
 
         assert 1 == pair.receive(data)
-        assert 0 < sum(pair.receive(framed(each, b"hello")) for each in headers) < 100
+        assert 0 < sum(pair.receive(framed(variant, b"hello")) for variant in headers) < 100
 
 
-def test_a_batch_needs_its_signature_and_the_permission(pair) -> None:
+def test_batch_needs_a_valid_signature_and_permission(pair) -> None:
     fields = common_send() | {"m": "true"}
     allowed = ALICE.signed(fields, items(1, 2))
     forbidden = ALICE.signed(fields | {"b": "other"}, items(1, 2))
@@ -114,7 +114,7 @@ def test_a_batch_needs_its_signature_and_the_permission(pair) -> None:
 
 
 @pytest.mark.parametrize("code", [10, V2])
-def test_fields_in_any_order_and_with_escapes(pair, code) -> None:
+def test_signed_fields_may_be_in_any_order_and_contain_escapes(pair, code) -> None:
     random = Random(code)
     for _ in range(100):
         fields = common_send() | {name: str(random.randrange(256)) for name in "dhjl"}
@@ -145,23 +145,23 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_valid_send_does_not_admit_the_next(pair, case) -> None:
+def test_valid_send_does_not_authorise_the_next_send(pair, case) -> None:
     assert 2 == pair.receive(signed() + REFUSED[case] + signed())
     assert 2 == pair.stored
 
 
-def test_every_bit_of_a_signature_counts(pair) -> None:
+def test_every_bit_of_a_signature_is_checked(pair) -> None:
     fields = ALICE.signed(common_send(), b"body")
     right = fields["Signature"]
     wrong = {right[:-1], right + "=", right[:26] + chr(ord(right[26]) + 1) + "="}
     for at, digit in enumerate(right):
         wrong |= {right[:at] + chr(ord(digit) ^ 1 << bit) + right[at + 1 :] for bit in range(7)}
 
-    for each in wrong:
-        assert 0 == pair.receive(encode_request(V2, 1, fields | {"Signature": each}, b"body"))
+    for variant in wrong:
+        assert 0 == pair.receive(encode_request(V2, 1, fields | {"Signature": variant}, b"body"))
 
 
-def test_secrets_around_the_size_of_a_block(pair) -> None:
+def test_secrets_near_the_hmac_block_size_are_verified(pair) -> None:
     for size in (63, 64, 65):
         user = Credentials(f"user{size}", "s" * size)
         pair.add(user, "Topic:*")
@@ -175,7 +175,7 @@ def test_a_header_too_long_for_the_buffer_is_left_to_python(pair) -> None:
     assert 0 < sum(map(pair.receive, sends)) < len(sends) == pair.stored
 
 
-def test_the_source_address_counts(pair) -> None:
+def test_source_address_is_checked(pair) -> None:
     near, far = Credentials("near", "secret of near"), Credentials("far", "secret of far")
     pair.add(near, "Topic:*", "10.0.0.0/24")
     pair.add(far, "Topic:*", "10.0.1.0/24")
@@ -184,7 +184,7 @@ def test_the_source_address_counts(pair) -> None:
 
 
 def test_the_guard_sees_the_first_send_of_a_connection(pair) -> None:
-    """It marks the connection as authenticated, and limits guessing."""
+    """The guard marks the connection as authenticated and limits attempts to guess a secret."""
     for harness in pair.brokers:
         harness.client.attributes.clear()
 
@@ -200,14 +200,14 @@ def test_the_guard_sees_the_first_send_of_a_connection(pair) -> None:
         (access.UpdateUser(username="alice"), access.UserInfo(password="another secret")),
     ],
 )
-def test_a_revocation_acts_at_the_next_read(pair, change, body) -> None:
+def test_revocation_takes_effect_at_the_next_read(pair, change, body) -> None:
     assert 1 == pair.receive(signed())
     pair.ask(change, body)
 
     assert (0, 1) == (pair.receive(signed()), pair.stored)
 
 
-def test_the_guard_is_asked_once_a_read_for_each_user_and_topic(pair) -> None:
+def test_guard_is_consulted_once_per_read_for_each_user_and_topic(pair) -> None:
     guard = pair.brokers[1].context.guard
     guard.publisher_secret = Mock(wraps=guard.publisher_secret)
 
@@ -215,7 +215,7 @@ def test_the_guard_is_asked_once_a_read_for_each_user_and_topic(pair) -> None:
     assert 3 == guard.publisher_secret.call_count
 
 
-def test_an_error_of_the_guard_admits_nothing(pair) -> None:
+def test_no_send_is_accepted_if_the_guard_raises(pair) -> None:
     pair.brokers[1].context.guard.publisher_secret = Mock(side_effect=LookupError)
     with pytest.raises(LookupError):
         pair.receive(signed())
@@ -224,11 +224,11 @@ def test_an_error_of_the_guard_admits_nothing(pair) -> None:
     assert 0 == pair.stored
 
 
-def test_without_checks_signed_sends_are_compiled(tmp_path, both) -> None:
+def test_signed_sends_are_handled_in_c_when_access_control_is_off(tmp_path, both) -> None:
     assert len(REFUSED) == Pair(tmp_path, both).receive(*REFUSED.values())
 
 
-def test_signatures_leave_no_objects_behind(pair) -> None:
+def test_signature_checks_do_not_leak_objects(pair) -> None:
     harness = pair.brokers[1]
     data = memoryview(signed() + signed(BOB) + signed() + REFUSED["changed body"])
     first = (data, harness.client, bytes(8), 1, 512, harness.fast_sends._rules)

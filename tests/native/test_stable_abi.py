@@ -1,4 +1,4 @@
-"""What goes wrong on Python 3.11 if the extension depends on the headers that it was built with."""
+"""Guards against failures on Python 3.11 when the extension is built with other headers."""
 
 import sys
 
