@@ -78,10 +78,10 @@ myst_fence_as_directive = ["mermaid"]
 highlight_language = "text"
 
 autodoc_member_order = "bysource"
-autodoc_preserve_defaults = True
 autodoc_default_options = {
     "members": True,
     "undoc-members": True,
+    "show-inheritance": True,
     # Show inherited members, except for those of these built-in classes.
     "inherited-members": "BaseException, OSError, int, str, tuple",
 }
