@@ -56,10 +56,18 @@ class Indefinite(ClientError):
     retryable = True
 
 
-def worded(code: int, remark: str | None) -> str:
-    """Format a response code and its remark, which in RocketMQ may start with a space."""
-    text = (remark or "").strip()
-    return f"{code}: {text}" if text else f"{code}"
+_CODE_NAMES = {code.value: code.name for code in ResponseCode}
+
+
+def format_response(code: int, remark: str | None) -> str:
+    """Format a response code, its name and the remark, as in `17 (TOPIC_NOT_EXIST): no topic`."""
+    named = f"{code} ({_CODE_NAMES[code]})" if code in _CODE_NAMES else f"{code}"
+    text = (remark or "").strip()  # RocketMQ's remarks may start with a space.
+    return f"{named}: {text}" if text else named
+
+
+worded = format_response
+"""An older name of `format_response`, which is kept for compatibility."""
 
 
 class ResponseError(Refused):
@@ -69,7 +77,9 @@ class ResponseError(Refused):
         self, code: int, remark: str | None, *, retryable: bool = False, hint: str = ""
     ) -> None:
         super().__init__(
-            f"the server responded with code {worded(code, remark)}", retryable=retryable, hint=hint
+            f"the server responded with code {format_response(code, remark)}",
+            retryable=retryable,
+            hint=hint,
         )
         self.code = code
         self.remark = remark
@@ -330,6 +340,6 @@ def subscription_refused(expression: str, error: ResponseError) -> ConsumerFaile
     """Return the error for a filter expression that a broker rejected."""
     return ConsumerFailed(
         f"the broker rejected the filter {expression!r} with code "
-        f"{worded(error.code, error.remark)}",
+        f"{format_response(error.code, error.remark)}",
         hint="see docs/features/filters.md for the filter syntax",
     )

@@ -1,4 +1,4 @@
-"""Queue assignment by the broker: page 08 §4.1."""
+"""Tests of broker-side queue assignment."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -10,7 +10,7 @@ from dledger_py.broker.consume import topic_queues
 from dledger_py.broker.consume.assignments import shared_by_pop
 from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.state.topics import TopicConfig, Topics
-from dledger_py.client.consume.rebalance import averaged
+from dledger_py.client.consume.rebalance import allocate_evenly
 from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.assignments import (
@@ -36,10 +36,10 @@ def harness(tmp_path) -> PopHarness:
 async def share(
     harness: PopHarness, client: str = "c1", **how
 ) -> list[tuple[str, int, str]] | None:
-    question = AssignmentQuestion(
+    query = AssignmentQuestion(
         **({"topic": "orders", "consumer_group": GROUP, "client_id": client} | how)
     )
-    answer = await harness.ask_async(QueryAssignment(), encode_body(question))
+    answer = await harness.ask_async(QueryAssignment(), encode_body(query))
     found = decode_body(Assignments, answer.body).message_queue_assignments
     if found is None:
         return None
@@ -47,19 +47,19 @@ async def share(
 
 
 def set_mode(harness: PopHarness, **how) -> int:
-    given = {"topic": "orders", "consumer_group": GROUP, "mode": "POP"}
-    answer = harness.ask(SetRequestMode(), encode_body(RequestMode(**(given | how))))
+    defaults = {"topic": "orders", "consumer_group": GROUP, "mode": "POP"}
+    answer = harness.ask(SetRequestMode(), encode_body(RequestMode(**(defaults | how))))
     assert answer is not None
     return answer.code
 
 
-async def test_assignments_for_pulls_equal_those_that_clients_compute(harness) -> None:
+async def test_pull_assignments_match_the_ones_that_clients_compute(harness) -> None:
     for client in ("c2", "c3"):
         harness.beat(GROUP, "orders", client_id=client, by=harness.connect())
     queues = await harness.topic_queues.of("orders")
 
     for client in ("c1", "c2", "c3"):
-        expected = averaged(queues, ("c1", "c2", "c3"), client)
+        expected = allocate_evenly(queues, ("c1", "c2", "c3"), client)
         assert sorted((q.broker, q.queue_id, "PULL") for q in expected) == await share(
             harness, client
         )
@@ -85,9 +85,9 @@ async def test_an_unknown_client_keeps_its_queues(harness) -> None:
     assert await share(harness, strategy_name="MACHINE_ROOM") is None
 
 
-def test_a_queue_is_popped_by_its_consumer_and_those_before_it() -> None:
+def test_a_popped_queue_is_shared_by_its_consumer_and_the_preceding_ones() -> None:
     def one_each(queues, consumers, consumer):
-        return averaged(queues, consumers, consumer)
+        return allocate_evenly(queues, consumers, consumer)
 
     def shares(queues: int, consumers: int, shared: int) -> list[list[int]]:
         all_queues = [Queue("orders", "b", number) for number in range(queues)]
@@ -126,7 +126,7 @@ def test_request_modes_are_stored_and_listed(harness) -> None:
         ({"mode": "PUSH"}, 29),
     ],
 )
-def test_an_invalid_request_mode_is_refused(harness, how, code) -> None:
+def test_an_invalid_request_mode_is_rejected(harness, how, code) -> None:
     assert code == set_mode(harness, **how)
 
 
@@ -137,7 +137,7 @@ def test_a_follower_forwards_a_request_mode(harness) -> None:
     assert [401] == [frame.code for frame in harness.leadership.relayed]
 
 
-# --- the queues of other broker groups -----------------------------------------------------------
+# --- queues of other broker groups ----------------------------------------------------------------
 
 
 class NameServer:
@@ -177,7 +177,7 @@ def source(name_server: NameServer, **queues: int) -> TopicQueues:
     return TopicQueues(broker)
 
 
-def told(queues) -> list[tuple[str, int]] | None:
+def queue_names(queues) -> list[tuple[str, int]] | None:
     return None if queues is None else [(q.broker, q.queue_id) for q in queues]
 
 
@@ -186,21 +186,21 @@ async def test_name_servers_supply_the_queues_of_other_broker_groups() -> None:
     server.said = [route(a=7, b=2)]
     queues = source(server, orders=1)
 
-    assert [("a", 0), ("b", 0), ("b", 1)] == told(await queues.of("orders"))
-    assert [("a", 0), ("b", 0), ("b", 1)] == told(await queues.of("orders"))
+    assert [("a", 0), ("b", 0), ("b", 1)] == queue_names(await queues.of("orders"))
+    assert [("a", 0), ("b", 0), ("b", 1)] == queue_names(await queues.of("orders"))
     assert 1 == server.asked
-    server.now_ms += topic_queues.BELIEVED_MS
+    server.now_ms += topic_queues.ROUTE_CACHE_TTL_MS
     server.said = [route(b=1)]
-    assert [("a", 0), ("b", 0)] == told(await queues.of("orders"))
+    assert [("a", 0), ("b", 0)] == queue_names(await queues.of("orders"))
 
 
-async def test_without_an_answer_of_a_name_server_the_queues_are_unknown() -> None:
+async def test_queues_are_unknown_if_no_name_server_responds() -> None:
     server = NameServer()
     server.said = [Unreachable("h:1", "down"), b"[", ResponseError(1, "broken"), route(b=1)]
     queues = source(server, orders=1)
 
-    assert [None] * 3 == [told(await queues.of("orders")) for _ in range(3)]
-    assert [("a", 0), ("b", 0)] == told(await queues.of("orders"))
+    assert [None] * 3 == [queue_names(await queues.of("orders")) for _ in range(3)]
+    assert [("a", 0), ("b", 0)] == queue_names(await queues.of("orders"))
 
 
 async def test_a_topic_unknown_to_name_servers_has_only_local_queues() -> None:
@@ -208,12 +208,12 @@ async def test_a_topic_unknown_to_name_servers_has_only_local_queues() -> None:
     server.said = [ResponseError(17, "no topic"), ResponseError(17, "no topic")]
     queues = source(server, orders=1)
 
-    assert [("a", 0)] == told(await queues.of("orders"))
-    assert None is told(await queues.of("bills"))
+    assert [("a", 0)] == queue_names(await queues.of("orders"))
+    assert None is queue_names(await queues.of("bills"))
 
 
 async def test_without_name_servers_there_are_only_local_queues() -> None:
     queues = source(NameServer(), orders=2)
     queues.broker.config.namesrv = ()
 
-    assert [("a", 0), ("a", 1)] == told(await queues.of("orders"))
+    assert [("a", 0), ("a", 1)] == queue_names(await queues.of("orders"))

@@ -1,4 +1,4 @@
-"""Whatever the broker accepts survives delays, transactions, retries, pops and dead-lettering."""
+"""Tests that any accepted message survives delays, transactions, retries and dead-lettering."""
 
 import pytest
 
@@ -30,7 +30,7 @@ KINDS = {
 }
 
 
-class Shop:
+class LargeMessageHarness:
     """A topic, a group with one retry, and the largest message that the broker accepts."""
 
     def __init__(self, folder, names: str) -> None:
@@ -51,7 +51,8 @@ class Shop:
     def send_largest(self, kind: str) -> Record:
         for size in range(LIMIT, 0, -1):
             self.own = {"UNIQ_KEY": "U1", "TAGS": "paid", "large": "x" * size}
-            text = props.encode(self.own | KINDS[kind])[:-1]  # as Java, without the last separator
+            # Omit the last separator, as Java does.
+            text = props.encode(self.own | KINDS[kind])[:-1]
             if len(text) > LIMIT:
                 continue
             if kind == "batch":
@@ -94,8 +95,8 @@ class Shop:
 
 
 @pytest.fixture(params=NAMES)
-def shop(request, tmp_path) -> Shop:
-    return Shop(tmp_path, request.param)
+def shop(request, tmp_path) -> LargeMessageHarness:
+    return LargeMessageHarness(tmp_path, request.param)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -103,11 +104,11 @@ def test_the_largest_properties_survive_a_retry_and_become_a_dead_letter(shop, k
     shop.send_back(shop.send_largest(kind))
     retry = shop.retry_after_its_pause()
     shop.send_back(retry)
-    letter = shop.only(shop.dead_letters)
+    dead_letter = shop.only(shop.dead_letters)
 
-    assert (1, 2) == (retry.reconsume_times, letter.reconsume_times)
+    assert (1, 2) == (retry.reconsume_times, dead_letter.reconsume_times)
     if shop.topic == "orders" and kind != "batch":
-        assert "orders" == retry.property("RETRY_TOPIC") == letter.property("RETRY_TOPIC")
+        assert "orders" == retry.property("RETRY_TOPIC") == dead_letter.property("RETRY_TOPIC")
 
 
 @pytest.mark.parametrize("kind", ["plain", "delayed transaction", "batch"])
@@ -116,16 +117,16 @@ def test_the_largest_properties_survive_pops_and_become_a_dead_letter(shop, kind
     for attempt in range(2):
         assert attempt == shop.pop().reconsume_times
         shop.harness.passes(60_000)
-    letter = shop.only(shop.dead_letters)
+    dead_letter = shop.only(shop.dead_letters)
 
     if shop.topic == "orders" and kind != "batch":
-        assert "orders" == letter.property("RETRY_TOPIC")
+        assert "orders" == dead_letter.property("RETRY_TOPIC")
 
 
 @pytest.mark.parametrize("kind", ["plain", "batch"])
 @pytest.mark.parametrize("retries", [1, 2], ids=["retry", "dead letter"])
 def test_a_consumer_can_send_the_largest_message_back_itself(shop, kind, retries) -> None:
-    """As Java's consumers do if they consume in order, or if a send-back has failed."""
+    """Java consumers do this when they consume in order, or when a send-back has failed."""
     record = shop.send_largest(kind)
     added = {"RETRY_TOPIC": shop.topic, "ORIGIN_MESSAGE_ID": record.offset_message_id}
     added |= {"MIN_OFFSET": "0", "MAX_OFFSET": "1", "CONSUME_START_TIME": "1" * 13, "DELAY": "3"}
@@ -139,17 +140,17 @@ def test_a_consumer_can_send_the_largest_message_back_itself(shop, kind, retries
 
 
 def test_the_largest_dead_letter_can_be_sent_to_its_topic_again(tmp_path) -> None:
-    shop = Shop(tmp_path, "short")
+    shop = LargeMessageHarness(tmp_path, "short")
     shop.send_back(shop.send_largest("plain"), level=-1)
-    letter = props.decode(shop.only(shop.dead_letters).properties)
-    kept = {key: letter[key] for key in ("large", "RETRY_TOPIC")}
+    dead_letter = props.decode(shop.only(shop.dead_letters).properties)
+    kept = {key: dead_letter[key] for key in ("large", "RETRY_TOPIC")}
 
     assert 0 == shop.send("orders", render_properties("N" * 64, "paid", (), None, kept)).code
-    assert letter["large"] == stored(shop.harness, "orders", 0)[1].property("large")
+    assert dead_letter["large"] == stored(shop.harness, "orders", 0)[1].property("large")
 
 
-def test_a_body_that_has_outgrown_the_setting_can_be_sent_back(tmp_path) -> None:
-    shop = Shop(tmp_path, "short")
+def test_a_body_that_exceeds_a_lowered_size_limit_can_be_sent_back(tmp_path) -> None:
+    shop = LargeMessageHarness(tmp_path, "short")
     body = bytes(shop.harness.context.config.max_message_bytes + 1)
 
     assert 13 == shop.send("orders", "", body).code
@@ -158,22 +159,22 @@ def test_a_body_that_has_outgrown_the_setting_can_be_sent_back(tmp_path) -> None
 
 
 def test_no_record_is_packed_while_a_member_may_be_unable_to_unpack_it(tmp_path) -> None:
-    shop = Shop(tmp_path, "longest")
+    shop = LargeMessageHarness(tmp_path, "longest")
     shop.harness.machine.feature_level.number = 2
     shop.send_back(shop.send_largest("batch"))
 
-    assert 1 == shop.only(shop.retries).reconsume_times  # immediately
+    assert 1 == shop.only(shop.retries).reconsume_times  # The retry is not delayed.
 
 
 def test_a_producer_cannot_pass_its_body_off_as_properties(tmp_path) -> None:
-    shop = Shop(tmp_path, "short")
+    shop = LargeMessageHarness(tmp_path, "short")
     shop.send("orders", props.encode({PACKED: "2", "DELAY": "1"}))
     go_on(shop.harness, 1000)
 
     shop.only("orders")
 
 
-def test_the_least_useful_bookkeeping_is_left_out_first() -> None:
+def test_the_least_useful_bookkeeping_properties_are_dropped_first() -> None:
     kept = {"large": "x" * (LIMIT - 30), "RETRY_TOPIC": "orders"}
     properties = {"TRACE_ON": "true", **kept, "ORIGIN_MESSAGE_ID": "0" * 32}
 

@@ -1,19 +1,24 @@
-"""Thousands of held pulls: an event that ends them all does not block the event loop."""
+"""Tests that waking thousands of long polls with one event does not block the event loop."""
 
 from typing import Any
 
 import trio
 import trio.testing
 
-from dledger_py.broker.consume.long_polls import RUN_AT_ONCE_MAX, HeldPull, LongPolls
+from dledger_py.broker.consume.long_polls import RESUME_BATCH_MAX, HeldPull, LongPolls
 
-COUNT = 10 * RUN_AT_ONCE_MAX
+COUNT = 10 * RESUME_BATCH_MAX
 
 
 def hold(polls: LongPolls, ran: list[int], count: int = COUNT, **more: Any) -> list[HeldPull]:
     def held(number: int) -> HeldPull:
-        which: dict[str, Any] = {"topic": "T", "queue_id": 0, "deadline_ms": 100, "tag_codes": None}
-        return HeldPull(**which | more, owner=number, resume=lambda: ran.append(number))
+        defaults: dict[str, Any] = {
+            "topic": "T",
+            "queue_id": 0,
+            "deadline_ms": 100,
+            "tag_codes": None,
+        }
+        return HeldPull(**defaults | more, owner=number, resume=lambda: ran.append(number))
 
     pulls = [held(number) for number in range(count)]
     for pull in pulls:
@@ -30,27 +35,27 @@ def ends() -> dict[str, Any]:
     }
 
 
-async def test_many_pulls_woken_at_once_run_a_few_at_a_time_and_in_order() -> None:
+async def test_many_pulls_woken_together_run_a_few_at_a_time_and_in_order() -> None:
     for name, end in ends().items():
         polls = LongPolls()
         ran: list[int] = []
         flushed: list[int] = []
         hold(polls, ran)
         end(polls)
-        assert len(ran) == RUN_AT_ONCE_MAX, name
+        assert len(ran) == RESUME_BATCH_MAX, name
         async with trio.open_nursery() as nursery:
             nursery.start_soon(polls.run, lambda ran=ran, flushed=flushed: flushed.append(len(ran)))
             await trio.testing.wait_all_tasks_blocked()
             nursery.cancel_scope.cancel()
 
         assert ran == [*range(COUNT)]
-        assert flushed == [*range(2 * RUN_AT_ONCE_MAX, COUNT + 1, RUN_AT_ONCE_MAX)]
+        assert flushed == [*range(2 * RESUME_BATCH_MAX, COUNT + 1, RESUME_BATCH_MAX)]
         statistics = polls.statistics()
         assert (statistics.held, statistics.woken + statistics.expired) == (0, COUNT)
         assert (statistics.expired > 0) == (name == "time")
 
 
-def test_a_stopping_member_answers_all_held_pulls_at_once() -> None:
+def test_a_stopping_member_responds_to_all_long_polls_immediately() -> None:
     polls, ran = LongPolls(), list[int]()
     hold(polls, ran)
     polls.wake("T", 0, [0])
@@ -71,24 +76,24 @@ def test_a_postponed_pull_is_dropped_with_its_connection() -> None:
     assert ran == [*range(COUNT - 2)]
 
 
-def test_a_postponed_pull_is_held_again_if_its_message_is_gone() -> None:
-    """Others took it first; the next message is for those that still wait."""
+def test_a_postponed_pull_waits_again_if_its_message_was_taken() -> None:
+    """Other pulls took the message first, so the next message goes to those still waiting."""
     polls, ran = LongPolls(), list[int]()
-    there = [True]
-    hold(polls, ran, has_match=lambda: there[0])
+    available = [True]
+    hold(polls, ran, has_match=lambda: available[0])
     polls.wake("T", 0, [0])
-    there[0] = False
+    available[0] = False
     polls.run_postponed()
     assert polls.busy
-    assert len(ran) == RUN_AT_ONCE_MAX
+    assert len(ran) == RESUME_BATCH_MAX
 
-    there[0] = True
+    available[0] = True
     polls.wake("T", 0, [0])
     polls.end_all()
     assert len(ran) == COUNT
 
 
-def test_a_message_of_another_tag_postpones_no_pull() -> None:
+def test_a_message_with_another_tag_does_not_postpone_a_pull() -> None:
     polls, ran = LongPolls(), list[int]()
     hold(polls, ran, tag_codes=frozenset([7]))
     polls.wake("T", 0, [8])

@@ -1,4 +1,4 @@
-"""Consume queues can be rebuilt from a log whose beginning was deleted."""
+"""Tests of rebuilding consume queues from a trimmed log."""
 
 from pathlib import Path
 
@@ -28,10 +28,10 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.snapshot import Place, capture, restore_snapshot
+from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.broker.store.rebuild import index_again
+from dledger_py.broker.store.rebuild import rebuild_queues
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, RealFiles, recover
 from tests.broker.running_brokers import brokers, dial, pull, send
@@ -76,7 +76,7 @@ def perform(queues: ConsumeQueues, effects) -> None:
 
 
 def proposable(machine: ReplicatedState, messages) -> list:
-    """The messages that a leader would propose: those for existing queues."""
+    """Return the messages that a leader would propose, which are those for existing queues."""
     found = []
     for message in messages:
         config = machine.topics.get(message[0])
@@ -90,7 +90,7 @@ def units_of(queues: ConsumeQueues, topic: str, queue_id: int, first: int) -> by
 
 
 def end_of(machine: ReplicatedState, topic: str, queue_id: int) -> EndTransaction | None:
-    """The command that commits the oldest pending half message to this queue."""
+    """Return the command that commits the oldest pending half message to this queue."""
     oldest = machine.transactions.lowest_position()
     if oldest is None:
         return None
@@ -116,10 +116,10 @@ _end = st.tuples(_topic, st.integers(0, 3))
 def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
     machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
-    halves = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
-    payloads = [encode_command(halves)]
+    half_topic = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC,))
+    payloads = [encode_command(half_topic)]
     machine.apply(log_of(payloads)[0])
-    firsts: dict[tuple[str, int], int] = {}  # of what is kept
+    firsts: dict[tuple[str, int], int] = {}  # The first retained offset of each queue.
     for step in steps:
         if isinstance(step, list):
             payload = encode_put_messages(5, proposable(machine, step))
@@ -142,7 +142,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
                 firsts.setdefault((effect.topic, effect.queue_id), effect.first_offset)
     log = log_of(payloads)
     again = ConsumeQueues.create(folder / "again")
-    index_again(again, machine, lambda: log[kept:])
+    rebuild_queues(again, machine, lambda: log[kept:])
 
     for topic in machine.topics.names():
         for queue_id in machine.queues.written(topic):
@@ -163,7 +163,7 @@ def test_rebuilt_queues_have_the_same_offsets(tmp_path_factory, steps, kept) -> 
     moved=st.lists(st.tuples(st.integers(0, 4), st.integers(1, 2), st.booleans()), max_size=12),
     kept=st.integers(0, 20),
 )
-def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
+def test_a_rebuild_indexes_moved_messages_and_skips_declined_ones(
     tmp_path_factory, moved, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
@@ -172,7 +172,7 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     waiting = [("later", 0, 5, b"waits")] * 6
     payloads = [encode_command(EnsureTopics(stamped_ms=1, topics=topics))]
     payloads.append(encode_put_messages(2, waiting))
-    for first, count, empty in moved:  # most of them come too late or too early
+    for first, count, empty in moved:  # Most of these moves are too late or too early.
         move = Move(
             stamped_ms=3,
             topic="later",
@@ -187,10 +187,10 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     log = log_of(payloads)
     for entry in log:
         perform(queues, machine.apply(entry).effects)
-    body = b"".join(capture(machine, Place(index=9, term=1, position=9)).chunks())
+    body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
     again = ConsumeQueues.create(folder / "again")
-    index_again(again, restored, lambda: log[kept:])
+    rebuild_queues(again, restored, lambda: log[kept:])
 
     for queue_id in machine.queues.written("a"):
         reached = machine.queues.next_offset("a", queue_id)
@@ -207,7 +207,7 @@ def test_moved_messages_are_indexed_where_they_were_and_declined_ones_are_not(
     redelivered=st.lists(st.tuples(st.integers(0, 3), st.booleans()), max_size=10),
     kept=st.integers(0, 15),
 )
-def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_not(
+def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
     tmp_path_factory, redelivered, kept
 ) -> None:
     folder: Path = tmp_path_factory.mktemp("queues")
@@ -227,7 +227,7 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
         encode_put_messages(2, [("b", 0, 5, b"popped")] * 4),
         encode_command(PopMessages(stamped_ms=3, pops=pops)),
     ]
-    for offset, empty in redelivered:  # the second time, it is in flight no more
+    for offset, empty in redelivered:  # The second time, the message is not in flight.
         redelivery = DueMessages(
             stamped_ms=9, group="g", topic="b", queue_id=0, checkpoints=((offset, 3, 1),)
         )
@@ -237,10 +237,10 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
     log = log_of(payloads)
     for entry in log:
         perform(queues, machine.apply(entry).effects)
-    body = b"".join(capture(machine, Place(index=9, term=1, position=9)).chunks())
+    body = b"".join(capture(machine, SnapshotPoint(index=9, term=1, position=9)).chunks())
     restored, _at = restore_snapshot(body)
     again = ConsumeQueues.create(folder / "again")
-    index_again(again, restored, lambda: log[kept:])
+    rebuild_queues(again, restored, lambda: log[kept:])
 
     for queue_id in machine.queues.written("a"):
         reached = machine.queues.next_offset("a", queue_id)
@@ -252,7 +252,7 @@ def test_redelivered_messages_are_indexed_where_they_were_and_declined_ones_are_
     again.close()
 
 
-def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
+def test_a_log_with_more_messages_than_the_snapshot_is_rejected(tmp_path) -> None:
     machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     put = encode_put_messages(2, [("a", 0, 0, b"x")])
@@ -261,10 +261,10 @@ def test_a_log_that_has_more_than_the_snapshot_is_refused(tmp_path) -> None:
         machine.apply(entry)
 
     with pytest.raises(FailStop, match=r"2 messages for queue 0 of topic 'a', .* a total of 1;"):
-        index_again(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
+        rebuild_queues(ConsumeQueues.create(tmp_path), machine, lambda: log[1:])
 
 
-def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_path) -> None:
+def test_a_committed_message_is_indexed_once_if_its_half_message_was_trimmed(tmp_path) -> None:
     machine = ReplicatedState()
     topics = EnsureTopics(stamped_ms=1, topics=(HALF_TOPIC, TopicConfig(name="a")))
     put = encode_put_messages(2, [("a", 0, 0, b"x")])
@@ -282,14 +282,14 @@ def test_a_message_counts_once_whose_half_message_went_with_the_beginning(tmp_pa
     for entry in log[4:]:
         machine.apply(entry)
     queues = ConsumeQueues.create(tmp_path)
-    index_again(queues, machine, lambda: log[3:])
+    rebuild_queues(queues, machine, lambda: log[3:])
 
     assert (1, 4) == (queues.min_offset("a", 0), queues.next_offset("a", 0))
     position, size, _code = UNIT.unpack(units_of(queues, "a", 0, 2)[: UNIT.size])
     assert log[4].position + len(log[4].payload) == position + size
 
 
-def test_a_restored_state_is_enough(tmp_path) -> None:
+def test_queues_can_be_rebuilt_with_a_restored_state(tmp_path) -> None:
     machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     log: list[Entry] = log_of(
@@ -297,15 +297,15 @@ def test_a_restored_state_is_enough(tmp_path) -> None:
     )
     for entry in log:
         machine.apply(entry)
-    body = b"".join(capture(machine, Place(index=6, term=1, position=999)).chunks())
+    body = b"".join(capture(machine, SnapshotPoint(index=6, term=1, position=999)).chunks())
     restored, _at = restore_snapshot(body)
     queues = ConsumeQueues.create(tmp_path)
-    index_again(queues, restored, lambda: log[4:])
+    rebuild_queues(queues, restored, lambda: log[4:])
 
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
 
 
-def test_queues_that_were_trimmed_begin_where_the_state_says(tmp_path) -> None:
+def test_trimmed_queues_start_at_the_offsets_in_the_state(tmp_path) -> None:
     machine = ReplicatedState()
     topic = encode_command(EnsureTopics(stamped_ms=1, topics=(TopicConfig(name="a"),)))
     puts = [encode_put_messages(2, [("a", 3, 0, b"x"), ("a", 4, 0, b"y")]) for _ in range(5)]
@@ -314,14 +314,14 @@ def test_queues_that_were_trimmed_begin_where_the_state_says(tmp_path) -> None:
     for entry in log:
         machine.apply(entry)
     queues = ConsumeQueues.create(tmp_path)
-    index_again(queues, machine, lambda: log[3:])
+    rebuild_queues(queues, machine, lambda: log[3:])
 
     assert (3, 5) == (queues.min_offset("a", 3), queues.next_offset("a", 3))
     assert (5, 5) == (queues.min_offset("a", 4), queues.next_offset("a", 4))
 
 
-async def test_a_member_that_fell_behind_serves_what_the_others_serve(tmp_path) -> None:
-    """It stops, copies log and state from another member, rebuilds its queues, and serves."""
+async def test_a_member_that_fell_behind_serves_the_same_messages_as_the_others(tmp_path) -> None:
+    """The member stops, copies the log and state from a peer, and rebuilds its queues."""
     ledger = {"election_timeout_ms": 10_000, "heartbeat_ms": 40, "segment_size_bytes": 2000}
     async with brokers(tmp_path, 3) as group:
         group.ledger_settings = ledger
@@ -335,7 +335,7 @@ async def test_a_member_that_fell_behind_serves_what_the_others_serve(tmp_path) 
                 await send(client, "orders", b"message %d!" % number)
         for name in ("n0", "n1"):
             await nodes.stop(name)
-            drop_front(tmp_path / name, name, 20)
+            trim_log(tmp_path / name, name, 20)
         for name in ("n0", "n1"):
             nodes.start(name)
         await nodes.wait_leader("n0", "n1")
@@ -351,20 +351,24 @@ async def test_a_member_that_fell_behind_serves_what_the_others_serve(tmp_path) 
         for name in (leader, "n2"):
             async with dial(Dialled(nodes.broker(name))) as client:
                 bodies.append((await pull(client, "orders", first)).body)
-        events = [each["event"] for each in logs]
+        events = [record["event"] for record in logs]
 
         assert 0 < first < 30
         assert bodies[0] == bodies[1]
         assert b"message 29!" in bodies[1]
         expected = ["raft.fell_behind", "broker.reopened", "log.installed", "broker.queues_rebuilt"]
-        assert expected == [each for each in events if each in expected]
+        assert expected == [event for event in events if event in expected]
         group.nursery.cancel_scope.cancel()
 
 
-def drop_front(folder: Path, name: str, index: int) -> None:
+def trim_log(folder: Path, name: str, index: int) -> None:
     identity = Identity(cluster="dledger", group="broker-a", member=name)
     opened = recover(RealFiles(), str(folder), identity, 2000)
     founders = (0, encode(Configuration(voters=("n0", "n1", "n2"))))
-    known = [each for each in (founders, *opened.configurations) if each[0] < index]
+    known = [
+        configuration
+        for configuration in (founders, *opened.configurations)
+        if configuration[0] < index
+    ]
     assert opened.log.trim_before(index, known[-1]) > 1
     opened.close()

@@ -1,4 +1,4 @@
-"""What operators ask of single consumers, as its handler answers them: pages 02 (f) and 06 §9."""
+"""Tests of the admin requests that the broker relays to individual consumers."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from dledger_py.broker.admin import relays
-from dledger_py.broker.clients.client_calls import ANSWER_S
+from dledger_py.broker.clients.client_calls import CLIENT_TIMEOUT_S
 from dledger_py.broker.errors import CLIENT_UNKNOWN
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.relays import (
@@ -45,7 +45,7 @@ def consumer(harness) -> Connection:
 
 @pytest.fixture
 def stored(harness) -> str:
-    """The id of a message."""
+    """Store a message and return its id."""
     request = SendMessage(producer_group="p", topic="orders", queue_id=0, properties="k\x01v\x02")
     return header(SendMessage, harness.ask(request, b"hello")).msg_id
 
@@ -57,10 +57,10 @@ def directly(msg_id: str, **fields: Any) -> ConsumeDirectly:
 
 
 @asynccontextmanager
-async def asked(
+async def relaying(
     harness: BrokerHarness, *arguments: Any
 ) -> AsyncIterator[Callable[[], Answer[Any]]]:
-    """The question is with the consumer; what is yielded gives the answer, after the block."""
+    """Relay a request to the consumer, and yield a function that later returns the response."""
     answers: list[Answer[Any]] = []
 
     async def ask() -> None:
@@ -72,8 +72,8 @@ async def asked(
         yield lambda: answers[0]
 
 
-async def test_the_question_and_the_answer_are_handed_on_as_they_are(harness, consumer) -> None:
-    async with asked(harness, RUNNING) as answer:
+async def test_the_request_and_the_response_are_relayed_unchanged(harness, consumer) -> None:
+    async with relaying(harness, RUNNING) as answer:
         consumer.say(17, b'{"any":1}', "odd", field="value")
 
     assert [RUNNING] == consumer.told
@@ -85,11 +85,11 @@ async def test_the_question_and_the_answer_are_handed_on_as_they_are(harness, co
     )
 
 
-async def test_a_message_is_sent_along_for_the_consumer_to_consume(
+async def test_consume_directly_sends_the_message_to_the_consumer(
     harness, consumer, stored
 ) -> None:
     request = directly(stored, topic="orders", group_sys_flag=3)
-    async with asked(harness, request) as answer:
+    async with relaying(harness, request) as answer:
         consumer.say(0, b'{"consumeResult":"CR_SUCCESS"}')
     record = decode_record(consumer.told_bodies[-1])
 
@@ -103,32 +103,32 @@ async def test_a_message_is_sent_along_for_the_consumer_to_consume(
     assert (0, b'{"consumeResult":"CR_SUCCESS"}') == (answer().code, answer().body)
 
 
-@pytest.mark.parametrize("question", ["running", "directly"])
-async def test_a_silent_consumer_is_waited_for_so_long(
-    harness, consumer, stored, question, autojump_clock
+@pytest.mark.parametrize("request_", ["running", "directly"])
+async def test_a_request_to_an_unresponsive_consumer_times_out(
+    harness, consumer, stored, request_, autojump_clock
 ) -> None:
     began = trio.current_time()
     with pytest.raises(Refused, match="c1") as raised:
-        await harness.ask_async(RUNNING if question == "running" else directly(stored))
+        await harness.ask_async(RUNNING if request_ == "running" else directly(stored))
 
-    assert (207, ANSWER_S) == (raised.value.code, trio.current_time() - began)
+    assert (207, CLIENT_TIMEOUT_S) == (raised.value.code, trio.current_time() - began)
     assert {} == consumer.awaited
 
 
 @pytest.mark.parametrize(
     "group, client_id", [("shop", "c2"), ("none", "c1"), ("shop", ""), ("shop", None)]
 )
-async def test_an_unknown_consumer_is_not_online(
+async def test_an_unknown_consumer_is_reported_as_offline(
     harness, consumer, stored, group, client_id
 ) -> None:
-    question: Any = directly(stored, consumer_group=group, client_id=client_id)
+    request: Any = directly(stored, consumer_group=group, client_id=client_id)
     if client_id:
         with pytest.raises(Refused, match="not online"):
             await harness.ask_async(
                 GetConsumerRunningInfo(consumer_group=group, client_id=client_id)
             )
     with pytest.raises(Refused, match="not online") as raised:
-        await harness.ask_async(question)
+        await harness.ask_async(request)
 
     assert (1, True) == (raised.value.code, CLIENT_UNKNOWN in raised.value.fields)
     assert [] == consumer.told
@@ -136,7 +136,7 @@ async def test_an_unknown_consumer_is_not_online(
 
 async def test_another_member_may_know_the_consumer(harness, stored) -> None:
     harness.leadership.others = {"b": Frame(code=0, flag=1, body=b"from b")}
-    answers = [await harness.ask_async(each) for each in (RUNNING, directly(stored))]
+    answers = [await harness.ask_async(request) for request in (RUNNING, directly(stored))]
 
     assert [b"from b", b"from b"] == [answer.body for answer in answers]
 
@@ -151,7 +151,7 @@ async def test_another_member_may_know_the_consumer(harness, stored) -> None:
         ("FF" * 16, 1, "by the offset"),
     ],
 )
-async def test_a_message_that_is_not_there_is_not_consumed(
+async def test_a_missing_message_cannot_be_consumed_directly(
     harness, consumer, msg_id, code, remark
 ) -> None:
     with pytest.raises(Refused, match=remark) as raised:
@@ -161,11 +161,11 @@ async def test_a_message_that_is_not_there_is_not_consumed(
     assert [] == consumer.told
 
 
-# --- where consumers are ---
+# --- consumer status ---
 
 
-def where(offset: int) -> bytes:
-    """As fastjson writes it."""
+def offset_table(offset: int) -> bytes:
+    """Encode an offset table as fastjson does."""
     return (
         b'{"consumerTable":{},"messageQueueTable":'
         b'{{"brokerName":"broker-a","queueId":0,"topic":"orders"}:%d}}' % offset
@@ -176,15 +176,15 @@ STATUS = GetConsumerStatus(topic="orders", group="shop")
 QUEUE = '{"brokerName":"broker-a","queueId":0,"topic":"orders"}'
 
 
-async def test_every_consumer_of_the_group_is_asked_where_it_is(harness, consumer) -> None:
+async def test_every_consumer_in_the_group_is_queried_for_its_offsets(harness, consumer) -> None:
     second, broken, gone = harness.connect(), harness.connect(), harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
     harness.beat("shop", "orders", client_id="c3", by=broken)
     harness.beat("shop", "orders", client_id="c4", by=gone)
-    async with asked(harness, STATUS) as answer:
+    async with relaying(harness, STATUS) as answer:
         assert GetStatusFromClient(topic="orders", group="shop") == consumer.told[-1]
-        consumer.say(0, where(5))
-        second.say(0, where(6))
+        consumer.say(0, offset_table(5))
+        second.say(0, offset_table(6))
         broken.say(0, b"rubbish")
         gone.close()
 
@@ -192,43 +192,43 @@ async def test_every_consumer_of_the_group_is_asked_where_it_is(harness, consume
     assert {"c1": {QUEUE: 5}, "c2": {QUEUE: 6}} == table
 
 
-async def test_one_consumer_may_be_asked_alone(harness, consumer) -> None:
+async def test_a_single_consumer_can_be_queried(harness, consumer) -> None:
     second = harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
     second.told.clear()
     consumer.told.clear()
-    async with asked(
+    async with relaying(
         harness, GetConsumerStatus(topic="o", group="shop", client_addr="c2")
     ) as answer:
-        second.say(0, where(6))
+        second.say(0, offset_table(6))
 
     assert ([], 1) == (consumer.told, len(second.told))
     assert ["c2"] == list(parse(answer().body)["consumerTable"])
 
 
-async def test_a_consumer_that_refuses_or_says_nothing_is_left_out(
+async def test_a_consumer_that_fails_or_does_not_respond_is_omitted(
     harness, consumer, autojump_clock
 ) -> None:
     second = harness.connect()
     harness.beat("shop", "orders", client_id="c2", by=second)
-    async with asked(harness, STATUS) as answer:
-        second.say(1, where(6))
+    async with relaying(harness, STATUS) as answer:
+        second.say(1, offset_table(6))
 
     assert {} == parse(answer().body)["consumerTable"]
 
 
-async def test_a_table_is_bounded(harness, consumer, monkeypatch) -> None:
-    monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(where(5)) - 1)
-    async with asked(harness, STATUS) as answer:
-        consumer.say(0, where(5))
-    monkeypatch.setattr(relays, "ASKED_MAX", 0)
+async def test_the_status_table_is_bounded(harness, consumer, monkeypatch) -> None:
+    monkeypatch.setattr(relays, "TABLE_BYTES_MAX", len(offset_table(5)) - 1)
+    async with relaying(harness, STATUS) as answer:
+        consumer.say(0, offset_table(5))
+    monkeypatch.setattr(relays, "QUERIED_CONSUMERS_MAX", 0)
     with pytest.raises(Refused, match="1 consumers") as raised:
         await harness.ask_async(STATUS)
 
     assert ({}, 29) == (parse(answer().body)["consumerTable"], raised.value.code)
 
 
-async def test_a_group_without_consumers_has_no_table(harness) -> None:
+async def test_a_group_without_consumers_has_no_status_table(harness) -> None:
     with pytest.raises(Refused) as raised:
         await harness.ask_async(STATUS)
 

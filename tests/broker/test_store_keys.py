@@ -1,4 +1,4 @@
-"""The keys of a range of the log, key files, and searching entries."""
+"""Tests of key extraction from log ranges, key files, and searches within entries."""
 
 import pytest
 from hypothesis import given
@@ -15,14 +15,19 @@ from dledger_py.broker.state.commands.transactions import (
 )
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.store import key_files
-from dledger_py.broker.store.key_files import DamagedFile, KeyFile, likely, write_key_file
+from dledger_py.broker.store.key_files import (
+    DamagedFile,
+    KeyFile,
+    candidate_ranges_in_file,
+    write_key_file,
+)
 from dledger_py.broker.store.key_ranges import (
     STAMP_SLACK_MS,
     KeyRange,
+    find_hash,
     hash_of,
     hashes_in,
     is_key,
-    places,
     read_range,
 )
 from dledger_py.broker.store.stored_records import matches
@@ -44,9 +49,9 @@ PIECES = st.sampled_from([b"KEYS\x01", b"UNIQ_KEY\x01", b"\x02", b"\0", b"a", b"
     bodies=st.lists(PIECES, max_size=6).map(b"".join),
     ended=st.booleans(),
 )
-def test_no_key_of_a_record_is_missed_whatever_its_body_is(pairs, bodies, ended) -> None:
+def test_every_key_of_a_record_is_found_regardless_of_its_body(pairs, bodies, ended) -> None:
     text = "\x02".join(f"{name}\x01{value}" for name, value in pairs) + "\x02" * ended
-    one = encode_record(
+    encoded = encode_record(
         queue_id=0,
         flag=0,
         sys_flag=0,
@@ -61,39 +66,46 @@ def test_no_key_of_a_record_is_missed_whatever_its_body_is(pairs, bodies, ended)
     known = properties.decode(text)
     keys = {*known.get("KEYS", "").split(" "), known.get("UNIQ_KEY", "")} - {""}
 
-    hashes = hashes_in(put(one, record("other", topic="t"), topic="t"))
+    hashes = hashes_in(put(encoded, record("other", topic="t"), topic="t"))
 
-    assert [key for key in keys if not places(hashes, hash_of(key))] == []
+    assert [key for key in keys if not find_hash(hashes, hash_of(key))] == []
 
 
-def test_a_hash_is_found_where_it_is_and_not_across_two() -> None:
+def test_a_hash_matches_only_at_aligned_positions() -> None:
     hashes = bytes.fromhex("000000010000010000000001")
 
-    assert [0, 2] == places(hashes, bytes.fromhex("00000001"))
-    assert [1] == places(b"?" + hashes, bytes.fromhex("00000100"), start=1)
-    assert [] == places(hashes, bytes.fromhex("00000000"))
+    assert [0, 2] == find_hash(hashes, bytes.fromhex("00000001"))
+    assert [1] == find_hash(b"?" + hashes, bytes.fromhex("00000100"), start=1)
+    assert [] == find_hash(hashes, bytes.fromhex("00000000"))
 
 
-def test_a_range_ends_at_the_given_entry_and_has_its_times() -> None:
+def test_a_range_ends_at_the_given_entry_and_records_its_timestamps() -> None:
     other = encode_command(DeleteTopic(stamped_ms=1, name="t"))
     log = ListLog([put(record("a"), stamped_ms=7), other, put(record("b"), stamped_ms=5)])
 
-    two = read_range(log, 1, 2)
-    three = read_range(log, 1, 3)
+    two_entries = read_range(log, 1, 2)
+    three_entries = read_range(log, 1, 3)
     none = read_range(log, 2, 2)
 
-    assert two is not None
-    assert three is not None
+    assert two_entries is not None
+    assert three_entries is not None
     assert none is not None
-    assert (1, 2, 7, 7) == (two.first_index, two.last_index, two.first_ms, two.last_ms)
-    assert (3, 5, 7) == (three.last_index, three.first_ms, three.last_ms)
-    assert log.end.position == three.end_position
-    assert sorted(map(hash_of, "ab")) == sorted([three.hashes[:4], three.hashes[4:]])
+    assert (1, 2, 7, 7) == (
+        two_entries.first_index,
+        two_entries.last_index,
+        two_entries.first_ms,
+        two_entries.last_ms,
+    )
+    assert (3, 5, 7) == (three_entries.last_index, three_entries.first_ms, three_entries.last_ms)
+    assert log.end.position == three_entries.end_position
+    assert sorted(map(hash_of, "ab")) == sorted(
+        [three_entries.hashes[:4], three_entries.hashes[4:]]
+    )
     assert (b"", True) == (none.hashes, none.first_ms > none.last_ms)
 
 
 @pytest.mark.parametrize("text", ["", "a\0", "a\x01b", "\x02"])
-def test_text_with_a_separator_is_no_key(text) -> None:
+def test_text_with_a_separator_is_not_a_key(text) -> None:
     assert not is_key(text)
     assert is_key("a b")
 
@@ -137,7 +149,7 @@ def key_range(first: int, last: int, *keys: str, ms: int = NOW_MS) -> KeyRange:
     )
 
 
-def test_a_file_names_the_likely_ranges_newest_first(tmp_path) -> None:
+def test_a_key_file_lists_candidate_ranges_newest_first(tmp_path) -> None:
     late_ms = NOW_MS + 3 * STAMP_SLACK_MS
     file = write_key_file(
         tmp_path,
@@ -150,7 +162,7 @@ def test_a_file_names_the_likely_ranges_newest_first(tmp_path) -> None:
     )
 
     def of(key, begin_ms=FOR_EVER[0], end_ms=FOR_EVER[1]):
-        return likely(file, hash_of(key), begin_ms, end_ms)
+        return candidate_ranges_in_file(file, hash_of(key), begin_ms, end_ms)
 
     assert [(10, 11), (8, 9), (5, 6)] == of("a")
     assert [(5, 6)] == of("b")
@@ -162,8 +174,8 @@ def test_a_file_names_the_likely_ranges_newest_first(tmp_path) -> None:
     assert [file] == key_files.key_files(tmp_path)
 
 
-def test_the_bytes_of_a_file(tmp_path) -> None:
-    """The layout of version 1 does not change."""
+def test_the_key_file_format_is_stable(tmp_path) -> None:
+    """The layout of version 1 must not change."""
     file = write_key_file(tmp_path, [key_range(5, 6, "a", ms=1), key_range(7, 7, "b", ms=2)])
 
     assert "00000000000000000005" == file.path.name
@@ -194,18 +206,20 @@ def test_the_bytes_of_a_file(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("at", [0, 9, 20, 56, 60, 64, -1])
-def test_a_changed_byte_is_noticed(tmp_path, at) -> None:
+def test_a_changed_byte_is_detected(tmp_path, at) -> None:
     file = write_key_file(tmp_path, [key_range(5, 6, "a")])
     raw = bytearray(file.path.read_bytes())
     raw[at] ^= 1
     file.path.write_bytes(raw)
 
     with pytest.raises(DamagedFile):
-        likely(file if at in (64, -1) else headed(tmp_path, file), hash_of("a"), *FOR_EVER)
+        candidate_ranges_in_file(
+            file if at in (64, -1) else reopened(tmp_path, file), hash_of("a"), *FOR_EVER
+        )
 
 
-def headed(folder, file: KeyFile) -> KeyFile:
-    """The file as a start finds it. Raises DamagedFile if the start would remove it."""
+def reopened(folder, file: KeyFile) -> KeyFile:
+    """Open the file as startup does. Raise `DamagedFile` if startup would remove it."""
     found = key_files.key_files(folder)
     if not found:
         assert not file.path.exists()
@@ -223,7 +237,7 @@ def test_a_truncated_file_is_removed(tmp_path, lost_bytes) -> None:
     assert [first.path] == list(tmp_path.iterdir())
 
 
-def test_key_files_behind_a_gap_are_removed(tmp_path) -> None:
+def test_key_files_after_a_gap_are_removed(tmp_path) -> None:
     first, *_ = [write_key_file(tmp_path, [key_range(n, n + 1, "a")]) for n in (1, 3, 5)]
     (tmp_path / f"{3:020d}").unlink()
 
@@ -243,11 +257,11 @@ def test_a_moved_message_is_found_where_it_was_stored() -> None:
         recalls_seen=0,
     )
     records = [record("a"), record("b")]
-    log = ListLog([encode_move(move, [("orders", 0, 0, each) for each in records])])
+    log = ListLog([encode_move(move, [("orders", 0, 0, stored) for stored in records])])
     key_range = read_range(log, 1, 1)
 
     assert key_range is not None
-    assert (NOW_MS, True) == (key_range.first_ms, bool(places(key_range.hashes, hash_of("b"))))
+    assert (NOW_MS, True) == (key_range.first_ms, bool(find_hash(key_range.hashes, hash_of("b"))))
     assert [log.end.position - len(records[1])] == matches(log.entries, wanted("b"))
 
 
@@ -256,11 +270,11 @@ def test_a_redelivered_message_is_found_where_it_was_stored() -> None:
         stamped_ms=NOW_MS, group="g", topic="orders", queue_id=0, checkpoints=((0, 1, 1),)
     )
     records = [record("a"), record("b")]
-    log = ListLog([encode_redelivery(redelivery, [("orders", 0, 0, each) for each in records])])
+    log = ListLog([encode_redelivery(redelivery, [("orders", 0, 0, stored) for stored in records])])
     key_range = read_range(log, 1, 1)
 
     assert key_range is not None
-    assert (NOW_MS, True) == (key_range.first_ms, bool(places(key_range.hashes, hash_of("b"))))
+    assert (NOW_MS, True) == (key_range.first_ms, bool(find_hash(key_range.hashes, hash_of("b"))))
     assert [log.end.position - len(records[1])] == matches(log.entries, wanted("b"))
 
 
@@ -270,15 +284,15 @@ def test_a_committed_message_is_found_where_its_transaction_ended() -> None:
         stamped_ms=NOW_MS, half_position=7, verdict=Verdict.COMMITTED, put=put(first)
     )
     withdrawn = EndTransaction(stamped_ms=NOW_MS, half_position=8, verdict=Verdict.ROLLED_BACK)
-    log = ListLog([encode_end_transaction(each) for each in (withdrawn, committed)])
+    log = ListLog([encode_end_transaction(command) for command in (withdrawn, committed)])
     key_range = read_range(log, 1, 2)
 
     assert key_range is not None
-    assert places(key_range.hashes, hash_of("a"))
+    assert find_hash(key_range.hashes, hash_of("a"))
     assert [log.end.position - len(first)] == matches(log.entries, wanted("a"))
 
 
-def test_no_operation_is_no_command() -> None:
+def test_a_noop_entry_is_not_searched_as_a_command() -> None:
     encoded = encode(EMPTY, [Plain(1, put(record("a")), KIND_NOOP)])
     entries = stored_entries(memoryview(encoded.data), walk(encoded.data, EMPTY).entries, 0)
 

@@ -1,4 +1,4 @@
-"""Running members whose wall clocks are wrong keep their messages, and report the fault."""
+"""Tests that members with wrong wall clocks keep their messages and report the fault."""
 
 import time
 
@@ -28,12 +28,12 @@ class SkewedHost(RealHost):
 @pytest.fixture(autouse=True)
 def quick_rounds(monkeypatch):
     monkeypatch.setattr(clock_monitor, "ROUND_S", 0.02)
-    monkeypatch.setattr(monitor, "LOOK_S", 0.02)
+    monkeypatch.setattr(monitor, "CHECK_INTERVAL_S", 0.02)
     monkeypatch.setattr(group_clock, "GROUP_PATIENCE_MS", 100)
 
 
 def give_hosts(group):
-    """Give each member a clock of its own, and small log files."""
+    """Give each member its own clock and small log files."""
     hosts = {name: SkewedHost() for name in group.names}
     group.environments = {name: Environment(host=host) for name, host in hosts.items()}
     group.settings["ledger"] = evolve(group.config("n0").ledger, segment_size_bytes=10_000)
@@ -62,7 +62,7 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await fill_some_files(leader)
 
         hosts[leader.node].error_ms = FOUR_DAYS_MS
-        assert await leader.broker.retention.look() is None
+        assert await leader.broker.retention.check() is None
         assert error_s(leader) < 1
         await group.wait_until(lambda: not leader.leads and events_of(leader, "clock.went_wrong"))
         assert await group.wait_leader() is not leader
@@ -75,7 +75,7 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await group.wait_until(lambda: events_of(leader, "clock.recovered"))
 
 
-async def test_messages_expire_when_the_clocks_of_a_majority_say_so(tmp_path):
+async def test_messages_expire_according_to_a_majority_of_the_clocks(tmp_path):
     async with brokers(tmp_path, 3) as group:
         hosts = give_hosts(group)
         await group.start()
@@ -88,10 +88,10 @@ async def test_messages_expire_when_the_clocks_of_a_majority_say_so(tmp_path):
         await group.wait_until(lambda: all(events_of(m, "clock.stepped") for m in members))
         leader = await group.wait_leader()
 
-        assert await leader.broker.retention.look() is not None
+        assert await leader.broker.retention.check() is not None
 
 
-async def test_a_single_node_deletes_nothing_after_a_jump_or_a_start_with_a_wrong_clock(tmp_path):
+async def test_a_single_node_deletes_nothing_after_a_clock_jump_or_a_wrong_start_time(tmp_path):
     async with brokers(tmp_path, 1) as group:
         hosts = give_hosts(group)
         await group.start()
@@ -100,14 +100,14 @@ async def test_a_single_node_deletes_nothing_after_a_jump_or_a_start_with_a_wron
 
         hosts["n0"].error_ms = FOUR_DAYS_MS
         await group.wait_until(lambda: events_of(node, "clock.went_wrong"))
-        assert await node.broker.retention.look() is None
+        assert await node.broker.retention.check() is None
 
         await group.stop("n0")
         await group.start()
-        assert await (await group.wait_leader()).broker.retention.look() is None
+        assert await (await group.wait_leader()).broker.retention.check() is None
 
 
-async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_log(
+async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_entry(
     tmp_path, monkeypatch
 ):
     async with brokers(tmp_path, 3) as group:
@@ -119,7 +119,8 @@ async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_l
             await group.stop(name)
             (tmp_path / name / FILE_NAME).unlink(missing_ok=True)
 
-        monkeypatch.setattr(Ledger, "serve_channel", lambda *arguments: None)  # as in release 0.2
+        # Behave like release 0.2.
+        monkeypatch.setattr(Ledger, "serve_channel", lambda *arguments: None)
         for host in hosts.values():
             host.error_ms = -FOUR_DAYS_MS
         await group.start()
@@ -127,4 +128,4 @@ async def test_an_upgraded_member_does_not_stamp_entries_before_the_end_of_its_l
 
         assert error_s(leader) < 60
         assert not leader.broker.context.clock.agreed
-        assert await leader.broker.retention.look() is None
+        assert await leader.broker.retention.check() is None

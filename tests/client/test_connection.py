@@ -286,7 +286,7 @@ async def test_one_way_requests_leave_before_the_connection_closes() -> None:
     server = make_server()
     async with running(server):
         async with open_connection("127.0.0.1", server.port) as connection:
-            await connection.tell_encoded(encode_request(ECHO, 1, one_way=True))
+            await connection.send_oneway_encoded(encode_request(ECHO, 1, one_way=True))
         await server.wait_for(lambda: len(server.requests) == 1)
 
     assert server.requests[0].is_one_way
@@ -333,7 +333,7 @@ async def test_without_a_callback_the_servers_requests_are_not_supported() -> No
 def test_a_refusal_carries_code_and_remark(remark: str | None, text: str) -> None:
     answer = ResponseError(29, remark)
 
-    assert str(answer) == f"the server responded with code 29{text}"
+    assert str(answer) == f"the server responded with code 29 (INVALID_PARAMETER){text}"
     assert answer.remark == remark
 
 

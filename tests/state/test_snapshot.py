@@ -1,4 +1,4 @@
-"""A restored snapshot equals the captured state, and any other bytes are refused."""
+"""Tests that a restored snapshot equals the captured state, and that invalid data is rejected."""
 
 import struct
 import zlib
@@ -27,7 +27,7 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Moves, Recall
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.pops import Checkpoint, Held, Order, PopQueue, Pops
+from dledger_py.broker.state.pops import Checkpoint, Order, OrderedMessage, PopQueue, Pops
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.queues import QueueRange, Queues
 from dledger_py.broker.state.recalls import Minute, Recalls
@@ -36,18 +36,18 @@ from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.snapshot import (
     HEADER,
     SECTION,
-    Place,
     SectionKind,
+    SnapshotPoint,
     capture,
     encode_snapshot,
     restore_snapshot,
 )
 from dledger_py.broker.state.topics import TopicConfig, Topics
-from dledger_py.broker.state.transactions import Half, Transactions
+from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
 from tests.state.example_commands import EXAMPLES, MESSAGES, MOVE, Entry, log_of, payloads
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "state" / "snapshots"
-AT = Place(index=7, term=3, position=4096)
+AT = SnapshotPoint(index=7, term=3, position=4096)
 
 
 def machine_of(log: list[bytes]) -> ReplicatedState:
@@ -62,7 +62,7 @@ def tables_of(machine: ReplicatedState) -> list[object]:
 
 
 def example(version: int = snapshot.VERSION) -> ReplicatedState:
-    """A machine with rows in every table that a version has."""
+    """Return a state with rows in every table of the given snapshot version."""
     names = ["bills", "%RETRY%shop"] + ["SCHEDULE_TOPIC_XXXX"] * (version >= 3)
     topics = tuple(TopicConfig(name=name) for name in names)
     log = [
@@ -111,7 +111,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
 
 
 def with_checksums(data: bytes) -> bytes:
-    """The same sections with valid crcs, as a wrong encoder would write them."""
+    """Return the same sections with valid checksums, as a faulty encoder would write them."""
     header = data[: HEADER.size - 4]
     crc = zlib.crc32(header)
     parts = [header, struct.pack(">I", crc)]
@@ -132,7 +132,7 @@ def sections(data: bytes) -> list[tuple[int, bytes]]:
 
 
 def snapshot_of(*parts: tuple[int, object]) -> bytes:
-    """Sections with these contents and an end that fits."""
+    """Build a snapshot from these sections and a matching end section."""
     data = encode_snapshot(ReplicatedState(), AT)[: HEADER.size]
     for kind, plain in parts:
         body = encode(plain)
@@ -143,7 +143,7 @@ def snapshot_of(*parts: tuple[int, object]) -> bytes:
 
 logs = st.lists(payloads, max_size=15)
 places = st.builds(
-    Place,
+    SnapshotPoint,
     index=st.integers(0, 2**63),
     term=st.integers(0, 2**63),
     position=st.integers(0, 2**63),
@@ -151,8 +151,8 @@ places = st.builds(
 
 
 @given(logs, logs, places)
-def test_a_restored_machine_goes_on_like_the_original(
-    before: list[bytes], after: list[bytes], at: Place
+def test_a_restored_state_behaves_like_the_original(
+    before: list[bytes], after: list[bytes], at: SnapshotPoint
 ) -> None:
     original = machine_of(before)
 
@@ -166,24 +166,24 @@ def test_a_restored_machine_goes_on_like_the_original(
 
 
 @given(logs, logs, logs)
-def test_a_machine_takes_over_a_restored_state_and_keeps_its_tables(
+def test_adopting_a_restored_state_keeps_the_same_table_objects(
     overgrown: list[bytes], before: list[bytes], after: list[bytes]
 ) -> None:
     original, member = machine_of(before), machine_of(overgrown)
     held = tables_of(member)
 
-    member.become(restore_snapshot(encode_snapshot(original, AT))[0])
+    member.replace_with(restore_snapshot(encode_snapshot(original, AT))[0])
 
     assert original.state() == member.state()
     for entry in log_of(after):
         assert original.apply(entry) == member.apply(entry)
     assert original.state_digest() == member.state_digest()
-    assert all(one is other for one, other in zip(held, tables_of(member), strict=True))
+    assert all(table is other for table, other in zip(held, tables_of(member), strict=True))
 
 
 @given(logs)
 def test_equal_states_give_equal_bytes(log: list[bytes]) -> None:
-    """Also if one state was restored, so that its tables were filled in another order."""
+    """This holds even if one state was restored and so filled its tables in a different order."""
     machine = machine_of(log)
     data = encode_snapshot(machine, AT)
 
@@ -192,16 +192,16 @@ def test_equal_states_give_equal_bytes(log: list[bytes]) -> None:
 
 def test_the_order_of_creation_does_not_change_a_snapshot() -> None:
     topics = tuple(TopicConfig(name=name) for name in ("a", "b"))
-    one, other = (
+    first, other = (
         machine_of([encode_command(EnsureTopics(stamped_ms=1, topics=order))])
         for order in (topics, topics[::-1])
     )
 
-    assert encode_snapshot(one, AT) == encode_snapshot(other, AT)
+    assert encode_snapshot(first, AT) == encode_snapshot(other, AT)
 
 
-def test_a_snapshot_keeps_its_bytes() -> None:
-    """A snapshot of any release must be restored by every later one."""
+def test_a_snapshot_matches_its_golden_bytes() -> None:
+    """Every later release must be able to restore a snapshot from any earlier one."""
     for version in snapshot.VERSIONS:
         golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
         machine, at = restore_snapshot(memoryview(golden))
@@ -211,7 +211,7 @@ def test_a_snapshot_keeps_its_bytes() -> None:
 
 
 @pytest.mark.parametrize("version", [4, 5])
-def test_members_of_an_earlier_release_can_read_the_snapshots_of_their_level(version: int) -> None:
+def test_an_earlier_release_can_read_snapshots_of_its_feature_level(version: int) -> None:
     golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
 
     assert golden == encode_snapshot(example(version), AT)
@@ -224,7 +224,7 @@ def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
 
 
 def test_every_field_of_the_state_is_in_the_snapshot() -> None:
-    """A new field of the state must be added to the snapshot, in a new version, and then here."""
+    """Add a new state field to a new version of the snapshot first, and then to this test."""
     fields = {
         kind: {f.name for f in attrs.fields(kind)} for kind in (ReplicatedState, Topics, Groups)
     }
@@ -234,9 +234,11 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     }
     fields[DeclinedPuts] = {f.name for f in attrs.fields(DeclinedPuts)}
     fields[Resets] = {f.name for f in attrs.fields(Resets)}
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Transactions, Half)}
+    fields |= {
+        kind: {f.name for f in attrs.fields(kind)} for kind in (Transactions, PendingHalfMessage)
+    }
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Pops, PopQueue, Order)}
-    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Checkpoint, Held)}
+    fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Checkpoint, OrderedMessage)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (RequestModes, RequestMode)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Deletions, Deletion)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Recalls, Minute)}
@@ -256,12 +258,12 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "users",
             ),
         },
-        Topics: {"data_version", "by_name", "_sorted"},  # the last follows from the others
+        Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.
         Groups: {"data_version", "by_name"},
         Queues: {"messages_total", "bytes_total", "by_topic"},
         QueueRange: {"min_offset", "next_offset", "last_stored_ms"},
-        Offsets: {"_groups", "_pairs"},  # the last follows from the first
-        Locks: {"_groups", "_keys"},  # likewise
+        Offsets: {"_groups", "_pairs"},  # The last is derived from the first.
+        Locks: {"_groups", "_keys"},  # The last is derived from the first.
         QueueLock: {"owner", "renewed_ms"},
         Moves: {
             *("moved_ms", "recalls_count", "last_deletion", "_cursors", "_recalls", "condensed"),
@@ -270,16 +272,16 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         DeclinedPuts: {"_positions"},
         Resets: {"_groups", "_keys", "count"},
         Transactions: {"_pending"},
-        Half: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
+        PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
         Pops: {"count", "_queues"},
         PopQueue: {
             *("next_offset", "checkpoints", "order"),
-            *("in_flight", "_by_lowest", "_by_time"),  # these follow from the others
+            *("in_flight", "_by_lowest", "_by_time"),  # These are derived from the others.
         },
         Order: {"attempt_id", "held"},
-        # `changed` is in no snapshot: only the clock of an embedded cluster reads it
+        # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
         Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended"},
-        Held: {"pop_ms", "until_ms", "count", "changed", "suspended"},
+        OrderedMessage: {"pop_ms", "until_ms", "count", "changed", "suspended"},
         RequestModes: {"_modes"},
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},
@@ -334,7 +336,7 @@ def test_chunks_stay_small_however_large_the_state(monkeypatch: pytest.MonkeyPat
     assert per_kind.count(SectionKind.QUEUES) >= 20
 
 
-def test_a_row_larger_than_a_chunk_has_a_section_of_its_own(
+def test_a_row_larger_than_a_chunk_gets_its_own_section(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(snapshot_sections, "BODY_BYTES_MAX", 100)
@@ -347,7 +349,7 @@ def test_a_row_larger_than_a_chunk_has_a_section_of_its_own(
     assert machine.state() == restore_snapshot(data)[0].state()
 
 
-def test_every_flipped_bit_is_found() -> None:
+def test_every_flipped_bit_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for at in range(len(data)):
         damaged = bytearray(data)
@@ -356,7 +358,7 @@ def test_every_flipped_bit_is_found() -> None:
             restore_snapshot(damaged)
 
 
-def test_every_truncation_is_found() -> None:
+def test_every_truncation_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for length in range(len(data)):
         with pytest.raises(SnapshotRefused, match="truncated"):
@@ -364,7 +366,7 @@ def test_every_truncation_is_found() -> None:
 
 
 @given(st.binary(max_size=100))
-def test_noise_is_refused(data: bytes) -> None:
+def test_random_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(SnapshotRefused):
         restore_snapshot(data)
 
@@ -376,7 +378,7 @@ def damaged(at: int) -> bytes:
 
 
 def without(kind: SectionKind) -> bytes:
-    """The valid snapshot without one section."""
+    """Return the valid snapshot with one section removed."""
     at = HEADER.size
     for number, body in sections(GOOD):
         size = SECTION.size + len(body)
@@ -386,7 +388,7 @@ def without(kind: SectionKind) -> bytes:
     raise AssertionError
 
 
-def headed(version: int, flags: int = 0) -> bytes:
+def with_header(version: int, flags: int = 0) -> bytes:
     return with_checksums(GOOD[:8] + struct.pack(">HH", version, flags) + GOOD[12:])
 
 
@@ -396,7 +398,7 @@ TOPIC = ["a", 1, 1, 6, "SINGLE_TAG", 0, False, []]
 
 
 def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
-    """A row of the section POPS."""
+    """Return a row of the POPS section."""
     if checkpoints is None:
         checkpoints = [[5, 1, 9, 1, [[5, 1]]]]
     return ["g", "a", 0, 7, checkpoints, "", list(in_order)]
@@ -409,11 +411,11 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (b"x" + GOOD[1:], "not a snapshot: its magic number is"),
         (damaged(20), "header is corrupt: its CRC is"),
         (
-            headed(7),
+            with_header(7),
             "version 7 and flags 0, but this build supports only versions up to 6 with flags 0",
         ),
-        (headed(0), "version 0 and flags 0, but this build supports"),
-        (headed(1, 1), "version 1 and flags 1, but this build supports"),
+        (with_header(0), "version 0 and flags 0, but this build supports"),
+        (with_header(1, 1), "version 1 and flags 1, but this build supports"),
         (GOOD[: HEADER.size], "byte 40: the snapshot is truncated, and a section is missing"),
         (GOOD[:-1], "truncated or corrupt: .* only 3 follow"),
         (
@@ -522,11 +524,11 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
     ],
 )
-def test_a_refusal_names_what_is_wrong(data: bytes, reason: str) -> None:
+def test_the_error_for_an_invalid_snapshot_names_the_problem(data: bytes, reason: str) -> None:
     with pytest.raises(SnapshotRefused, match=reason):
         restore_snapshot(data)
 
 
-def test_the_examples_for_refusals_are_valid_without_the_damage() -> None:
+def test_the_invalid_examples_are_valid_without_their_corruption() -> None:
     assert GOOD == with_checksums(GOOD)
     restore_snapshot(snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC])))
