@@ -1,1 +1,1 @@
-"""What goes wrong on purpose, and the judges of what came of it. Not installed."""
+"""Fault injection, simulators, and checkers for the results. This package is not installed."""

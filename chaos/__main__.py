@@ -1,6 +1,6 @@
-"""`python -m chaos [SCENARIO] [options]`: hurt a real cluster under load, then judge.
+"""`python -m chaos [SCENARIO] [options]`: inject faults into a real cluster under load.
 
-Status 0 if every judge is content, 1 if not. Without a scenario, leaders are killed.
+The exit status is 0 if all checks pass and 1 otherwise. The default scenario is leader-kills.
 """
 
 import argparse
@@ -28,7 +28,7 @@ Run = Callable[[Path, Say], Awaitable[Verdict | Report]]
 
 def main() -> int:
     """Run the scenario and print the verdict."""
-    options = _parser().parse_args(_with_default(sys.argv[1:]))
+    options = _parser().parse_args(_with_default_scenario(sys.argv[1:]))
     logs.configure(level="warning")
     scenario: Callable[[argparse.Namespace], tuple[str, Run]] = options.prepare
     title, run = scenario(options)
@@ -40,7 +40,7 @@ def main() -> int:
         print(f"\n{title}\n{verdict.text if isinstance(verdict, Report) else report(verdict)}")
     finally:
         if not passed:
-            print(f"the members' data and logs are in {directory}")
+            print(f"the brokers' data and logs are in {directory}")
         elif options.data is None:
             shutil.rmtree(directory)
     return 0 if passed else 1
@@ -50,7 +50,7 @@ def _say(text: str) -> None:
     print(text, flush=True)
 
 
-def _with_default(words: list[str]) -> list[str]:
+def _with_default_scenario(words: list[str]) -> list[str]:
     named = bool(words) and not words[0].startswith("-")
     return words if named or {"-h", "--help"} & set(words) else ["leader-kills", *words]
 
@@ -61,29 +61,36 @@ def _parser() -> argparse.ArgumentParser:
 
     kills = scenarios.add_parser("leader-kills", parents=[_common(10)], help="SIGKILL the leader")
     kills.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
-    kills.add_argument("--all", action="store_true", help="kill every node at once")
+    kills.add_argument("--all", action="store_true", help="kill all nodes at the same time")
     kills.add_argument("--flush", choices=("sync", "async"), default="sync")
     kills.add_argument(
         "--snapshot-every",
         type=int,
         default=0,
         metavar="BYTES",
-        help="restarts begin at snapshots this far apart, not at the log's beginning",
+        help="take a snapshot every BYTES bytes, so that restarts load a snapshot instead of "
+        "replaying the whole log",
     )
     kills.set_defaults(prepare=_leader_kills)
 
     cut = scenarios.add_parser(
-        "cut-off", parents=[_common(10)], help="let the leader and its peers not hear each other"
+        "cut-off", parents=[_common(10)], help="partition the leader from its peers"
     )
-    cut.add_argument("--one-way", action="store_true", help="cut one direction, in turns")
+    cut.add_argument(
+        "--one-way",
+        action="store_true",
+        help="block only one direction, alternating between the two",
+    )
     cut.set_defaults(prepare=_cut_off)
 
     full = scenarios.add_parser(
         "full-disk",
         parents=[_common(1)],
-        help="let disks run low and full (needs to mount)",
+        help="fill the brokers' disks (needs permission to mount)",
     )
-    full.add_argument("--who", choices=full_disk.CASES, help="whose disks (default: all in turn)")
+    full.add_argument(
+        "--who", choices=full_disk.CASES, help="whose disks to fill (default: each case in turn)"
+    )
     full.set_defaults(prepare=_full_disk)
 
     change = scenarios.add_parser(
@@ -92,56 +99,67 @@ def _parser() -> argparse.ArgumentParser:
     change.set_defaults(prepare=_membership)
 
     pause = scenarios.add_parser(
-        "pauses", parents=[_common(12)], help="SIGSTOP leader and followers for a while"
+        "pauses", parents=[_common(12)], help="pause the leader and followers with SIGSTOP"
     )
     pause.set_defaults(prepare=_pauses)
 
-    kept = scenarios.add_parser(
+    features = scenarios.add_parser(
         "semantics",
         parents=[_common(10)],
-        help="SIGKILL leaders under delays, transactions, consuming in order and retries",
+        help="SIGKILL the leader while delayed messages, transactions, ordered consumption and "
+        "retries are in use",
     )
-    kept.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
-    kept.add_argument(
+    features.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
+    features.add_argument(
         "--who",
         choices=semantics.WHO,
         default="leader",
-        help="whom to kill; or stop leader and followers for a while (default: leader)",
+        help="kill the leader, kill all nodes, or pause the leader and followers (default: leader)",
     )
-    kept.set_defaults(prepare=_semantics)
+    features.set_defaults(prepare=_semantics)
 
     clients = scenarios.add_parser(
         "apache-clients", parents=[_common(10)], help="measure the pauses of Apache's clients"
     )
     clients.add_argument("--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"])
-    clients.add_argument("--fault", choices=FAULTS, default="kill", help="what hits the leader")
+    clients.add_argument(
+        "--fault", choices=FAULTS, default="kill", help="the fault to inject into the leader"
+    )
     clients.add_argument("--groups", type=int, default=1, help="broker groups on the nodes")
     clients.add_argument(
         "--no-stable-address", action="store_true", help="give clients the members' addresses"
     )
     clients.add_argument(
-        "--write-only-names", action="store_true", help="turn on this setting of the name server"
+        "--write-only-names", action="store_true", help="enable write_only_names on the name server"
     )
-    clients.add_argument("--no-build", action="store_true", help="use the programs as last built")
+    clients.add_argument(
+        "--no-build", action="store_true", help="do not rebuild the client programs"
+    )
     clients.set_defaults(prepare=_apache_clients)
 
     site = scenarios.add_parser(
         "machines",
         parents=[_common(3)],
-        help="the installation guide's machines and balancer under Apache's clients (needs root)",
+        help="run Apache's clients against the machines and load balancer of the installation "
+        "guide (needs root)",
     )
     site.add_argument("--clients", nargs="+", choices=programs.LAUNCHERS, default=["java"])
     site.add_argument("--fault", nargs="+", choices=faults.FAULTS, default=list(faults.FAULTS))
-    site.add_argument("--no-build", action="store_true", help="use the programs as last built")
+    site.add_argument("--no-build", action="store_true", help="do not rebuild the client programs")
     site.set_defaults(prepare=_machines)
     return parser
 
 
 def _common(times: int) -> argparse.ArgumentParser:
-    """What every scenario takes. One for each: a parser's defaults are shared with its children."""
+    """Return a parser with the options that all scenarios accept.
+
+    Each scenario needs its own, because a parent parser shares its defaults with its children.
+    """
     common = argparse.ArgumentParser(add_help=False)
-    common.add_argument("--nodes", type=int, default=3, help="members of the group (default 3)")
-    common.add_argument("--times", type=int, default=times, help=f"how often (default {times})")
+    common.add_argument("--nodes", type=int, default=3, help="size of the broker group (default 3)")
+    common.add_argument(
+        "--times", type=int, default=times, help=f"number of repetitions (default {times})"
+    )
     common.add_argument("--data", type=Path, help="keep the cluster's data here")
     return common
 
@@ -155,23 +173,23 @@ def _leader_kills(options: argparse.Namespace) -> tuple[str, Run]:
         flush=options.flush,
         snapshot_every_bytes=options.snapshot_every,
     )
-    whom = "all nodes" if plan.kill_all else "the leader"
+    victims = "all nodes" if plan.kill_all else "the leader"
     groups = "" if plan.groups == 1 else f" with {plan.groups} groups"
-    title = f"{plan.nodes} nodes{groups}, flush {plan.flush}, {whom} killed {plan.times} times"
+    title = f"{plan.nodes} nodes{groups}, flush {plan.flush}, {victims} killed {plan.times} times"
     return title, lambda directory, say: leader_kills.run(directory, plan, say=say)
 
 
 def _cut_off(options: argparse.Namespace) -> tuple[str, Run]:
     plan = cut_off.Plan(times=options.times, nodes=options.nodes, one_way=options.one_way)
-    how = "one way" if plan.one_way else "both ways"
-    title = f"{plan.nodes} nodes, the leader cut off from its peers {plan.times} times, {how}"
+    direction = "one way" if plan.one_way else "both ways"
+    title = f"{plan.nodes} nodes, the leader cut off from its peers {plan.times} times, {direction}"
     return title, lambda directory, say: cut_off.run(directory, plan, say=say)
 
 
 def _full_disk(options: argparse.Namespace) -> tuple[str, Run]:
     cases = (options.who,) if options.who else full_disk.CASES
     plan = full_disk.Plan(times=options.times, nodes=options.nodes, cases=cases)
-    title = f"{plan.nodes} nodes, disks low and full, in turn of: {', '.join(cases)}"
+    title = f"{plan.nodes} nodes, low and full disks, cases: {', '.join(cases)}"
     return title, lambda directory, say: full_disk.run(directory, plan, say=say)
 
 
@@ -186,12 +204,12 @@ def _semantics(options: argparse.Namespace) -> tuple[str, Run]:
         times=options.times, who=options.who, nodes=options.nodes, groups=options.groups
     )
     groups = "" if plan.groups == 1 else f" with {plan.groups} groups"
-    what = {
+    fault = {
         "leader": "the leader killed",
         "all": "all nodes killed",
         "paused": "leader and followers paused",
     }[plan.who]
-    title = f"{plan.nodes} nodes{groups}, {what} {plan.times} times"
+    title = f"{plan.nodes} nodes{groups}, {fault} {plan.times} times"
     return title, lambda directory, say: semantics.run(directory, plan, say=say)
 
 
@@ -232,7 +250,8 @@ def _machines(options: argparse.Namespace) -> tuple[str, Run]:
     )
     if not network.is_isolated():
         network.check_host()
-        _build(() if options.no_build else plan.clients)  # while the registries can be reached
+        # Build before isolation cuts off the package registries.
+        _build(() if options.no_build else plan.clients)
         network.isolate()
     title = f"three machines with HAProxy and keepalived, each fault {plan.times} times"
     return title, lambda directory, say: machines.run(directory, plan, say=say)

@@ -1,12 +1,12 @@
-"""The scenario: the leader is cut off from its peers, without any sign but silence.
+"""A scenario in which the leader is silently partitioned from its peers.
 
-No connection breaks and no process ends: bytes between members just stop arriving. Clients and the
-name server still reach every member, the old leader included, so a client has to notice by itself
-that its leader cannot commit any more.
+No connection breaks and no process exits; data between members simply stops arriving. Clients and
+the name server can still reach every member, including the old leader, so a client has to detect by
+itself that the leader cannot commit.
 
-With `one_way`, cuts alternate: first the leader's messages do not arrive (the others elect a leader
-it does not know of), then it does not receive the others' (which go on following one that cannot
-commit).
+With `one_way`, two kinds of partition alternate. In the first, the leader's messages do not arrive,
+and the other members elect a new leader without its knowledge. In the second, the leader does not
+receive their messages, and they keep following a leader that cannot commit.
 """
 
 from pathlib import Path
@@ -20,13 +20,13 @@ from chaos.recorder import Recorder
 from chaos.verdict import Verdict, judge
 from dledger_py.cluster.local import LocalCluster
 
-ELECTION_TIMEOUT_MS: Final = 1000  # the default; silence is noticed after one of them
+ELECTION_TIMEOUT_MS: Final = 1000  # The default. A partition is detected after one timeout.
 GAP_MAX_S: Final = 2 * ELECTION_TIMEOUT_MS / 1000
 
 
 @frozen(kw_only=True)
 class Plan:
-    """How often to cut, and how."""
+    """The number and the kind of partitions."""
 
     times: int = 10
     nodes: int = 3
@@ -35,7 +35,10 @@ class Plan:
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
-    """Run the scenario on a cluster of its own. Raises: TimeoutError, NoLeader."""
+    """Run the scenario on a new cluster.
+
+    **Raises** TimeoutError or NoLeader if the cluster does not recover.
+    """
     recorder = Recorder()
     async with open_network() as network:
         cluster = LocalCluster(
@@ -59,11 +62,13 @@ async def _cut_and_heal(
 ) -> str:
     leader = await cluster.wait_leader()
     others = [node for node in cluster.members if node != leader]
-    unheard = not plan.one_way or number % 2 == 1
-    deaf = not plan.one_way or number % 2 == 0
-    what = "cut off" if unheard and deaf else "not heard" if unheard else "deaf"
+    outbound = not plan.one_way or number % 2 == 1
+    inbound = not plan.one_way or number % 2 == 0
+    what = (
+        "cut off" if outbound and inbound else "cut off outbound" if outbound else "cut off inbound"
+    )
     load.fault(what, leader)
-    network.cut_off(leader, others, outwards=unheard, inwards=deaf)
+    network.cut_off(leader, others, outwards=outbound, inwards=inbound)
     successor = await cluster.wait_leader(other_than=leader)
     await load.more_sends()
     load.fault("healed", leader)

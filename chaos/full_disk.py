@@ -1,14 +1,15 @@
-"""The scenario: disks run low and run full, of the leader, of a follower, of all members.
+"""A scenario that fills the disks of the leader, of a follower, and of all members.
 
-Each member keeps its data on a small disk of its own, which the scenario fills under load.
+Each member stores its data on a separate small disk, which the scenario fills under load. There are
+two stages:
 
-    low     less than `disk_floor_bytes` is free: a leader refuses sends and says why; reads and
-            offsets go on, and the status and the log show it. Below half of it the leader steps
-            down.
-    full    not a byte is free: the member's next write fails, and it ends with exit code 70, having
-            acknowledged nothing that it could not keep. It is started again once there is space.
+- Low: less than `disk_floor_bytes` is free. The leader rejects sends and gives the reason, while
+  reads and offset commits continue. The status and the log show the condition. Below half of the
+  floor, the leader steps down.
+- Full: no space is free. The member's next write fails and it exits with code 70, without having
+  acknowledged anything that it could not store. It is restarted once there is space.
 
-After each, the space is given back, and everything must go on by itself.
+After each stage the space is freed, and the cluster must recover without further help.
 """
 
 from collections.abc import Awaitable, Callable
@@ -32,13 +33,13 @@ CASES: Final = ("follower", "leader", "all")
 DISK_BYTES: Final = 192 * 1024 * 1024
 FLOOR_BYTES: Final = 32 * 1024 * 1024
 PROBE_TIMEOUT_S: Final = 2.0
-LOOK_S: Final = 0.1
-COMMITS_AT_LEAST: Final = 5  # offsets that must get through while sends are refused
+POLL_S: Final = 0.1
+COMMITS_AT_LEAST: Final = 5  # Offset commits that must succeed while sends are rejected.
 
 
 @frozen(kw_only=True)
 class Plan:
-    """Whose disks, in this order, and how often."""
+    """The cases to run, in order, and the number of repetitions."""
 
     times: int = 1
     nodes: int = 3
@@ -46,10 +47,14 @@ class Plan:
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
-    """Run the scenario on a cluster of its own. Raises: CannotMount, TimeoutError, NoLeader."""
+    """Run the scenario on a new cluster.
+
+    **Raises** CannotMount if the disks cannot be mounted, and TimeoutError or NoLeader if the
+    cluster does not recover.
+    """
     recorder = Recorder()
-    places = {node: directory / node for node in node_names(plan.nodes)}
-    with small_disks(*places.values(), size_bytes=DISK_BYTES) as disks:
+    paths = {node: directory / node for node in node_names(plan.nodes)}
+    with small_disks(*paths.values(), size_bytes=DISK_BYTES) as disks:
         exits = Exits()
         cluster = LocalCluster(
             directory,
@@ -61,7 +66,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
             await cluster.wait_leader()
             async with under_load(cluster, recorder, say) as load:
                 await load.more_sends()
-                by_node = {node: disks[place] for node, place in places.items()}
+                by_node = {node: disks[path] for node, path in paths.items()}
                 scenario = _Scenario(cluster=cluster, disks=by_node, load=load, exits=exits)
                 for _ in range(plan.times):
                     for case in plan.cases:
@@ -72,7 +77,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
 
 @define(eq=False)
 class Exits:
-    """Members that ended by themselves, and how."""
+    """The exit codes of the members that exited on their own."""
 
     codes: dict[str, int | None] = field(factory=dict)
     _added: trio.Event = field(factory=trio.Event)
@@ -83,7 +88,7 @@ class Exits:
         self._added = trio.Event()
 
     async def wait(self, node: str) -> None:
-        """Until this member has ended."""
+        """Wait until this member has exited."""
         while node not in self.codes:
             await self._added.wait()
 
@@ -107,18 +112,18 @@ class _Scenario:
         for node in victims:
             await self._wait_status(node, "diskRefusesSends", "true", logged="disk.ran_low")
         if leader in victims:
-            why = await self._refused()
-            await self._consumers_go_on()
-            self.load.say(f"{case}: sends are refused, consumers go on: {why}")
+            reason = await self._wait_for_rejection()
+            await self._check_consumers_continue()
+            self.load.say(f"{case}: sends are rejected and consumers continue: {reason}")
         else:
             await self.load.more_sends()
-            self.load.say(f"{case}: sends go on while {', '.join(victims)} is low on disk")
+            self.load.say(f"{case}: sends continue while {', '.join(victims)} is low on disk")
         if case == "leader":
             self.load.fault("lower on disk", leader)
             self.disks[leader].leave(FLOOR_BYTES // 4)
             successor = await self.cluster.wait_leader(other_than=leader)
             await self.load.more_sends()
-            self.load.say(f"{case}: {leader} handed over to {successor}, and sends go on")
+            self.load.say(f"{case}: {leader} handed over to {successor}, and sends continue")
         self.load.fault("given space", *victims)
         for node in victims:
             self.disks[node].relieve()
@@ -128,7 +133,7 @@ class _Scenario:
         await self.load.more_sends()
 
     async def _wait_status(self, node: str, key: str, value: str, *, logged: str) -> None:
-        """Until the operator sees it, by asking and in the log."""
+        """Wait until the broker status shows the value, and check that the event was logged."""
         admin = Admin(self.cluster.namesrv_address)
         address = self.cluster.members[node].address
 
@@ -136,33 +141,33 @@ class _Scenario:
             (state,) = await admin.broker_status(broker_address=address)
             return state.table.get(key) == value
 
-        await self._eventually(shown, f"{node} does not show {key} = {value}")
+        await self._eventually(shown, f"{node} did not show {key} = {value}")
         if logged not in self.cluster.layout.log_path(node).read_text():
             self.findings.append(f"{node} has not logged {logged}")
 
-    async def _refused(self) -> str:
-        """Until a send is refused for the disk; the words it is refused with."""
-        words: list[str] = []
+    async def _wait_for_rejection(self) -> str:
+        """Wait until a send is rejected for lack of disk space, and return the error message."""
+        errors: list[str] = []
 
         async def refused() -> bool:
             self._probes += 1
             error = await self.load.workload.send("probe", self._probes, timeout_s=PROBE_TIMEOUT_S)
-            words.append(str(error))
-            return "answered 14: " in words[-1] and "disk is nearly full" in words[-1]
+            errors.append(str(error))
+            return "answered 14: " in errors[-1] and "disk is nearly full" in errors[-1]
 
-        await self._eventually(refused, "sends are not refused")
-        _, _, why = words[-1].partition("answered ")
-        return why
+        await self._eventually(refused, "sends were not rejected")
+        _, _, reason = errors[-1].partition("answered ")
+        return reason
 
-    async def _consumers_go_on(self) -> None:
+    async def _check_consumers_continue(self) -> None:
         workload, recorder = self.load.workload, self.load.recorder
         before = _commits(recorder)
         await self.load.wait_until(
-            lambda: _commits(recorder) >= before + COMMITS_AT_LEAST, what="commits of offsets"
+            lambda: _commits(recorder) >= before + COMMITS_AT_LEAST, what="offset commits"
         )
         result = await workload.client.pull(TOPIC, 0, await workload.client.min_offset(TOPIC, 0))
         if not result.messages:
-            self.findings.append("messages are not read while sends are refused")
+            self.findings.append("messages cannot be read while sends are rejected")
 
     # --- full ---------------------------------------------------------------------------------
 
@@ -173,29 +178,31 @@ class _Scenario:
         for node in victims:
             self.disks[node].fill()
         if case == "all":
-            await self._eventually(self._stand_still, "sends go on with every disk full")
+            await self._eventually(self._sends_have_stopped, "sends to the full disks did not stop")
         else:
             with trio.fail_after(RECOVERY_TIMEOUT_S):
                 await self.exits.wait(victims[0])
             await self.cluster.wait_leader(other_than=victims[0])
             await self.load.more_sends()
-        ended = dict(self.exits.codes)
+        exited = dict(self.exits.codes)
         self.findings += [
-            f"{node} ended with {code}, not {EXIT_FAIL_STOP}"
-            for node, code in ended.items()
+            f"{node} exited with code {code} instead of {EXIT_FAIL_STOP}"
+            for node, code in exited.items()
             if code != EXIT_FAIL_STOP
         ]
         self.load.fault("given space", *victims)
         for node in victims:
             self.disks[node].relieve()
-        await self._eventually(self._all_serve, "the members are not all back")
+        await self._eventually(self._restart_and_check, "not all members recovered")
         await self.load.more_sends()
-        who = f"{', '.join(ended)} ended with exit code 70" if ended else "no member wrote"
-        self.load.say(f"{case}: full, {who}; all are back")
+        summary = f"{', '.join(exited)} exited with code 70" if exited else "no member wrote"
+        self.load.say(f"{case}: disk full, {summary}; all members recovered")
 
-    async def _all_serve(self) -> bool:
-        """Start the members that have ended. Others may still be ending, for a write from before
-        the disk had space again.
+    async def _restart_and_check(self) -> bool:
+        """Restart the members that have exited, and return whether all are up and have a leader.
+
+        Other members may still be exiting because of a write that failed before the space was
+        freed.
         """
         down = [node for node, member in self.cluster.members.items() if member.state == "down"]
         async with trio.open_nursery() as starting:
@@ -203,8 +210,11 @@ class _Scenario:
                 starting.start_soon(self.cluster.start, node)
         return not down and await self.cluster.leader() is not None
 
-    async def _stand_still(self) -> bool:
-        """Whether nothing is acknowledged: members end, or saw the disk in time and do not lead."""
+    async def _sends_have_stopped(self) -> bool:
+        """Check whether sends have stopped being acknowledged.
+
+        Each member either exits, or detects the full disk in time and does not act as the leader.
+        """
         before = len(self.load.recorder.acknowledged)
         await trio.sleep(PROBE_TIMEOUT_S)
         return len(self.load.recorder.acknowledged) == before
@@ -221,12 +231,12 @@ class _Scenario:
             case _:
                 return leader, tuple(self.disks)
 
-    async def _eventually(self, holds: Callable[[], Awaitable[bool]], otherwise: str) -> None:
+    async def _eventually(self, condition: Callable[[], Awaitable[bool]], failure: str) -> None:
         with trio.move_on_after(RECOVERY_TIMEOUT_S) as waiting:
-            while not await holds():  # noqa: ASYNC110 - state of another process, without events
-                await trio.sleep(LOOK_S)
+            while not await condition():  # noqa: ASYNC110 - state of another process, without events
+                await trio.sleep(POLL_S)
         if waiting.cancelled_caught:
-            raise TimeoutError(f"{otherwise} within {RECOVERY_TIMEOUT_S:g} s")
+            raise TimeoutError(f"{failure} within {RECOVERY_TIMEOUT_S:g} s")
 
 
 def _commits(recorder: Recorder) -> int:

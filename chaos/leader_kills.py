@@ -1,8 +1,9 @@
-"""The scenario: kill the leader under load, again and again, and judge what clients saw.
+"""A scenario that repeatedly kills the leader under load and checks what clients observed.
 
-Two ways to kill: the leader alone, which is started again once another member leads, or every node
-at once, after which all acknowledged messages must be there when they are back. With several groups
-the leader of one after the other is killed, and with the node all groups that it leads.
+It can kill only the leader, which is restarted once another member has taken over. It can also kill
+all nodes at the same time, in which case every acknowledged message must still exist after the
+restart. With several broker groups, it kills the leader of each in turn, which also affects every
+other broker group that the same node leads.
 """
 
 from pathlib import Path
@@ -26,19 +27,22 @@ class Plan:
     groups: int = 1
     flush: str = "sync"
     snapshot_every_bytes: int = 0
-    """Make the brokers write their state down this often; 0 leaves it to them."""
+    """The number of log bytes between snapshots, or 0 for the brokers' default."""
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
-    """Run the scenario on a cluster of its own. Raises: TimeoutError with the last thing done."""
+    """Run the scenario on a new cluster.
+
+    **Raises** TimeoutError if the cluster does not recover.
+    """
     recorder = Recorder()
-    often = str(plan.snapshot_every_bytes)
+    interval = str(plan.snapshot_every_bytes)
     cluster = LocalCluster(
         directory,
         nodes=plan.nodes,
         groups=plan.groups,
         flush="async" if plan.flush == "async" else "sync",
-        settings={"ledger.snapshot_every_bytes": often} if plan.snapshot_every_bytes else {},
+        settings={"ledger.snapshot_every_bytes": interval} if plan.snapshot_every_bytes else {},
     )
     async with cluster.running():
         await cluster.wait_leaders()

@@ -1,12 +1,12 @@
-"""The load of every scenario: producers, consumers and an offset committer, until it is over.
+"""The load that the scenarios run: producers, consumers and an offset committer.
 
     async with under_load(cluster, recorder, say) as load:
         await load.more_sends()
-        …inflict a fault…
+        …inject a fault…
         await load.more_sends()
 
-Leaving the block waits until everything acknowledged was delivered, and reads all queues for the
-checkers.
+Leaving the block waits until every acknowledged message has been delivered, and then reads all
+queues for the checkers.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -29,14 +29,14 @@ QUEUES: Final = 4
 TOPIC: Final = "Chaos"
 GROUP: Final = "chaos-consumers"
 SENDS_AT_LEAST: Final = 200  # between two faults
-RECOVERY_TIMEOUT_S: Final = 60.0  # a run that stands still for so long has failed
+RECOVERY_TIMEOUT_S: Final = 60.0  # A run that makes no progress for this long has failed.
 
 Say = Callable[[str], None]
 
 
 @define(eq=False, kw_only=True)
 class Load:
-    """What a scenario needs of the load it runs under."""
+    """A scenario's interface to the running load."""
 
     recorder: Recorder
     workload: Workload
@@ -47,29 +47,34 @@ class Load:
         self.recorder.add(Fault(at_ns=now_ns(), what=what, nodes=nodes))
 
     async def more_sends(self) -> None:
-        """Until `SENDS_AT_LEAST` more sends were acknowledged. Raises: TimeoutError."""
+        """Wait for `SENDS_AT_LEAST` more acknowledged sends, or raise TimeoutError."""
         target = len(self.recorder.acknowledged) + SENDS_AT_LEAST
         await self.wait_until(
             lambda: len(self.recorder.acknowledged) >= target, what=f"{SENDS_AT_LEAST} more sends"
         )
 
-    async def wait_until(self, holds: Callable[[], bool], *, what: str) -> None:
-        """Until `holds` of what was recorded. Raises: TimeoutError."""
+    async def wait_until(self, condition: Callable[[], bool], *, what: str) -> None:
+        """Wait until the recorded events satisfy `condition`, or raise TimeoutError."""
         with trio.move_on_after(RECOVERY_TIMEOUT_S) as waiting:
-            await self.recorder.wait_until(holds)
+            await self.recorder.wait_until(condition)
         if waiting.cancelled_caught:
-            self.say(f"stands still: no {what}")
-            raise TimeoutError(f"no {what} within {RECOVERY_TIMEOUT_S:g} s")
+            self.say(f"stalled while waiting for {what}")
+            raise TimeoutError(f"timed out after {RECOVERY_TIMEOUT_S:g} s waiting for {what}")
 
 
 @asynccontextmanager
 async def under_load(
     cluster: LocalCluster, recorder: Recorder, say: Say, *, body_bytes: int = 1024
 ) -> AsyncIterator[Load]:
-    """Run the load on a running cluster. Raises: TimeoutError if it cannot be finished."""
+    """Run the load on a running cluster.
+
+    **Raises** TimeoutError if the remaining messages are not delivered in time.
+    """
     brokers = cluster.layout.broker_names
     async with connect(cluster.namesrv_address) as client:
-        if len(brokers) > 1:  # a topic that is created on use is where the first sends went
+        # An automatically created topic exists only on the broker groups that received the first
+        # sends.
+        if len(brokers) > 1:
             admin = Admin(cluster.namesrv_address)
             await admin.update_topic(
                 TOPIC, cluster=cluster.cluster_name, read_queues=QUEUES, write_queues=QUEUES
@@ -97,7 +102,7 @@ async def under_load(
                 stopped.set()
             await load.wait_until(
                 lambda: recorder.acknowledged <= recorder.received,
-                what="delivery of everything acknowledged",
+                what="the delivery of all acknowledged messages",
             )
             consumers.cancel_scope.cancel()
         await workload.inspect()

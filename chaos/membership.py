@@ -1,10 +1,12 @@
-"""The scenario: the members of a group change under load, as an operator would change them.
+"""A scenario that changes the members of a broker group under load, as an operator would.
 
-    add       a further broker with an empty data directory; it gets the log, then a vote
-    remove    the leader, whose process is stopped afterwards
-    replace   a follower that was killed and whose data directory is gone
+Each round has three steps:
 
-The group is as large after a round as before, and one member newer.
+1. Add a broker with an empty data directory. It receives the log and then becomes a voter.
+2. Remove the leader, and then stop its process.
+3. Replace a follower that was killed and whose data directory was deleted.
+
+After a round, the broker group has the same size as before and one new member.
 """
 
 import shutil
@@ -21,12 +23,12 @@ from dledger_py.admin import Admin
 from dledger_py.cluster.local import LocalCluster
 
 GAP_MAX_S: Final = 2.0
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 
 
 @frozen(kw_only=True)
 class Plan:
-    """How many rounds of all three."""
+    """The number of rounds, the size of the broker group, and the longest allowed write pause."""
 
     times: int = 1
     nodes: int = 3
@@ -34,7 +36,11 @@ class Plan:
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
-    """Run the scenario on a cluster of its own. Raises: TimeoutError, NoLeader, ResponseError."""
+    """Run the scenario on a new cluster.
+
+    **Raises** TimeoutError or NoLeader if the cluster does not recover, and ResponseError if a
+    membership change is rejected.
+    """
     recorder = Recorder()
     cluster = LocalCluster(directory, nodes=plan.nodes)
     async with cluster.running():
@@ -50,30 +56,30 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
 
 
 async def _add(cluster: LocalCluster, admin: Admin, load: Load, node: str) -> None:
-    place = await cluster.add_broker(node)
+    member = await cluster.add_broker(node)
     load.fault("added", node)
-    await admin.add_member(node, place.peer_address)
+    await admin.add_member(node, member.peer_address)
     await _wait_membership(admin, node, "voter")
     await load.more_sends()
-    load.say(f"{node} was added and has a vote")
+    load.say(f"{node} was added and is a voter")
 
 
 async def _remove(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     node = await cluster.wait_leader()
-    load.fault("removed while it led", node)
+    load.fault("removed as leader", node)
     await admin.remove_member(node)
     successor = await cluster.wait_leader(other_than=node)
     await _wait_membership(admin, node, "")
     await cluster.stop(node)
     await load.more_sends()
-    load.say(f"{node} was removed while it led; {successor} leads")
+    load.say(f"{node} was removed as leader; {successor} is the new leader")
 
 
 async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     leader = await cluster.wait_leader()
     running = [node for node, member in cluster.members.items() if member.state == "running"]
     node = next(node for node in running if node != leader)
-    load.fault("killed and emptied", node)
+    load.fault("killed and wiped", node)
     await cluster.kill(node)
     shutil.rmtree(cluster.layout.data_path(node))
     await cluster.start(node)
@@ -81,17 +87,19 @@ async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     await admin.replace_member(node)
     await _wait_membership(admin, node, "voter")
     await load.more_sends()
-    load.say(f"{node} lost its data directory, was replaced and has a vote again")
+    load.say(f"{node} lost its data directory, was replaced and is a voter again")
 
 
 async def _wait_membership(admin: Admin, node: str, wanted: str) -> None:
-    """Wait until the group's leader shows a node as `wanted`; empty: as no member."""
+    """Wait until the leader reports the node's membership as `wanted` ("" for a non-member)."""
     with trio.move_on_after(RECOVERY_TIMEOUT_S):
         while True:
             states = await admin.raft_status()
-            led = any(state.role == "leader" for state in states)
-            figures = {state.node: state.membership for state in states}
-            if led and figures.get(node, "") == wanted:
+            has_leader = any(state.role == "leader" for state in states)
+            memberships = {state.node: state.membership for state in states}
+            if has_leader and memberships.get(node, "") == wanted:
                 return
-            await trio.sleep(LOOK_S)
-    raise TimeoutError(f"{node} is not {wanted or 'gone'} within {RECOVERY_TIMEOUT_S:g} s")
+            await trio.sleep(POLL_S)
+    raise TimeoutError(
+        f"{node} did not become a {wanted or 'non-member'} within {RECOVERY_TIMEOUT_S:g} s"
+    )

@@ -1,8 +1,8 @@
-"""The scenario: members are stopped (SIGSTOP) for a while and go on as if nothing had happened.
+"""A scenario that pauses members with SIGSTOP and then resumes them.
 
-A stopped member does not answer, but its connections stay open, and when it goes on its clocks have
-jumped: a leader believes for a moment that it still leads. Times lie around the election timeout:
-half of it (no election follows), just over it, and far beyond.
+A paused member does not respond, but its connections stay open. When it resumes, its clocks have
+jumped, and a former leader briefly believes that it is still the leader. The pauses last half the
+election timeout (no election follows), just over the timeout, and much longer.
 """
 
 from itertools import cycle
@@ -18,15 +18,19 @@ from chaos.verdict import Verdict, judge
 from dledger_py.cluster.local import LocalCluster
 
 ELECTION_TIMEOUT_MS: Final = 1000
-PAUSES_S: Final = (0.5, 1.1, 3.0)  # by the election timeout: below, just over, far beyond
+PAUSES_S: Final = (0.5, 1.1, 3.0)  # Below, just above and far above the election timeout.
 GAP_MAX_S: Final = 2.5
-"""A paused leader: one timeout of silence and its election. But clients' sends wait in the paused
-process, and they leave it only after their own time for an attempt (2 s)."""
+"""The longest allowed write pause. Replacing a paused leader takes one election timeout plus the
+election. However, sends to the paused process only fail over after the client's timeout for one
+attempt (2 s).
+"""
 
 
 @frozen(kw_only=True)
 class Plan:
-    """How often to pause a member: leader and followers alternate, and so do these times."""
+    """The number of pauses. They alternate between leader and follower, and cycle through
+    `pauses_s`.
+    """
 
     times: int = 12
     nodes: int = 3
@@ -35,7 +39,10 @@ class Plan:
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
-    """Run the scenario on a cluster of its own. Raises: TimeoutError, NoLeader."""
+    """Run the scenario on a new cluster.
+
+    **Raises** TimeoutError or NoLeader if the cluster does not recover.
+    """
     recorder = Recorder()
     cluster = LocalCluster(
         directory,

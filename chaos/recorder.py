@@ -1,4 +1,4 @@
-"""Where clients write down what they see: one list, one clock, in the order of seeing."""
+"""Records the events that clients observe in a single list, in order and with one clock."""
 
 import time
 from collections.abc import Callable
@@ -10,13 +10,13 @@ from chaos.checkers.history import Acknowledged, Event, History, Received
 
 
 def now_ns() -> int:
-    """The clock of a history."""
+    """Return the current time on the clock that histories use."""
     return time.monotonic_ns()
 
 
 @define(eq=False)
 class Recorder:
-    """Collects events; a scenario waits for conditions on them."""
+    """Collects events, and lets a scenario wait for conditions on them."""
 
     acknowledged: set[str] = field(factory=set)
     received: set[str] = field(factory=set)
@@ -32,11 +32,11 @@ class Recorder:
         self._added.set()
         self._added = trio.Event()
 
-    async def wait_until(self, holds: Callable[[], bool]) -> None:
-        """Until `holds`, which is looked at after each event."""
-        while not holds():
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait until `condition` is true. It is checked after each event."""
+        while not condition():
             await self._added.wait()
 
     def history(self) -> History:
-        """All that was seen so far."""
+        """Return all events recorded so far."""
         return History(tuple(self._events))

@@ -1,9 +1,9 @@
-"""The scenario: leaders die while brokers do more than store messages, and all of it is judged.
+"""A scenario that kills leaders while the broker's advanced features are in use.
 
-Beside the usual load run delayed messages and recalls, transactions with and without a check,
-consumers in order that hand their queues on, messages that are given back, and consumers that pop.
-If a new leader forgets what the old one owed, or does it twice, the log shows it: in the end every
-topic is read from its first message to its last.
+In addition to the usual load, it runs delayed messages and recalls, transactions with and without
+check-backs, ordered consumers that hand over their queues, retries, and pop consumers. At the end,
+every topic is read from its first message to its last. This reveals whether a new leader dropped or
+repeated any of the old leader's pending work.
 """
 
 from collections.abc import AsyncIterator
@@ -48,21 +48,23 @@ from dledger_py.remoting.wire.frame import Frame
 
 WHO: Final = ("leader", "all", "paused")
 HAND_OVER_EVERY: Final = 3
-"""Before every third kill the lead is given to the member that would never be elected."""
+"""Before every third kill, leadership is transferred to the member that would otherwise never be
+elected.
+"""
 PAUSES_S: Final = (0.5, 1.1, 3.0)
 ELECTION_TIMEOUT_MS: Final = 1000
 SNAPSHOT_EVERY_BYTES: Final = 256 * 1024
-"""Often: a member that comes back should find some of what it owes in a snapshot, and some in the
-log.
+"""Snapshots are frequent, so that a restarted member finds some of its pending work in a snapshot
+and some in the log.
 """
 CHECK_TIMEOUT_MS: Final = 1_000
 CHECK_INTERVAL_MS: Final = 1_000
 CHECKS_MAX: Final = 5
 CONSUMERS_IN_ORDER: Final = 4
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 QUIET_S: Final = 2.0
-"""Repeated deliveries come within this time, and so does the roll-back of a half message without an
-answer.
+"""Duplicate deliveries arrive within this time, and so does the rollback of a half message whose
+send got no response.
 """
 
 TOPICS: Final = {
@@ -72,7 +74,7 @@ TOPICS: Final = {
     retries.TOPIC: RETRY_QUEUES,
     pops.TOPIC: POP_QUEUES,
 }
-READ: Final = (
+TOPICS_TO_READ: Final = (
     *TOPICS,
     transactions.EXPIRED_TOPIC,
     retries.RETRY_TOPIC,
@@ -97,7 +99,7 @@ CHECKERS: Final[tuple[Checker, ...]] = (
     *pops.CHECKERS,
 )
 
-OWED: Final[tuple[Checker, ...]] = (
+PENDING_CHECKERS: Final[tuple[Checker, ...]] = (
     timers.timers_lost,
     transactions.committed_missing,
     transactions.unended,
@@ -105,29 +107,32 @@ OWED: Final[tuple[Checker, ...]] = (
     retries.retries_lost,
     pops.pops_lost,
 )
-"""What is not found yet may still come."""
+"""The checkers whose findings may still resolve, because the missing message may yet arrive."""
 
 
 HISTORY_FILE: Final = "history.txt"
-"""In the run's directory: every event, a line each."""
+"""The file in the run's directory that lists all events, one per line."""
 
 
 @frozen(kw_only=True)
 class Plan:
-    """How often to inflict faults, and on which members."""
+    """How often to inject faults, and into which members."""
 
     times: int = 10
     who: str = "leader"
     nodes: int = 3
     groups: int = 1
     far: bool = True
-    """Whether messages are timed further ahead than the inner ring of the wheel reaches."""
+    """Whether some delays exceed the range of the timer wheel's inner ring."""
     between_s: float = 3.0
-    """Longest pause after a recovery before the next fault: much should be under way."""
+    """The longest wait between a recovery and the next fault. It lets work build up in flight."""
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
-    """Run the scenario on a cluster of its own. Raises: TimeoutError, NoLeader."""
+    """Run the scenario on a new cluster.
+
+    **Raises** TimeoutError or NoLeader if the cluster does not recover.
+    """
     recorder = Recorder()
     cluster = LocalCluster(
         directory,
@@ -145,17 +150,17 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         await cluster.wait_leaders()
         await cluster.wait_preferred()
         async with (
-            beside(cluster, recorder, say, far=plan.far),
+            feature_workloads(cluster, recorder, say, far=plan.far),
             under_load(cluster, recorder, say) as load,
         ):
             await load.more_sends()
-            await _hurt(cluster, load, plan)
+            await _inject_faults(cluster, load, plan)
     history = recorder.history()
     (directory / HISTORY_FILE).write_text("".join(f"{event}\n" for event in history.events))
-    return _judged(history)
+    return _check(history)
 
 
-async def _hurt(cluster: LocalCluster, load: Load, plan: Plan) -> None:
+async def _inject_faults(cluster: LocalCluster, load: Load, plan: Plan) -> None:
     pause_kinds = cycle([(seconds, leads) for seconds in PAUSES_S for leads in (True, False)])
     random = Random()
     for number in range(1, plan.times + 1):
@@ -172,7 +177,7 @@ async def _hurt(cluster: LocalCluster, load: Load, plan: Plan) -> None:
         load.say(f"kill {number} of {plan.times}: {', '.join(victims)}")
 
 
-def _judged(history: History) -> Verdict:
+def _check(history: History) -> Verdict:
     wrongly_checked = transactions.wrongly_checked(
         history, timeout_ms=CHECK_TIMEOUT_MS, checks_max=CHECKS_MAX
     )
@@ -180,65 +185,69 @@ def _judged(history: History) -> Verdict:
         history,
         findings=[f"wrongly_checked: {finding}" for finding in wrongly_checked],
         further=CHECKERS,
-        figures=[each.figures(history) for each in (timers, transactions, order, retries, pops)],
+        figures=[
+            module.figures(history) for module in (timers, transactions, order, retries, pops)
+        ],
     )
 
 
 @asynccontextmanager
-async def beside(
+async def feature_workloads(
     cluster: LocalCluster, recorder: Recorder, say: Say, *, far: bool
 ) -> AsyncIterator[None]:
-    """Run all of it beside the block; leaving waits until everything has come to its end, and reads
-    every topic."""
-    names, brokers = cluster.namesrv_address, cluster.layout.broker_names
-    admin = Admin(names)
+    """Run the feature workloads for the duration of the block.
+
+    Leaving the block waits until all pending work has completed, and then reads every topic.
+    """
+    namesrv, brokers = cluster.namesrv_address, cluster.layout.broker_names
+    admin = Admin(namesrv)
     for topic, queues in TOPICS.items():
         await admin.update_topic(
             topic, cluster=cluster.cluster_name, read_queues=queues, write_queues=queues
         )
-    to_answer, checks = trio.open_memory_channel[Frame](10_000)
+    check_sender, checks = trio.open_memory_channel[Frame](10_000)
     async with (
-        connect(names) as client,
+        connect(namesrv) as client,
         open_attempts(
-            names,
+            namesrv,
             brokers,
             recorder,
-            on_request=lambda connection, frame: taken_by(to_answer, connection, frame),
+            on_request=lambda connection, frame: taken_by(check_sender, connection, frame),
         ) as attempts,
-        trio.open_nursery() as answering,
+        trio.open_nursery() as background,
     ):
         stopped = trio.Event()
-        follower = Follower(client=client, recorder=recorder, topics=READ)
-        ending = Transactions(attempts=attempts, checks=checks)
+        follower = Follower(client=client, recorder=recorder, topics=TOPICS_TO_READ)
+        transaction_workload = Transactions(attempts=attempts, checks=checks)
         in_order = Order(attempts=attempts, client=client)
-        giving_back = Retries(attempts=attempts, client=client)
-        popping = Pops(attempts=attempts)
-        answering.start_soon(attempts.beat, transactions.TOPIC, HEARTBEAT)
-        answering.start_soon(ending.answer_checks)
-        answering.start_soon(giving_back.consume)
-        answering.start_soon(popping.consume)
-        answering.start_soon(follower.follow)
+        retry_workload = Retries(attempts=attempts, client=client)
+        pop_workload = Pops(attempts=attempts)
+        background.start_soon(attempts.beat, transactions.TOPIC, HEARTBEAT)
+        background.start_soon(transaction_workload.answer_checks)
+        background.start_soon(retry_workload.consume)
+        background.start_soon(pop_workload.consume)
+        background.start_soon(follower.follow)
         for number in range(CONSUMERS_IN_ORDER):
             stint_s = STINT_S if number else LONG_STINT_S
-            answering.start_soon(in_order.consume, f"owner{number}", number, stint_s)
-        async with trio.open_nursery() as producing:
-            producing.start_soon(Timers(attempts=attempts, far=far).run, stopped)
-            producing.start_soon(ending.produce, stopped)
-            producing.start_soon(giving_back.produce, stopped)
-            producing.start_soon(popping.produce, stopped)
+            background.start_soon(in_order.consume, f"owner{number}", number, stint_s)
+        async with trio.open_nursery() as producers:
+            producers.start_soon(Timers(attempts=attempts, far=far).run, stopped)
+            producers.start_soon(transaction_workload.produce, stopped)
+            producers.start_soon(retry_workload.produce, stopped)
+            producers.start_soon(pop_workload.produce, stopped)
             for key, queue in in_order.places():
-                producing.start_soon(in_order.produce, key, queue, stopped)
+                producers.start_soon(in_order.produce, key, queue, stopped)
             yield
             stopped.set()
         await _Outstanding(admin=admin, recorder=recorder, say=say).wait()
-        answering.cancel_scope.cancel()
-    async with connect(names) as client:
-        await Follower(client=client, recorder=recorder, topics=READ).read_all()
+        background.cancel_scope.cancel()
+    async with connect(namesrv) as client:
+        await Follower(client=client, recorder=recorder, topics=TOPICS_TO_READ).read_all()
 
 
 @define(eq=False, kw_only=True)
 class _Outstanding:
-    """Waits until nothing more is to come. The checkers find what does not come in time."""
+    """Waits for pending work to complete. The checkers report anything that is still missing."""
 
     admin: Admin
     recorder: Recorder
@@ -246,20 +255,20 @@ class _Outstanding:
 
     async def wait(self) -> None:
         with trio.move_on_after(RECOVERY_TIMEOUT_S) as waiting:
-            while await self._to_come():  # noqa: ASYNC110 - state of other processes, without events
-                await trio.sleep(LOOK_S)
+            while await self._has_pending_work():  # noqa: ASYNC110 - state of other processes, without events
+                await trio.sleep(POLL_S)
             await trio.sleep(QUIET_S)
         if waiting.cancelled_caught:
-            self.say(f"not all came to its end within {RECOVERY_TIMEOUT_S:g} s")
+            self.say(f"some work was still pending after {RECOVERY_TIMEOUT_S:g} s")
 
-    async def _to_come(self) -> bool:
+    async def _has_pending_work(self) -> bool:
         history = self.recorder.history()
-        if any(checker(history) for checker in OWED):
+        if any(checker(history) for checker in PENDING_CHECKERS):
             return True
         return await self._pending() > 0
 
     async def _pending(self) -> int:
-        """Half messages that have not ended, by the leaders' count."""
+        """Return the number of unresolved half messages that the leaders report."""
         try:
             states = await self.admin.broker_status()
         except ClientError:

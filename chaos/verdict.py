@@ -1,4 +1,4 @@
-"""The verdict on a run: every checker's findings, and figures that are reported but not judged."""
+"""The verdict on a run: the findings of all checkers, and statistics that are only reported."""
 
 import statistics
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ Checker = Callable[[History], tuple[str, ...]]
 
 @frozen(kw_only=True)
 class Verdict:
-    """What the judges found."""
+    """The findings and statistics of a run."""
 
     findings: tuple[str, ...]
     gaps: tuple[Gap, ...]
@@ -21,7 +21,7 @@ class Verdict:
     received: int
     duplicates: int
     figures: tuple[str, ...] = ()
-    """Further figures, a line each."""
+    """Additional statistics, one line each."""
 
     @property
     def passed(self) -> bool:
@@ -36,10 +36,10 @@ def judge(
     further: Sequence[Checker] = (),
     figures: Sequence[str] = (),
 ) -> Verdict:
-    """Run all checkers on one history. `findings` are what the scenario saw by itself, `further`
-    are checkers of its own, and `figures` are figures of its own.
+    """Run all checkers on a history.
 
-    `gap_max_s` is the longest time without an acknowledged send that is still right.
+    A scenario can add its own `findings`, `further` checkers, and `figures` for the report.
+    `gap_max_s` is the longest acceptable time without an acknowledged send.
     """
     gaps = write_gaps(history)
     found = [
@@ -59,7 +59,7 @@ def judge(
 
 
 def report(verdict: Verdict) -> str:
-    """The verdict for people: each fault with its gap, the median of each kind, the findings."""
+    """Format the verdict: each fault's write gap, the median for each kind, and the findings."""
     lines = [
         f"  {number:3} {' '.join(gap.nodes)} {gap.what}; longest write gap"
         f" {gap.seconds * 1000:6.0f} ms"
@@ -82,4 +82,4 @@ def report(verdict: Verdict) -> str:
 
 
 FINDINGS_SHOWN = 50
-"""One fault often breaks hundreds of messages in the same way."""
+"""The most findings to print. One fault often affects hundreds of messages in the same way."""

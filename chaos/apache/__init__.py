@@ -1,1 +1,1 @@
-"""Apache's unmodified remoting clients under faults: their programs, load, limits and report."""
+"""Runs Apache's unmodified remoting clients under faults and measures their pauses."""

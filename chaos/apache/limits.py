@@ -1,8 +1,8 @@
-"""The longest pauses that Apache's clients may show, derived from the waits in their source.
+"""The longest acceptable pauses of Apache's clients, derived from the timeouts in their source.
 
-A limit is the time for which the client waits by its own rules, plus an allowance for the cluster.
+A limit is the time that the client itself waits, plus an allowance for the cluster.
 
-See also: docs/failover.md, which names the source lines.
+See also: docs/failover.md, which cites the source lines.
 """
 
 from collections.abc import Mapping
@@ -23,10 +23,12 @@ ALLOWANCES: Final[Mapping[Fault, Limit]] = {
     "stop": Limit(send_s=0.3, consumer_s=0.5),
     "pause": Limit(send_s=PAUSE_S + 1, consumer_s=PAUSE_S + 1),
 }
-"""The share of the cluster. A paused leader keeps its connections, so clients may wait for it."""
+"""The cluster's share of each limit. A paused leader keeps its connections open, so clients may
+wait for it.
+"""
 
 ROUTE_REFRESH_S: Final = 30.0
-"""Every client asks the name server for its routes at this interval."""
+"""Every client refreshes its routes from the name server at this interval."""
 
 HEARTBEAT_S: Final = 30.0
 """Every client sends heartbeats at this interval."""
@@ -42,7 +44,7 @@ RELOCK_S: Final = 1.0
 """An orderly consumer whose pulls are restarted must also lock its queues again."""
 
 OFFSET_COMMIT_S: Final = 5.0
-"""A consumer without an open connection makes a new one when it next commits its offsets."""
+"""A consumer without an open connection reconnects when it next commits its offsets."""
 
 
 @frozen(kw_only=True)
@@ -50,17 +52,20 @@ class Behaviour:
     """What a client does at its default settings when its broker fails."""
 
     pull_retry_s: float
-    """Its delay after a pull has failed."""
+    """How long the client waits after a failed pull."""
     fails_fast: bool
     """Whether a broken connection fails the waiting requests. Otherwise they have to time out."""
     restarts_pulls: bool = False
-    """Whether a member behind a stable address can make it replace the pulls that it has lost."""
+    """Whether a broker behind a stable address can make the client reissue its lost pulls."""
     announce_s: float = 0.0
-    """How long after a reconnect its producer may wait before it sends a heartbeat. The new member
-    cannot deliver replies to it until then."""
+    """How long the producer may wait after a reconnect before it sends a heartbeat. The new broker
+    cannot deliver replies to it until then.
+    """
     repeats_sends: bool = True
     repeats_ordered_sends: bool = True
-    """Whether it repeats such a send at the same broker group after its connection has broken."""
+    """Whether the client retries an ordered send on the same broker group after its connection
+    breaks.
+    """
 
 
 _JAVA: Final = Behaviour(pull_retry_s=1.0, fails_fast=True, repeats_ordered_sends=False)
@@ -80,7 +85,7 @@ BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
 
 @frozen(kw_only=True)
 class Setup:
-    """What the routes of a cluster offer to a client whose broker has failed."""
+    """The routing options of a cluster that affect a client whose broker has failed."""
 
     stable_address: bool = True
     groups: int = 1
@@ -88,11 +93,11 @@ class Setup:
 
 
 def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> Limit:
-    """The limit for one client. An `ordered` producer cannot move a message to another queue."""
+    """Return the limit for a client. An `ordered` producer cannot switch to another queue."""
     behaviour, allowance = BEHAVIOURS[client], ALLOWANCES[fault]
     send_s, consumer_s = 0.0, behaviour.pull_retry_s
-    # A member that stops responds to every request before it closes a connection. But a consumer
-    # without a retry delay has sent its next pull by then.
+    # During shutdown, a broker responds to every request before it closes a connection. However, a
+    # consumer without a retry delay has already sent its next pull by then.
     drained = fault == "stop" and setup.stable_address
     if not behaviour.fails_fast and not drained:
         send_s += SEND_TIMEOUT_S
@@ -115,7 +120,10 @@ def limit(client: str, fault: Fault, setup: Setup, *, ordered: bool = False) -> 
 
 
 def _failed_sends(behaviour: Behaviour, fault: Fault, ordered: bool) -> int | None:
-    """A client that does not repeat a send loses the one that is in flight at a kill."""
+    """Return the number of sends that may fail, or None if there is no limit.
+
+    A client that does not retry loses the send that is in flight when the broker is killed.
+    """
     if fault == "pause":
         return None
     repeats = behaviour.repeats_ordered_sends if ordered else behaviour.repeats_sends

@@ -31,7 +31,9 @@ INTERVAL_MS: Final = 20
 """The time between one send and the next. It is also the resolution of the pauses."""
 
 RECOVERY_SENDS: Final = 25
-"""A stream has recovered after this many messages: enough for two on each queue of three groups."""
+"""A stream has recovered after this many messages, which is enough for two on each queue of three
+broker groups.
+"""
 
 RECOVERY_TIMEOUT_S: Final = 150.0
 """More than a route refresh (30 s), a queue lock (60 s) and a rebalance (20 s) together."""
@@ -42,12 +44,14 @@ START_ATTEMPTS: Final = 4
 START_TIMEOUT_S: Final = 90.0
 POLL_S: Final = 0.1
 UNLIMITED: Final = 10**6
-"""As the programs' message count and as their deadline in seconds: the load stops them."""
+"""The message count and the deadline (in seconds) passed to the programs. Neither is reached,
+because the load stops the programs first.
+"""
 
 
 @define(eq=False, kw_only=True)
 class Load:
-    """The running streams, and the faults that were announced."""
+    """The running streams and the recorded faults."""
 
     streams: Sequence[Stream]
     faults: list[tuple[float, str]] = field(factory=list)
@@ -58,8 +62,11 @@ class Load:
         self.faults.append((trio.current_time(), description))
 
     async def wait_recovered(self) -> bool:
-        """Wait until every stream has sent more messages, and has delivered them and all earlier
-        ones. Returns False if one has not; that stream then has an error, which fails the run."""
+        """Wait until every stream has sent more messages and delivered all messages up to those.
+
+        Return False if a stream does not recover. That stream then has an error, which fails the
+        run.
+        """
         counts = [len(stream.acknowledged) + RECOVERY_SENDS for stream in self.streams]
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S
         for stream, count in zip(self.streams, counts, strict=True):
@@ -80,11 +87,11 @@ async def open_load(
 ) -> AsyncIterator[Load]:
     """Create the topics, start the programs, and wait until messages flow in every stream.
 
-    Every command starts with `prefix`, which must replace itself with the command, as `ip netns
-    exec` does. This process does not connect to the cluster. The `unordered` clients run no
-    ordered stream. Leaving the block stops the producers and waits for the last deliveries.
+    Every command starts with `prefix`, which must replace itself with the command, as
+    `ip netns exec` does. This process does not connect to the cluster. The `unordered` clients run
+    no ordered stream. Leaving the block stops the producers and waits for the last deliveries.
 
-    Raises: CalledProcessError if a topic cannot be created.
+    **Raises** CalledProcessError if a topic cannot be created.
     """
     streams = [
         Stream(client=client, ordered=ordered)
@@ -191,13 +198,13 @@ async def read_events(process: trio.Process, record: Callable[[dict[str, object]
     async for chunk in process.stdout:
         *lines, rest = (rest + chunk).split(b"\n")
         for text in lines:
-            if text.startswith(b"{"):  # the clients print lines of their own too
+            if text.startswith(b"{"):  # The client libraries also print other output.
                 with suppress(json.JSONDecodeError):
                     record(json.loads(text))
 
 
 async def _wait_delivered(stream: Stream, count: int, deadline: float) -> bool:
-    """Wait until the first `count` acknowledged messages exist and were delivered."""
+    """Wait until the first `count` messages have been acknowledged and delivered."""
     while sum(key in stream.delivered for key in islice(stream.acknowledged, count)) < count:
         if stream.errors or trio.current_time() > deadline:
             return False

@@ -1,4 +1,4 @@
-"""How the programs around Apache's remoting clients are built and started.
+"""Builds and starts the test programs that use Apache's remoting clients.
 
 Their sources are in tests/interop, whose README describes their arguments and their output.
 """
@@ -19,12 +19,12 @@ BUILD_TIMEOUT_S: Final = 600
 
 
 class BuildFailed(Exception):
-    """A program could not be built; the message shows the end of what the tool said."""
+    """A program could not be built. The message includes the last lines of the tool's output."""
 
 
 @frozen(kw_only=True)
 class Launcher:
-    """One client's program. `command` is given the folder for the files that the client writes."""
+    """Builds and starts a client's program. `command` receives the client's output directory."""
 
     tools: tuple[str, ...]
     build: Callable[[], None]
@@ -32,7 +32,10 @@ class Launcher:
 
 
 def build(client: str) -> None:
-    """Build the program of one client. Raises: BuildFailed."""
+    """Build a client's program.
+
+    **Raises** BuildFailed if a tool is missing or fails.
+    """
     launcher = LAUNCHERS[client]
     if missing := [tool for tool in launcher.tools if shutil.which(tool) is None]:
         raise BuildFailed(f"{client} needs {' and '.join(missing)} in PATH")
@@ -49,7 +52,7 @@ def _build_java() -> None:
 
 
 def _build_java_with(version: str) -> None:
-    """The same program, to be run with another version of the client."""
+    """Build the Java program, and download another version of the client to run it with."""
     _build_java()
     jars = f"-DoutputDirectory={_jars(version)}"
     goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
@@ -61,7 +64,7 @@ def _jars(version: str) -> Path:
 
 
 def _build_node() -> None:
-    """In a copy, because npm puts what it installs beside the program."""
+    """Build in a copy of the sources, because npm installs packages next to the program."""
     target = BUILD / "node"
     target.mkdir(parents=True, exist_ok=True)
     for name in ("interop.js", "features.js", "package.json", "package-lock.json"):
@@ -89,7 +92,7 @@ def call(command: Sequence[str], folder: Path) -> None:
             check=False,
         )
     except subprocess.TimeoutExpired as error:
-        raise BuildFailed(f"{' '.join(command)}: not done after {BUILD_TIMEOUT_S} s") from error
+        raise BuildFailed(f"{' '.join(command)}: timed out after {BUILD_TIMEOUT_S} s") from error
     if done.returncode != 0:
         tail = "\n".join(f"  {line}" for line in done.stdout.splitlines()[-20:])
         raise BuildFailed(f"{' '.join(command)}: exit code {done.returncode}\n{tail}")
@@ -97,8 +100,9 @@ def call(command: Sequence[str], folder: Path) -> None:
 
 def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence[str]:
     classpath = f"{BUILD / 'java' / 'interop.jar'}:{jars}/*"
-    own = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]  # it writes into both
-    return ["java", "-Xmx128m", *own, "-cp", classpath, "interop.Interop"]
+    # The client writes files to both directories.
+    properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
+    return ["java", "-Xmx128m", *properties, "-cp", classpath, "interop.Interop"]
 
 
 def _java_with(version: str) -> Launcher:
@@ -130,4 +134,6 @@ LAUNCHERS: Final[Mapping[str, Launcher]] = {
         ],
     ),
 }
-"""By client. `java` is 5.3.3, and `python` is the C++ client inside its Python package."""
+"""The launcher of each client. `java` is version 5.3.3, and `python` is the C++ client inside its
+Python package.
+"""

@@ -1,4 +1,4 @@
-"""The verdict on a load of Apache's clients, and its table."""
+"""Checks the results of a run with Apache's clients and formats them as a table."""
 
 import statistics
 from collections import Counter
@@ -11,7 +11,7 @@ from chaos.apache.load import Load
 from chaos.checkers.streams import Effect, Limit, Stream, effects, findings
 
 ERROR_CHARACTERS: Final = 160
-"""Enough of a send's error to recognise it."""
+"""How much of a send error is printed. This is enough to recognise the error."""
 
 COLUMNS: Final = (
     *("client", "acknowledged", "failed sends", "send pause: median", "longest"),
@@ -21,7 +21,7 @@ COLUMNS: Final = (
 
 @frozen(kw_only=True)
 class Report:
-    """The figures of a run, and what fails it."""
+    """The measurements of a run, and the findings that make it fail."""
 
     text: str
     findings: tuple[str, ...]
@@ -32,7 +32,7 @@ class Report:
 
 
 def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
-    """Judge a load that has ended."""
+    """Check the results of a finished load and return the report."""
     faults_s = [at_s for at_s, _description in load.faults]
     found = [
         finding
@@ -41,10 +41,12 @@ def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
     ]
     measured = [(stream, effects(stream, faults_s)) for stream in load.streams if faults_s]
     lines = [_row(COLUMNS), "|---" + "|---:" * (len(COLUMNS) - 1) + "|"]
-    lines += [_row(_cells(stream, its_effects)) for stream, its_effects in measured]
+    lines += [_row(_cells(stream, stream_effects)) for stream, stream_effects in measured]
     lines += ["", "Each fault, as send pause/consumer pause in seconds:"]
-    for stream, its_effects in measured:
-        pauses = (f"{one.send_pause_s:.2f}/{one.consumer_pause_s:.2f}" for one in its_effects)
+    for stream, stream_effects in measured:
+        pauses = (
+            f"{effect.send_pause_s:.2f}/{effect.consumer_pause_s:.2f}" for effect in stream_effects
+        )
         lines.append(f"  {stream.name:15} {' '.join(pauses)}")
     for stream, _effects in measured:
         errors = Counter(
@@ -54,17 +56,17 @@ def judge(load: Load, limit_of: Callable[[Stream], Limit]) -> Report:
             f"  {stream.name}, most frequent error: {text!r}" for text, _ in errors.most_common(1)
         ]
     lines += [f"FAILED {finding}" for finding in found]
-    lines.append("FAILED" if found else "passed: no loss, no disorder, no limit exceeded")
+    lines.append("FAILED" if found else "passed: no loss, no reordering, no limit exceeded")
     return Report(text="\n".join(lines), findings=tuple(found))
 
 
-def _cells(stream: Stream, its_effects: Sequence[Effect]) -> list[object]:
-    sends = [effect.send_pause_s for effect in its_effects]
-    deliveries = [effect.consumer_pause_s for effect in its_effects]
+def _cells(stream: Stream, stream_effects: Sequence[Effect]) -> list[object]:
+    sends = [effect.send_pause_s for effect in stream_effects]
+    deliveries = [effect.consumer_pause_s for effect in stream_effects]
     return [
         stream.name,
         len(stream.acknowledged),
-        sum(effect.failed_sends for effect in its_effects),
+        sum(effect.failed_sends for effect in stream_effects),
         *(
             f"{pick(pauses):.2f} s"
             for pauses in (sends, deliveries)

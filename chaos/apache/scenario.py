@@ -1,4 +1,4 @@
-"""The scenario: the leader of a local cluster fails repeatedly under Apache's clients."""
+"""A scenario in which the leader of a local cluster fails repeatedly under Apache's clients."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from dledger_py.cluster.local import LocalCluster
 
 @frozen(kw_only=True)
 class Plan:
-    """The clients, the cluster, and what happens to its leader how often."""
+    """The clients, the cluster, the fault to inject into the leader, and the repetition count."""
 
     clients: tuple[str, ...]
     fault: Fault = "kill"
@@ -24,7 +24,7 @@ class Plan:
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
-    """Run the scenario on a cluster of its own. The programs must have been built."""
+    """Run the scenario on a new cluster. The programs must have been built."""
     setup = plan.setup
     cluster = LocalCluster(
         directory,
@@ -47,14 +47,14 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Report:
                 groups = cluster.layout.broker_names
                 leader = await cluster.wait_leader(group=groups[number % len(groups)])
                 say(f"{plan.fault} {number + 1} of {plan.times}: {leader}")
-                await _fail_and_return(cluster, load, leader, plan.fault)
+                await _fail_and_restore(cluster, load, leader, plan.fault)
             await load.wait_recovered()
     return judge(
         load, lambda stream: limit(stream.client, plan.fault, setup, ordered=stream.ordered)
     )
 
 
-async def _fail_and_return(cluster: LocalCluster, load: Load, node: str, fault: Fault) -> None:
+async def _fail_and_restore(cluster: LocalCluster, load: Load, node: str, fault: Fault) -> None:
     load.fault(f"{fault} {node}")
     if fault == "pause":
         cluster.pause(node)
@@ -62,6 +62,7 @@ async def _fail_and_return(cluster: LocalCluster, load: Load, node: str, fault: 
         cluster.resume(node)
     else:
         await (cluster.kill(node) if fault == "kill" else cluster.stop(node))
-        await load.wait_recovered()  # an earlier restart would rescue clients that keep its address
+        # Restarting the broker earlier would hide failures of clients that keep using its address.
+        await load.wait_recovered()
         await cluster.start(node)
     await cluster.wait_preferred()

@@ -1,1 +1,1 @@
-"""Judges of recorded histories: pure functions from what clients saw to what was wrong."""
+"""History checkers: pure functions that find violations in what clients observed."""

@@ -1,12 +1,13 @@
-"""What clients saw, in the order in which they saw it.
+"""The events that clients observed, in the order in which they observed them.
 
-A *value* names one message for good: no two sends of a run use the same value. A queue is one of a
-*broker*, which is a group's name; where there is one group it may be left out. Times are
-nanoseconds of one monotonic clock, so that a gap can be measured across clients of one process.
+A *value* uniquely identifies a message: no two sends of a run use the same value. A queue belongs
+to a *broker*, which is the name of a broker group and may be omitted if there is only one. Times
+are in nanoseconds of a single monotonic clock, so a gap can be measured across the clients of one
+process.
 
-The second half is for features beyond messages and offsets: delayed messages, transactions,
-consuming in order, retries. Their times are milliseconds of the wall clock, because brokers stamp
-by theirs, and all of it runs on one machine.
+The events in the second half of the module cover delayed messages, transactions, ordered
+consumption and retries. Their times are wall-clock milliseconds, because brokers use the wall clock
+for timestamps and everything runs on one machine.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,7 @@ from attrs import frozen
 
 @frozen(kw_only=True)
 class Sent:
-    """A send began. One producer has one send in flight, so its sends are ordered."""
+    """A send started. A producer has only one send in flight, so its sends are ordered."""
 
     at_ns: int
     producer: str
@@ -27,7 +28,7 @@ class Sent:
 
 @frozen(kw_only=True)
 class Acknowledged:
-    """The send of `value` was answered: it is at this place for ever."""
+    """The send of `value` was acknowledged. The message must stay at this position."""
 
     at_ns: int
     producer: str
@@ -39,7 +40,7 @@ class Acknowledged:
 
 @frozen(kw_only=True)
 class Unknown:
-    """The send of `value` ended without an answer: it may have happened."""
+    """The send of `value` got no response. The message may have been stored."""
 
     at_ns: int
     producer: str
@@ -48,7 +49,7 @@ class Unknown:
 
 @frozen(kw_only=True)
 class Refused:
-    """The send of `value` was refused: it must not have happened."""
+    """The send of `value` was refused. The message must not have been stored."""
 
     at_ns: int
     producer: str
@@ -57,7 +58,7 @@ class Refused:
 
 @frozen(kw_only=True)
 class Received:
-    """A consumer was handed `value`, read from this place."""
+    """A consumer received `value` from this position."""
 
     at_ns: int
     consumer: str
@@ -80,7 +81,7 @@ class OffsetCommitted:
 
 @frozen(kw_only=True)
 class OffsetRead:
-    """A query that began at `began_ns` answered this offset; None: the group has none."""
+    """A query that started at `began_ns` returned this offset, or None if there was none."""
 
     began_ns: int
     at_ns: int
@@ -92,7 +93,7 @@ class OffsetRead:
 
 @frozen(kw_only=True)
 class Stored:
-    """Found at this place when everything was over: the final content of a queue."""
+    """A message that was found at this position at the end of the run."""
 
     value: str
     broker: str = ""
@@ -102,24 +103,26 @@ class Stored:
 
 @frozen(kw_only=True)
 class Fault:
-    """Something was done to these members, or ended; what follows is its doing until the next."""
+    """A fault on these nodes started or ended. Any effects until the next fault are attributed to
+    it.
+    """
 
     at_ns: int
-    what: str  # a participle: "killed", "cut off", "healed"
+    what: str  # A participle, such as "killed", "cut off" or "healed".
     nodes: tuple[str, ...]
 
 
 class Outcome(Enum):
-    """What an answer said of one attempt, or that there was none."""
+    """The result of one attempt, as the client saw it."""
 
     DONE = "done"
-    REFUSED = "refused"  # it must not have happened
-    UNKNOWN = "unknown"  # it may have happened, or may still happen
+    REFUSED = "refused"  # The operation must not have taken effect.
+    UNKNOWN = "unknown"  # The operation may have taken effect, or may still do so.
 
 
 @frozen(kw_only=True)
 class Tried:
-    """One attempt to send `value` to this topic, which the client does not repeat by itself."""
+    """One attempt to send `value` to this topic. The client does not retry it automatically."""
 
     at_ms: int
     topic: str
@@ -129,18 +132,18 @@ class Tried:
 
 @frozen(kw_only=True)
 class Timed:
-    """`value` is a delayed message; recorded before it is tried."""
+    """`value` is a delayed message. This event is recorded before the first attempt to send it."""
 
     value: str
     broker: str = ""
     queue_id: int
-    """Where it is to be delivered."""
+    """The queue to which the message must be delivered."""
     earliest_ms: int
-    """Not before."""
+    """The earliest allowed delivery time."""
     level: int = 0
-    """0: it has a time of its own."""
+    """The delay level, or 0 if the message has an individual delivery time."""
     exact: bool = False
-    """Whether it is to be delivered at that very time, which the producer named."""
+    """Whether the producer specified exactly this delivery time."""
 
 
 @frozen(kw_only=True)
@@ -153,29 +156,29 @@ class Recalled:
 
 @frozen(kw_only=True)
 class Ended:
-    """One attempt to end the transaction of `value`."""
+    """One attempt to commit or roll back the transaction of `value`."""
 
     value: str
     commit: bool
     by_check: bool
-    """Whether it answers a check."""
+    """Whether the attempt responds to a transaction check."""
     outcome: Outcome
 
 
 @frozen(kw_only=True)
 class Checked:
-    """The producer was asked what became of the transaction of `value`."""
+    """The producer received a transaction check for `value`."""
 
     value: str
     number: int
-    """Which check this is, by its own count."""
+    """The sequence number that the check carries."""
     age_ms: int
-    """Since the half message was stored."""
+    """The time since the half message was stored."""
 
 
 @frozen(kw_only=True)
 class QueueTaken:
-    """A consumer was given a queue to work on in order."""
+    """A consumer acquired a queue for ordered consumption."""
 
     at_ns: int
     owner: str
@@ -185,7 +188,7 @@ class QueueTaken:
 
 @frozen(kw_only=True)
 class QueueLeft:
-    """A consumer has stopped working on the queue; it is about to unlock it."""
+    """A consumer has stopped consuming the queue and is about to unlock it."""
 
     at_ns: int
     owner: str
@@ -195,7 +198,7 @@ class QueueLeft:
 
 @frozen(kw_only=True)
 class Consumed:
-    """The owner of a queue handled the message at this offset: the `number`th of its key."""
+    """A queue's owner handled the message at this offset, which is message `number` of its key."""
 
     owner: str
     broker: str = ""
@@ -207,33 +210,33 @@ class Consumed:
 
 @frozen(kw_only=True)
 class SentBack:
-    """One attempt to give a message back that had come back `times` times before."""
+    """One attempt to send back a message that had already been redelivered `times` times."""
 
     value: str
     times: int
     dead: bool
-    """Whether it was given up, or had come back too often."""
+    """Whether the message was rejected or had exceeded its retry limit."""
     earliest_ms: int
-    """It is not to come back before."""
+    """The earliest allowed redelivery time."""
     outcome: Outcome
 
 
 @frozen(kw_only=True)
 class Popped:
-    """A consumer that asked at `began_ms` was given the message until `until_ms`."""
+    """A pop that started at `began_ms` returned the message, invisible until `until_ms`."""
 
     value: str
     began_ms: int
     popped_ms: int
-    """The broker's stamp."""
+    """The broker's timestamp of the pop."""
     until_ms: int
     times: int
-    """How often it had come again."""
+    """The number of times that the message had been redelivered."""
 
 
 @frozen(kw_only=True)
 class PopAcknowledged:
-    """One attempt to acknowledge a message that was popped then ended at `at_ms`."""
+    """One attempt, completed at `at_ms`, to acknowledge a message popped at `popped_ms`."""
 
     value: str
     popped_ms: int
@@ -244,7 +247,7 @@ class PopAcknowledged:
 
 @frozen(kw_only=True)
 class Found:
-    """Read at this place of the log: by a consumer that followed it, or after the run."""
+    """A message that was read at this position, either during the run or after it."""
 
     topic: str
     broker: str = ""
@@ -284,7 +287,7 @@ Kind = TypeVar("Kind")
 
 @frozen
 class History:
-    """A finished run."""
+    """The events of a finished run."""
 
     events: Sequence[Event]
 

@@ -1,8 +1,9 @@
-"""What must hold of messages and offsets, whatever was killed.
+"""Checkers for the guarantees about messages and offsets that apply under any fault.
 
-Each checker returns its findings as sentences; an empty tuple is a pass. A client that did not hear
-the answer sends again: a group detects that, another group cannot. So duplicates are judged
-within a group, and counted over all.
+Each checker returns its findings as sentences, or an empty tuple if the history passes. A client
+that gets no response sends the message again. The same broker group detects the duplicate, but
+another one cannot. Duplicates are therefore violations within a broker group, and are only counted
+across broker groups.
 """
 
 from collections import Counter, defaultdict
@@ -28,57 +29,57 @@ Place = tuple[str, int, int]  # broker, queue id, offset
 
 
 def lost(history: History) -> tuple[str, ...]:
-    """An acknowledged message is in the log when everything is over."""
+    """Check that every acknowledged message is in the log at the end of the run."""
     stored = {event.value for event in history.of(Stored)}
     return tuple(
-        f"{event.value}, acknowledged at {_queue(event)} offset {event.offset}, is gone"
+        f"{event.value}, acknowledged at {_queue(event)} offset {event.offset}, was lost"
         for event in history.of(Acknowledged)
         if event.value not in stored
     )
 
 
 def displaced(history: History) -> tuple[str, ...]:
-    """What was acknowledged, received or stored at a place is the same for every observer."""
+    """Check that all observers saw the same message at each position."""
     seen: dict[Place, str] = {}
     found = []
     for event in history.events:
         if isinstance(event, Acknowledged | Received | Stored):
-            place = (event.broker, event.queue_id, event.offset)
-            known = seen.setdefault(place, event.value)
+            position = (event.broker, event.queue_id, event.offset)
+            known = seen.setdefault(position, event.value)
             if known != event.value:
                 at = f"{_queue(event)} offset {event.offset}"
-                found.append(f"{at} held {known} and {event.value}")
+                found.append(f"{at} contained both {known} and {event.value}")
     return tuple(found)
 
 
 def phantom(history: History) -> tuple[str, ...]:
-    """Every message read was sent, and not refused for good."""
+    """Check that every message that was read had been sent and not refused."""
     sent = {event.value for event in history.of(Sent)}
     refused = {event.value for event in history.of(Refused)}
     found = []
     read = {event.value: None for event in history.events if isinstance(event, Received | Stored)}
     for value in read:
         if value not in sent:
-            found.append(f"{value} was read and never sent")
+            found.append(f"{value} was read but never sent")
         elif value in refused:
-            found.append(f"{value} was refused and is there")
+            found.append(f"{value} was refused but is stored")
     return tuple(found)
 
 
 def undelivered(history: History) -> tuple[str, ...]:
-    """Every acknowledged message reached a consumer of the group."""
+    """Check that every acknowledged message reached a consumer of the consumer group."""
     received = {event.value for event in history.of(Received)}
     return tuple(
-        f"{event.value} was acknowledged and never delivered"
+        f"{event.value} was acknowledged but never delivered"
         for event in history.of(Acknowledged)
         if event.value not in received
     )
 
 
 def reordered(history: History) -> tuple[str, ...]:
-    """Within a queue, one producer's acknowledged messages stand in the order it sent them.
+    """Check that a queue stores each producer's acknowledged messages in send order.
 
-    A producer sends one at a time, so the place its send was acknowledged at must grow.
+    A producer sends one message at a time, so its acknowledged offsets must increase.
     """
     found = []
     last: dict[tuple[str, str, int], Acknowledged] = {}
@@ -95,7 +96,7 @@ def reordered(history: History) -> tuple[str, ...]:
 
 
 def holes(history: History) -> tuple[str, ...]:
-    """The offsets of a queue are dense: a reader neither skips nor waits for ever."""
+    """Check that queue offsets are contiguous, so that no reader skips or waits forever."""
     offsets: dict[str, set[int]] = defaultdict(set)
     for event in history.of(Stored):
         offsets[_queue(event)].add(event.offset)
@@ -107,7 +108,7 @@ def holes(history: History) -> tuple[str, ...]:
 
 
 def rewound(history: History) -> tuple[str, ...]:
-    """A query sees every commit that was acknowledged before the query began."""
+    """Check that a query sees every commit that was acknowledged before the query started."""
     found = []
     commits: dict[tuple[str, QueueKey], list[OffsetCommitted]] = defaultdict(list)
     for commit in history.of(OffsetCommitted):
@@ -118,48 +119,49 @@ def rewound(history: History) -> tuple[str, ...]:
             for commit in commits[read.group, (read.broker, read.queue_id)]
             if commit.at_ns <= read.began_ns
         ]
-        answer = -1 if read.offset is None else read.offset
-        if known and answer < max(known):
+        returned = -1 if read.offset is None else read.offset
+        if known and returned < max(known):
             found.append(
-                f"group {read.group} {_queue(read)} was at {max(known)}"
-                f" and a later query answered {read.offset}"
+                f"consumer group {read.group} committed offset {max(known)} for {_queue(read)}, "
+                f"but a later query returned {read.offset}"
             )
     return tuple(found)
 
 
 def idle(history: History) -> tuple[str, ...]:
-    """Every judge had something to judge: a client whose every call failed proves nothing."""
+    """Check that every checker had input. A run in which every call failed proves nothing."""
     needed = (Acknowledged, Received, Stored, OffsetCommitted, OffsetRead)
     return tuple(
-        f"there is no {kind.__name__} in the history"
-        for kind in needed
-        if not any(history.of(kind))
+        f"the history has no {kind.__name__} event" for kind in needed if not any(history.of(kind))
     )
 
 
 def repeated(history: History) -> tuple[str, ...]:
-    """Nothing is stored twice by one group: it knows a repeated send by its UNIQ_KEY, as all
-    attempts of one send carry the same. Of other groups it knows nothing."""
-    places: dict[tuple[str, str], list[Stored]] = defaultdict(list)
+    """Check that no broker group stores a message twice.
+
+    A broker group recognises a retried send by its UNIQ_KEY, which is the same in all attempts. It
+    cannot know what other broker groups have stored.
+    """
+    copies: dict[tuple[str, str], list[Stored]] = defaultdict(list)
     for event in history.of(Stored):
-        places[event.broker, event.value].append(event)
+        copies[event.broker, event.value].append(event)
     return tuple(
         f"{value} is stored {len(found)} times, first at {_queue(found[0])} offset"
         f" {found[0].offset}, last at {_queue(found[-1])} offset {found[-1].offset}"
-        for (_broker, value), found in places.items()
+        for (_broker, value), found in copies.items()
         if len(found) > 1
     )
 
 
 def duplicates(history: History) -> int:
-    """How many stored messages are repeats of another."""
+    """Return the number of stored messages that duplicate another message."""
     times = Counter(event.value for event in history.of(Stored))
     return sum(count - 1 for count in times.values())
 
 
 @frozen(kw_only=True)
 class Gap:
-    """The longest pause of writes after one fault."""
+    """The longest write pause after a fault."""
 
     what: str
     nodes: tuple[str, ...]
@@ -167,8 +169,10 @@ class Gap:
 
 
 def write_gaps(history: History) -> tuple[Gap, ...]:
-    """Per fault, the longest time between two acknowledged sends until the next fault, or beyond it
-    if there was none in between."""
+    """Return, for each fault, the longest time between two acknowledged sends.
+
+    The time is measured until the next fault, or beyond it if no send was acknowledged in between.
+    """
     faults = list(history.of(Fault))
     acks = sorted(event.at_ns for event in history.of(Acknowledged))
     found = []
@@ -177,7 +181,7 @@ def write_gaps(history: History) -> tuple[Gap, ...]:
         before = [at for at in acks if at <= fault.at_ns][-1:]
         later = [at for at in acks if at > fault.at_ns]
         after = [at for at in later if end is None or at <= end]
-        after = after or later[:1]  # the pause may outlast the next fault
+        after = after or later[:1]  # The pause may outlast the next fault.
         longest = max((b - a for a, b in pairwise(before + after)), default=0)
         seconds = longest / 1e9 if after else float("inf")
         found.append(Gap(what=fault.what, nodes=fault.nodes, seconds=seconds))
@@ -189,14 +193,14 @@ def _queue(event: Acknowledged | Received | Stored | OffsetCommitted | OffsetRea
 
 
 def stalled(gaps: Sequence[Gap], *, at_most_s: float) -> tuple[str, ...]:
-    """No pause of writes is longer than this."""
+    """Check that no write pause is longer than `at_most_s`."""
     return tuple(
-        f"no send was acknowledged for {gap.seconds:.3f} s after {', '.join(gap.nodes)} was"
-        f" {gap.what}; {at_most_s:g} s are allowed"
+        f"no send was acknowledged for {gap.seconds:.3f} s after {', '.join(gap.nodes)} was "
+        f"{gap.what}; the limit is {at_most_s:g} s"
         for gap in gaps
         if gap.seconds > at_most_s
     )
 
 
 CHECKERS = (lost, displaced, phantom, undelivered, reordered, holes, repeated, rewound, idle)
-"""Every judge, by its name: a finding of any of them fails a run."""
+"""All checkers of this module. A finding from any of them fails the run."""

@@ -1,8 +1,12 @@
-"""Consuming in order: one owner of a queue at a time, nothing left out, each key in its order.
+"""Checkers for ordered consumption.
 
-A producer sends the numbers of a key one after the other, and tries each until it is acknowledged,
-and some once more: all attempts are one message. A new owner goes on where the last one committed,
-and may handle again what that one handled.
+A queue has one owner at a time, no message is skipped, and the messages of each key are handled in
+order.
+
+A producer sends the numbered messages of a key one at a time, and retries each until it is
+acknowledged. It sends some of them again after that. All attempts count as one message. A new owner
+continues from the last committed offset, so it may handle messages that the previous owner already
+handled.
 """
 
 from collections import defaultdict
@@ -18,12 +22,12 @@ QueueKey = tuple[str, int]  # broker, queue id
 
 
 def value_of(key: str, number: int) -> str:
-    """What the `number`th message of a key is called."""
+    """Return the value that identifies message `number` of a key."""
     return f"{key}-{number:06d}"
 
 
 def owned_twice(history: History) -> tuple[str, ...]:
-    """A queue is taken only after its last owner has left it."""
+    """Check that a queue is acquired only after its previous owner has released it."""
     owners: dict[QueueKey, str] = {}
     wrong = []
     for event in history.events:
@@ -31,7 +35,7 @@ def owned_twice(history: History) -> tuple[str, ...]:
             queue = (event.broker, event.queue_id)
             other = owners.get(queue)
             if other is not None and other != event.owner:
-                wrong.append(f"{event.owner} was given {_name(queue)} while {other} had it")
+                wrong.append(f"{event.owner} acquired {_name(queue)} while {other} owned it")
             owners[queue] = event.owner
         elif isinstance(event, QueueLeft) and owners.get((event.broker, event.queue_id)) == (
             event.owner
@@ -41,22 +45,22 @@ def owned_twice(history: History) -> tuple[str, ...]:
 
 
 def left_out(history: History) -> tuple[str, ...]:
-    """An owner goes on at the next offset, or before it: nothing between is left out."""
-    behind: dict[QueueKey, int] = defaultdict(int)
+    """Check that an owner continues at or before the next offset, so that nothing is skipped."""
+    next_offsets: dict[QueueKey, int] = defaultdict(int)
     wrong = []
     for event in history.of(Consumed):
         queue = (event.broker, event.queue_id)
-        if event.offset > behind[queue]:
+        if event.offset > next_offsets[queue]:
             wrong.append(
-                f"{event.owner} handled offset {event.offset} of {_name(queue)},"
-                f" of which {behind[queue]} was the next"
+                f"{event.owner} handled offset {event.offset} of {_name(queue)}, but the next "
+                f"offset was {next_offsets[queue]}"
             )
-        behind[queue] = max(behind[queue], event.offset + 1)
+        next_offsets[queue] = max(next_offsets[queue], event.offset + 1)
     return tuple(wrong)
 
 
 def keys_reordered(history: History) -> tuple[str, ...]:
-    """The numbers of a key are handled for the first time in their order, none left out."""
+    """Check that the messages of each key are first handled in order and without gaps."""
     last: dict[str, int] = {}
     wrong = []
     for event in history.of(Consumed):
@@ -68,15 +72,15 @@ def keys_reordered(history: History) -> tuple[str, ...]:
 
 
 def stored_reordered(history: History) -> tuple[str, ...]:
-    """In the log, too, the numbers of a key begin in their order."""
-    places = {
+    """Check that the first copies of each key's messages appear in the log in order."""
+    values = {
         (found.broker, found.queue_id, found.offset): found.value
         for found in history.of(Found)
         if found.topic == TOPIC
     }
     last: dict[str, int] = {}
     wrong = []
-    for _place, value in sorted(places.items()):
+    for _position, value in sorted(values.items()):
         key, _, number = value.rpartition("-")
         before = last.setdefault(key, -1)
         if int(number) > before + 1:
@@ -86,36 +90,36 @@ def stored_reordered(history: History) -> tuple[str, ...]:
 
 
 def numbers_repeated(history: History) -> tuple[str, ...]:
-    """However often a message is sent again, it is stored once."""
+    """Check that a message is stored only once, however often it was sent."""
     return tuple(
-        f"{value} is stored {len(places)} times, at {', '.join(str(p.offset) for p in places)}"
-        for value, places in copies(history, [TOPIC]).items()
-        if len(places) > 1
+        f"{value} is stored {len(stored)} times, at {', '.join(str(p.offset) for p in stored)}"
+        for value, stored in copies(history, [TOPIC]).items()
+        if len(stored) > 1
     )
 
 
 def unhandled(history: History) -> tuple[str, ...]:
-    """What was acknowledged is handled."""
+    """Check that every acknowledged message was handled."""
     handled = {value_of(event.key, event.number) for event in history.of(Consumed)}
     return tuple(
-        f"{value} was acknowledged and never handled"
+        f"{value} was acknowledged but never handled"
         for value, tried in outcomes(history, TOPIC).items()
         if Outcome.DONE in tried and value not in handled
     )
 
 
 def order_idle(history: History) -> tuple[str, ...]:
-    """Queues changed hands."""
-    return () if _handovers(history) else ("no queue went from one consumer to another",)
+    """Check that at least one queue changed owners during the run."""
+    return () if _handovers(history) else ("no queue moved from one consumer to another",)
 
 
 def figures(history: History) -> str:
-    """The figures for people."""
+    """Return a summary line for the report."""
     handled = {(event.key, event.number) for event in history.of(Consumed)}
-    again = sum(1 for _ in history.of(Consumed)) - len(handled)
+    repeats = sum(1 for _ in history.of(Consumed)) - len(handled)
     return (
-        f"in order: {len(handled)} handled, {again} of them again;"
-        f" queues changed hands {_handovers(history)} times"
+        f"in order: {len(handled)} handled, {repeats} repeated; queues changed owners "
+        f"{_handovers(history)} times"
     )
 
 

@@ -1,8 +1,11 @@
-"""Pops: each message is with one consumer at a time, until it is acknowledged, and then with none.
+"""Checkers for pop consumption.
 
-Times are those of brokers' stamps and of clients' clocks, which are one machine's. An
-acknowledgement counts if the client had its answer before the message's invisible time was over. A
-later one may have come too late, without an error. One without an answer may have counted.
+A message is leased to one consumer at a time, and is not delivered again once it is acknowledged.
+
+Times come from broker timestamps and client clocks, which are all on one machine. An
+acknowledgement is known to have taken effect if the client received the response before the
+invisible time expired. A later acknowledgement may have had no effect even though it returned no
+error. An acknowledgement without a response may have taken effect.
 """
 
 from collections import defaultdict
@@ -19,8 +22,9 @@ RETRY_TOPIC: Final = f"%RETRY%{GROUP}+{TOPIC}"
 
 
 def pops_lost(history: History) -> tuple[str, ...]:
-    """Every message sent is popped, and its last consumer may have acknowledged it. If that
-    acknowledgement was refused, another consumer gets the message.
+    """Check that every sent message was popped, and possibly acknowledged by its last consumer.
+
+    If that acknowledgement was refused, another consumer must receive the message.
     """
     last: dict[str, int] = {}
     for popped in history.of(Popped):
@@ -31,70 +35,70 @@ def pops_lost(history: History) -> tuple[str, ...]:
         if ack.outcome is not Outcome.REFUSED
     }
     return tuple(
-        f"{value} was sent, and "
-        + (f"not acknowledged since {last[value]}" if value in last else "never popped")
+        f"{value} was sent but "
+        + (f"not acknowledged after its pop at {last[value]}" if value in last else "never popped")
         for value, tried in outcomes(history, TOPIC).items()
         if Outcome.DONE in tried and (value, last.get(value)) not in completed
     )
 
 
 def popped_after_acknowledgement(history: History) -> tuple[str, ...]:
-    """A message acknowledged in time is not popped by any later request."""
+    """Check that no later request pops a message that was acknowledged in time."""
     acknowledged = _acknowledged(history)
     return tuple(
-        f"{popped.value} was acknowledged at {acknowledged[popped.value]}, and popped at"
-        f" {popped.popped_ms} by a request from {popped.began_ms}"
+        f"{popped.value} was acknowledged at {acknowledged[popped.value]}, but popped at "
+        f"{popped.popped_ms} by a request that started at {popped.began_ms}"
         for popped in history.of(Popped)
         if popped.began_ms > acknowledged.get(popped.value, popped.began_ms)
     )
 
 
 def popped_by_two(history: History) -> tuple[str, ...]:
-    """A consumer gets no message whose invisible time with another consumer is not over."""
+    """Check that no message is popped again before its invisible time has expired."""
     by_value: dict[str, list[Popped]] = defaultdict(list)
     for popped in history.of(Popped):
         by_value[popped.value].append(popped)
     return tuple(
         f"{value} was popped at {earlier.popped_ms} until {earlier.until_ms}, and again at"
         f" {later.popped_ms}"
-        for value, all_of_it in by_value.items()
-        for earlier, later in pairwise(sorted(all_of_it, key=_popped_ms))
+        for value, pops in by_value.items()
+        for earlier, later in pairwise(sorted(pops, key=_popped_ms))
         if later.popped_ms < earlier.until_ms
     )
 
 
 def pops_unknown(history: History) -> tuple[str, ...]:
-    """Every message popped was sent, and not refused."""
+    """Check that every popped message had been sent and not refused."""
     sent = outcomes(history, TOPIC)
     return tuple(
-        f"{popped.value} was popped, and never sent"
+        f"{popped.value} was popped but never sent"
         for popped in history.of(Popped)
         if all(outcome is Outcome.REFUSED for outcome in sent.get(popped.value, ()))
     )
 
 
 def pops_idle(history: History) -> tuple[str, ...]:
-    """Messages were popped and acknowledged, and some came again."""
+    """Check that the run included acknowledgements and redeliveries."""
     kinds = {
         "message was acknowledged": bool(_acknowledged(history)),
-        "message came again": any(popped.times for popped in history.of(Popped)),
+        "message was redelivered": any(popped.times for popped in history.of(Popped)),
     }
-    return tuple(f"no {what}" for what, there in kinds.items() if not there)
+    return tuple(f"no {what}" for what, occurred in kinds.items() if not occurred)
 
 
 def figures(history: History) -> str:
-    """The figures for people."""
+    """Return a summary line for the report."""
     popped = list(history.of(Popped))
-    again = sum(1 for each in popped if each.times)
-    unheard = sum(1 for each in history.of(PopAcknowledged) if each.outcome is Outcome.UNKNOWN)
+    redelivered = sum(1 for pop in popped if pop.times)
+    unknown = sum(1 for ack in history.of(PopAcknowledged) if ack.outcome is Outcome.UNKNOWN)
     return (
-        f"pops: {len(popped)} popped, {again} of them again;"
-        f" {unheard} acknowledgements were not heard"
+        f"pops: {len(popped)} popped, {redelivered} of them redelivered; {unknown} "
+        "acknowledgements got no response"
     )
 
 
 def _acknowledged(history: History) -> Mapping[str, int]:
-    """When it was heard first that a message is acknowledged, in time."""
+    """Return when each message's first timely acknowledgement was confirmed."""
     first: dict[str, int] = {}
     for ack in history.of(PopAcknowledged):
         if ack.outcome is Outcome.DONE and ack.at_ms < ack.until_ms:

@@ -1,7 +1,7 @@
-"""What is found in the log, of every kind: each message at one place, and only what was sent.
+"""Checkers for all topics: messages keep their positions, and only sent messages are stored.
 
-Other checkers use `copies`: the places at which a value stands in a topic. Two reads of one place
-find the same message, so a place counts once.
+Other checkers use `copies`, which returns the positions of each value in a topic. Two reads of the
+same position find the same message, so each position counts once.
 """
 
 from collections import defaultdict
@@ -13,20 +13,20 @@ Place = tuple[str, str, int, int]  # topic, broker, queue id, offset
 
 
 def copies(history: History, topics: Iterable[str]) -> Mapping[str, list[Found]]:
-    """By value, each place of these topics at which it was found; none for a value unknown."""
+    """Return the copies of each value in these topics. An unknown value has an empty list."""
     wanted = set(topics)
-    places: dict[Place, Found] = {}
+    positions: dict[Place, Found] = {}
     for found in history.of(Found):
         if found.topic in wanted:
-            places.setdefault(_place(found), found)
+            positions.setdefault(_place(found), found)
     by_value: dict[str, list[Found]] = defaultdict(list)
-    for found in places.values():
+    for found in positions.values():
         by_value[found.value].append(found)
     return by_value
 
 
 def outcomes(history: History, topic: str) -> Mapping[str, list[Outcome]]:
-    """By value, how the attempts to send it to the topic ended."""
+    """Return the outcomes of the attempts to send each value to the topic."""
     by_value: dict[str, list[Outcome]] = defaultdict(list)
     for tried in history.of(Tried):
         if tried.topic == topic:
@@ -35,18 +35,19 @@ def outcomes(history: History, topic: str) -> Mapping[str, list[Outcome]]:
 
 
 def moved(history: History) -> tuple[str, ...]:
-    """What was once read at a place is there when everything is over."""
+    """Check that every message read during the run is still at its position at the end."""
     last = {_place(found): found.value for found in history.of(Found) if found.at_end}
     earlier = {_place(found): found.value for found in history.of(Found) if not found.at_end}
     return tuple(
-        f"{_where(place)} held {value}, and in the end {last.get(place, 'nothing')}"
+        f"{_where(place)} contained {value}, but at the end it contains "
+        f"{last.get(place, 'nothing')}"
         for place, value in earlier.items()
         if last.get(place) != value
     )
 
 
 def gaps(history: History) -> tuple[str, ...]:
-    """The offsets of every queue are dense."""
+    """Check that the offsets of every queue are contiguous."""
     offsets: dict[tuple[str, str, int], set[int]] = defaultdict(set)
     for found in history.of(Found):
         if found.at_end:
@@ -59,13 +60,13 @@ def gaps(history: History) -> tuple[str, ...]:
 
 
 def uninvited(history: History) -> tuple[str, ...]:
-    """Every message found was sent, and not refused in every attempt."""
+    """Check that every stored message was sent, and that not all of its attempts were refused."""
     tried: dict[str, list[Outcome]] = defaultdict(list)
-    for each in history.of(Tried):
-        tried[each.value].append(each.outcome)
+    for attempt in history.of(Tried):
+        tried[attempt.value].append(attempt.outcome)
     found = {event.value: event for event in history.of(Found)}
     return tuple(
-        f"{value} is in {event.topic} and was {'refused' if tried[value] else 'never sent'}"
+        f"{value} is in {event.topic} but was {'refused' if tried[value] else 'never sent'}"
         for value, event in found.items()
         if all(outcome is Outcome.REFUSED for outcome in tried[value])
     )
@@ -81,4 +82,4 @@ def _where(place: Place) -> str:
 
 
 CHECKERS = (moved, gaps, uninvited)
-"""Of every topic."""
+"""The checkers that apply to every topic."""

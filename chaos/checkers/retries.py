@@ -1,7 +1,10 @@
-"""Retries: what is given back comes again as often as that, and ends among the dead letters once.
+"""Checkers for consumer retries.
 
-A consumer that does not hear whether its message was taken back gives it back again. So between the
-number of acknowledgements and the number of attempts anything is right; mostly they are equal.
+A message is redelivered once for each time that it is sent back, and becomes a dead letter once.
+
+A consumer that gets no response to a send-back request repeats it. Any number of copies between the
+number of acknowledged attempts and the number of all attempts is therefore correct. Usually the two
+numbers are equal.
 """
 
 from collections import defaultdict
@@ -16,76 +19,82 @@ GROUP: Final = "chaos-retries"
 RETRY_TOPIC: Final = f"%RETRY%{GROUP}"
 DEAD_TOPIC: Final = f"%DLQ%{GROUP}"
 
-Step = tuple[str, int, bool]  # value, how often it came back by this, whether as a dead letter
+# The value, the retry count after this step, and whether the message becomes a dead letter.
+Step = tuple[str, int, bool]
 
 
 def retries_lost(history: History) -> tuple[str, ...]:
-    """What was given back is in the retry topic, or among the dead letters, so many times."""
+    """Check that every acknowledged send-back put a copy in the retry or dead-letter topic."""
     found = _found(history)
     return tuple(
-        f"{_step(step)} {done} times, and is there {len(found.get(step, ()))} times"
-        for step, tried in _given_back(history).items()
+        f"{_step(step)} {done} times, but is stored {len(found.get(step, ()))} times"
+        for step, tried in _send_backs(history).items()
         if len(found.get(step, ())) < (done := tried.count(Outcome.DONE))
     )
 
 
 def retries_repeated(history: History) -> tuple[str, ...]:
-    """A message comes back no more often than it was given back, and with that count."""
-    given_back = _given_back(history)
+    """Check that no message has more copies with a given retry count than it had send-backs."""
+    send_backs = _send_backs(history)
     return tuple(
-        f"{_step(step)} {most} times at most, and is there {len(places)} times"
-        for step, places in _found(history).items()
-        if len(places) > (most := _possible(given_back.get(step, [])))
+        f"{_step(step)} at most {most} times, but is stored {len(positions)} times"
+        for step, positions in _found(history).items()
+        if len(positions) > (most := _possible(send_backs.get(step, [])))
     )
 
 
 def retries_early(history: History) -> tuple[str, ...]:
-    """Nothing comes back before its time."""
+    """Check that no message is redelivered before its retry delay has passed."""
     earliest: dict[Step, int] = {}
     for back in history.of(SentBack):
         step = _step_of(back)
         earliest[step] = min(back.earliest_ms, earliest.get(step, back.earliest_ms))
     return tuple(
-        f"{_step(step)}, and came {earliest[step] - found.stored_ms} ms too early"
-        for step, places in _found(history).items()
-        for found in places
+        f"{_step(step)}, and was redelivered {earliest[step] - found.stored_ms} ms too early"
+        for step, positions in _found(history).items()
+        for found in positions
         if step in earliest and found.stored_ms < earliest[step]
     )
 
 
 def originals_lost(history: History) -> tuple[str, ...]:
-    """What is to be given back is there in the first place: once."""
+    """Check that each original message is stored once in its topic."""
     found = copies(history, [TOPIC])
     return tuple(
-        f"{value} was acknowledged and is there {len(found.get(value, ()))} times"
+        f"{value} was acknowledged and is stored {len(found.get(value, ()))} times"
         for value, tried in outcomes(history, TOPIC).items()
         if not tried.count(Outcome.DONE) <= len(found.get(value, ())) <= _possible(tried)
     )
 
 
 def retries_idle(history: History) -> tuple[str, ...]:
-    """Messages came back, some of them more than once, and some ended as dead letters."""
+    """Check that the run included redeliveries, repeated redeliveries and dead letters."""
     steps = _found(history)
     kinds = {
-        "message came back": any(not dead for _, _, dead in steps),
-        "message came back twice": any(times >= 2 and not dead for _, times, dead in steps),
-        "message was given up at once": any(times == 1 and dead for _, times, dead in steps),
-        "message came back too often": any(times > 1 and dead for _, times, dead in steps),
+        "message was redelivered": any(not dead for _, _, dead in steps),
+        "message was redelivered twice": any(times >= 2 and not dead for _, times, dead in steps),
+        "message was rejected on its first delivery": any(
+            times == 1 and dead for _, times, dead in steps
+        ),
+        "message exceeded its retry limit": any(times > 1 and dead for _, times, dead in steps),
     }
-    return tuple(f"no {what}" for what, there in kinds.items() if not there)
+    return tuple(f"no {what}" for what, occurred in kinds.items() if not occurred)
 
 
 def figures(history: History) -> str:
-    """The figures for people."""
-    unheard = sum(1 for back in history.of(SentBack) if back.outcome is Outcome.UNKNOWN)
-    again, dead = (
-        sum(len(places) for places in copies(history, [topic]).values())
+    """Return a summary line for the report."""
+    unknown = sum(1 for back in history.of(SentBack) if back.outcome is Outcome.UNKNOWN)
+    redelivered, dead = (
+        sum(len(positions) for positions in copies(history, [topic]).values())
         for topic in (RETRY_TOPIC, DEAD_TOPIC)
     )
-    return f"retries: {again} came again, {dead} are dead letters; {unheard} answers were not heard"
+    return (
+        f"retries: {redelivered} redelivered, {dead} dead letters; {unknown} requests got no "
+        "response"
+    )
 
 
-def _given_back(history: History) -> Mapping[Step, list[Outcome]]:
+def _send_backs(history: History) -> Mapping[Step, list[Outcome]]:
     steps: dict[Step, list[Outcome]] = defaultdict(list)
     for back in history.of(SentBack):
         steps[_step_of(back)].append(back.outcome)
@@ -94,8 +103,8 @@ def _given_back(history: History) -> Mapping[Step, list[Outcome]]:
 
 def _found(history: History) -> Mapping[Step, list[Found]]:
     steps: dict[Step, list[Found]] = defaultdict(list)
-    for places in copies(history, [RETRY_TOPIC, DEAD_TOPIC]).values():
-        for found in places:
+    for positions in copies(history, [RETRY_TOPIC, DEAD_TOPIC]).values():
+        for found in positions:
             steps[found.value, found.reconsume_times, found.topic == DEAD_TOPIC].append(found)
     return steps
 
@@ -110,7 +119,7 @@ def _step_of(back: SentBack) -> Step:
 
 def _step(step: Step) -> str:
     value, times, dead = step
-    return f"{value} was given {'up' if dead else 'back'} as the {times}. time"
+    return f"{value} was {'dead-lettered' if dead else 'sent back'} with retry count {times}"
 
 
 CHECKERS = (

@@ -1,6 +1,6 @@
-"""What one producer and one consumer of an Apache client reported, and the pauses in it.
+"""Records and checks the output of one producer and one consumer of an Apache client.
 
-See also: docs/failover.md, which defines the figures for readers.
+See also: docs/failover.md, which defines the measurements.
 """
 
 from bisect import bisect_right
@@ -12,7 +12,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 MESSAGE_GROUPS: Final = 4
-"""The programs derive an ordered message's group from its number, modulo this."""
+"""The programs derive an ordered message's message group from its number, modulo this value."""
 
 
 @define(kw_only=True)
@@ -23,9 +23,9 @@ class Stream:
     ordered: bool
     acknowledged: dict[str, float] = field(factory=dict)
     failed: list[tuple[float, str]] = field(factory=list)
-    """The time and the error of each send that the client gave up."""
+    """The time and the error of each failed send."""
     delivered: dict[str, float] = field(factory=dict)
-    """The first delivery of each key, in the order of delivery."""
+    """The time of each key's first delivery, in delivery order."""
     deliveries: Counter[str] = field(factory=Counter)
     errors: list[str] = field(factory=list)
 
@@ -57,9 +57,9 @@ class Stream:
 
     @property
     def out_of_order(self) -> list[str]:
-        """The acknowledged messages that were first delivered after a later one of their group.
+        """The acknowledged messages first delivered after a later message of their message group.
 
-        A failed send is left out: it has no outcome that the next send could have waited for.
+        Failed sends are ignored, because the next send could not wait for their outcome.
         """
         if not self.ordered:
             return []
@@ -87,7 +87,7 @@ class Effect:
 
 
 def effects(stream: Stream, faults_s: Sequence[float]) -> list[Effect]:
-    """One effect for each fault. A pause belongs to the last fault before its end."""
+    """Return the effect of each fault. A pause is attributed to the last fault before its end."""
     waits = [
         (acknowledged_s, stream.delivered[key])
         for key, acknowledged_s in stream.acknowledged.items()
@@ -112,15 +112,15 @@ def _longest(spans: Iterable[tuple[float, float]], faults_s: Sequence[float]) ->
 
 @frozen(kw_only=True)
 class Limit:
-    """The longest pauses, and the failed sends, that are acceptable for one fault."""
+    """The longest acceptable pauses and the acceptable number of failed sends for one fault."""
 
     send_s: float
     consumer_s: float
     failed_sends: int | None = None
-    """None if they are only reported."""
+    """The number of sends that may fail, or None if failed sends are only reported."""
 
     def exceeded(self, *, send_pause_s: float, consumer_pause_s: float) -> list[str]:
-        """One finding for each pause that is too long."""
+        """Return a finding for each pause that is too long."""
         pauses = [
             ("sends", send_pause_s, self.send_s),
             ("deliveries", consumer_pause_s, self.consumer_s),
@@ -133,7 +133,7 @@ class Limit:
 
 
 def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
-    """Everything that fails a run: errors, loss, disorder, long pauses and failed sends."""
+    """Return everything that fails a run: errors, loss, reordering, pauses and failed sends."""
     found = list(stream.errors)
     if not stream.acknowledged:
         found.append("no send was acknowledged")

@@ -1,7 +1,9 @@
-"""Delayed messages: delivered once, in time, in order; not at all if they were recalled.
+"""Checkers for delayed messages.
 
-A producer tries a message again only after an attempt without an answer, and it is the same message
-then. So a message found twice was delivered twice.
+A delayed message is delivered once, not early, and in order. A recalled message is not delivered.
+
+A producer retries a send only after an attempt that got no response, and the retry is the same
+message. A message that is found twice was therefore delivered twice.
 """
 
 from collections import defaultdict
@@ -13,17 +15,19 @@ from chaos.checkers.positions import copies, outcomes
 
 TOPIC: Final = "ChaosTimers"
 APART_MS: Final = 50
-"""Times at least so far apart are kept in order."""
+"""Messages whose delivery times are at least this far apart are delivered in order."""
 AHEAD_MS: Final = 10_000
-"""If they were not further ahead; what is, is moved before it is due, and may be late for that."""
+"""The order is only guaranteed for delays up to this length. A message with a longer delay is moved
+before it is due, which can make it late.
+"""
 
 
 def timers_lost(history: History) -> tuple[str, ...]:
-    """What was acknowledged, and not recalled, is delivered."""
+    """Check that every acknowledged message that was not recalled is delivered."""
     found = copies(history, [TOPIC])
     recalls = _recalls(history)
     return tuple(
-        f"{value} was acknowledged and never delivered"
+        f"{value} was acknowledged but never delivered"
         for value, tried in outcomes(history, TOPIC).items()
         if Outcome.DONE in tried
         and value not in found
@@ -32,41 +36,44 @@ def timers_lost(history: History) -> tuple[str, ...]:
 
 
 def timers_repeated(history: History) -> tuple[str, ...]:
-    """Nothing is delivered twice."""
+    """Check that no message is delivered twice."""
     return tuple(
-        f"{value} was delivered {len(places)} times, at {_offsets(places)}"
-        for value, places in copies(history, [TOPIC]).items()
-        if len(places) > 1
+        f"{value} was delivered {len(positions)} times, at {_offsets(positions)}"
+        for value, positions in copies(history, [TOPIC]).items()
+        if len(positions) > 1
     )
 
 
 def timers_early(history: History) -> tuple[str, ...]:
-    """Nothing is delivered before its time."""
+    """Check that no message is delivered early."""
     earliest_ms = {timed.value: timed.earliest_ms for timed in history.of(Timed)}
     return tuple(
-        f"{value} was delivered {earliest_ms[value] - found.stored_ms} ms before its time"
-        for value, places in copies(history, [TOPIC]).items()
-        for found in places
+        f"{value} was delivered {earliest_ms[value] - found.stored_ms} ms too early"
+        for value, positions in copies(history, [TOPIC]).items()
+        for found in positions
         if value in earliest_ms and found.stored_ms < earliest_ms[value]
     )
 
 
 def recalled_delivered(history: History) -> tuple[str, ...]:
-    """What was taken back, and the broker said so, is never delivered."""
+    """Check that a message whose recall was acknowledged is never delivered."""
     found = copies(history, [TOPIC])
     return tuple(
-        f"{value} was recalled and is at {_offsets(found[value])}"
+        f"{value} was recalled but is stored at {_offsets(found[value])}"
         for value, outcome in _recalls(history).items()
         if Outcome.DONE in outcome and value in found
     )
 
 
 def timers_reordered(history: History) -> tuple[str, ...]:
-    """In one queue, messages of one level stand in the order in which they were acknowledged, and
-    those with times of their own in the order of these, if they are `APART_MS` apart and were at
-    most `AHEAD_MS` ahead.
+    """Check the delivery order within each queue.
 
-    Only messages acknowledged before the earlier one was due count: a late one stands behind.
+    Messages with the same delay level must appear in the order in which they were acknowledged.
+    Messages with individual delivery times must appear in the order of those times, provided that
+    the times are `APART_MS` apart and the delays were at most `AHEAD_MS`.
+
+    Only messages that were acknowledged before they were due are checked, because a message that is
+    sent late is also delivered late.
     """
     acknowledged_ms = {
         tried.value: tried.at_ms
@@ -102,20 +109,20 @@ def timers_reordered(history: History) -> tuple[str, ...]:
 
 
 def timers_idle(history: History) -> tuple[str, ...]:
-    """The run had delayed messages, by level and by time, and recalls."""
+    """Check that the run included delay levels, individual delivery times and recalls."""
     found = copies(history, [TOPIC])
     delivered = [timed for timed in history.of(Timed) if timed.value in found]
     recalled = any(recall.outcome is Outcome.DONE for recall in history.of(Recalled))
     kinds = {
-        "message of a level was delivered": any(timed.level for timed in delivered),
-        "message with a time of its own was delivered": any(not t.level for t in delivered),
+        "message with a delay level was delivered": any(timed.level for timed in delivered),
+        "message with a delivery time was delivered": any(not t.level for t in delivered),
         "recall was acknowledged": recalled,
     }
-    return tuple(f"no {what}" for what, there in kinds.items() if not there)
+    return tuple(f"no {what}" for what, occurred in kinds.items() if not occurred)
 
 
 def figures(history: History) -> str:
-    """The figures for people."""
+    """Return a summary line for the report."""
     found = copies(history, [TOPIC])
     late = [
         found[timed.value][0].stored_ms - timed.earliest_ms
@@ -123,10 +130,10 @@ def figures(history: History) -> str:
         if timed.value in found
     ]
     recalls = _recalls(history)
-    taken_back = sum(1 for outcome in recalls.values() if Outcome.DONE in outcome)
+    recalled = sum(1 for outcome in recalls.values() if Outcome.DONE in outcome)
     return (
-        f"delayed: {len(late)} delivered, the latest {max(late, default=0)} ms after its time;"
-        f" {taken_back} of {len(recalls)} recalls were in time"
+        f"delayed: {len(late)} delivered, at most {max(late, default=0)} ms late; {recalled} of "
+        f"{len(recalls)} recalls were in time"
     )
 
 
@@ -137,8 +144,8 @@ def _recalls(history: History) -> Mapping[str, list[Outcome]]:
     return by_value
 
 
-def _offsets(places: list[Found]) -> str:
-    return ", ".join(f"queue {found.queue_id} offset {found.offset}" for found in places)
+def _offsets(positions: list[Found]) -> str:
+    return ", ".join(f"queue {found.queue_id} offset {found.offset}" for found in positions)
 
 
 CHECKERS = (

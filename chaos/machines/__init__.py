@@ -1,1 +1,1 @@
-"""The three machines of the installation guide, in network namespaces, under faults."""
+"""Runs the installation guide's three machines in network namespaces and injects faults."""

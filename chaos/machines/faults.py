@@ -1,4 +1,4 @@
-"""What can happen to the three machines, and the pauses that clients may see then."""
+"""The faults that can be injected into the three machines, and the pauses that they may cause."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, Literal
@@ -16,7 +16,7 @@ POLL_S: Final = 0.25
 RESTART_S: Final = 0.1
 """systemd's default `RestartSec`, which applies to HAProxy and keepalived."""
 
-AWAY_S: Final = 4.0
+OUTAGE_S: Final = 4.0
 """A fault lasts at least this long, so that every health check has noticed it."""
 
 
@@ -27,13 +27,15 @@ class Site:
     machines: Sequence[Machine]
 
     async def holders(self) -> list[Machine]:
-        """The machines that have the virtual address."""
+        """Return the machines that have the virtual address."""
         return [machine for machine in self.machines if await machine.has_virtual_address()]
 
     async def wait_healthy(self) -> tuple[Machine, Machine]:
-        """Wait until nothing is missing and exactly one machine has the virtual address.
+        """Wait until the cluster is healthy and exactly one machine has the virtual address.
 
-        Returns the leader's machine and that machine. Raises: TimeoutError.
+        Return the leader's machine and the machine with the address.
+
+        **Raises** TimeoutError if that takes longer than `HEALTHY_TIMEOUT_S`.
         """
         deadline = trio.current_time() + HEALTHY_TIMEOUT_S
         while True:
@@ -51,8 +53,10 @@ class Site:
             await trio.sleep(POLL_S)
 
     async def choose(self, *, leads: bool | None, holds: bool | None) -> Machine:
-        """A machine with these roles, where None means either. Leadership is transferred if no
-        machine has them."""
+        """Return a machine with these roles, where None means that the role does not matter.
+
+        Leadership is transferred if no machine has the required combination.
+        """
         leader, holder = await self.wait_healthy()
         if leads is None or holds is None:
             return leader if leads else holder
@@ -70,13 +74,16 @@ async def _outage(
     cause: Callable[[], Awaitable[None]],
     repair: Callable[[], Awaitable[None]],
 ) -> None:
-    """The clients must recover before the repair, and the repair must not move the address."""
+    """Cause a fault and repair it.
+
+    The clients must recover before the repair, and the repair must not move the virtual address.
+    """
     await cause()
-    await trio.sleep(AWAY_S)
+    await trio.sleep(OUTAGE_S)
     await load.wait_recovered()
     holders = await site.holders()
     await repair()
-    await trio.sleep(AWAY_S)
+    await trio.sleep(OUTAGE_S)
     _leader, holder = await site.wait_healthy()
     if [holder] != holders:
         nodes = [machine.node for machine in holders]
@@ -100,7 +107,7 @@ def _crashed(service: str) -> "Action":
         await machine.kill(service)
         await trio.sleep(RESTART_S)
         await machine.start(service)
-        await trio.sleep(AWAY_S)
+        await trio.sleep(OUTAGE_S)
 
     return crash
 
@@ -122,7 +129,11 @@ Action = Callable[[Site, Load, Machine], Awaitable[None]]
 
 @frozen(kw_only=True)
 class Fault:
-    """`action` is done to a machine that `leads` the group, or `holds` the address, or both."""
+    """An action, and the roles of the machine that it is applied to.
+
+    `leads` says whether that machine runs the leader, and `holds` whether it has the virtual
+    address.
+    """
 
     description: str
     action: Action

@@ -11,13 +11,13 @@ PRIORITIES: Final = {"n0": 150, "n1": 100, "n2": 50}
 VIRTUAL_ADDRESS: Final = "10.0.0.10"
 STABLE_PORT: Final = 10901
 NAMESRV: Final = f"{VIRTUAL_ADDRESS}:9866"
-"""What the guide tells applications to use."""
+"""The name server address that the guide tells applications to use."""
 
 DIRECT_NAMESRV: Final = ";".join(f"{address}:9876" for address in ADDRESSES.values())
 
 
 def write_configuration(node: str, etc: Path) -> None:
-    """Fill `etc` as an operator fills /etc on the machine of `node`."""
+    """Write the configuration files of `node` to `etc`, as an operator would to /etc."""
     guide = (ROOT / "docs/operations/install.md").read_text()
     broker, namesrv = re.findall(r"^```toml\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     (etc / "dledger").mkdir(parents=True)

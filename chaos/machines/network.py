@@ -38,7 +38,7 @@ exec sleep infinity
 
 
 def check_host() -> None:
-    """Raises: SystemExit if a program or a privilege is missing."""
+    """Exit with an error message if a required program or privilege is missing."""
     if missing := [program for program in PROGRAMS if shutil.which(program) is None]:
         sys.exit(
             f"this scenario needs {', '.join(missing)} in PATH"
@@ -53,7 +53,7 @@ def is_isolated() -> bool:
 
 
 def isolate() -> NoReturn:
-    """Replace this process with the same command in namespaces of its own."""
+    """Replace this process with the same command running in new namespaces."""
     unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
     # The shell reaps orphans. keepalived does not start while its killed child is a zombie.
     init = ["sh", "-c", '"$@"; exit', "init"]
@@ -62,7 +62,7 @@ def isolate() -> NoReturn:
 
 @define(eq=False, kw_only=True)
 class Machine:
-    """One machine. `folder` has its configuration, its data and a log for each service."""
+    """One machine. `folder` contains its configuration, its data and a log for each service."""
 
     node: str
     folder: Path
@@ -93,7 +93,7 @@ class Machine:
         await process.wait()
 
     def check_services(self) -> None:
-        """Raises: ChildProcessError if a service has exited by itself."""
+        """Raise ChildProcessError if a service has exited unexpectedly."""
         for service, process in self._services.items():
             if (status := process.poll()) is not None:
                 log = self.folder / f"{service}.log"
@@ -151,7 +151,7 @@ async def open_machines(directory: Path) -> AsyncIterator[list[Machine]]:
     """Create the three machines and start their services. Call `isolate` first."""
     assert is_isolated(), "the bridge must not be created in the host's network"
     await _ip("link set lo up")
-    # Without an address of its own, a bridge changes its MAC address when a port is removed.
+    # Without an explicit MAC address, a bridge changes its address when a port is removed.
     await _ip(f"link add {BRIDGE} address 02:00:00:00:00:01 up type bridge")
     await _ip(f"address add {CLIENT_ADDRESS}/24 dev {BRIDGE}")
     machines = [await _create(node, directory / node) for node in ADDRESSES]

@@ -1,4 +1,4 @@
-"""The scenario: Apache's clients use the virtual address while one machine after another fails."""
+"""A scenario in which Apache's clients use the virtual address while machines fail in turn."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +25,7 @@ SHARING_S: Final = 0.5
 
 @frozen(kw_only=True)
 class Plan:
-    """The clients, and which faults happen how often."""
+    """The clients, the faults, and the number of repetitions of each fault."""
 
     clients: tuple[str, ...]
     faults: tuple[str, ...] = tuple(FAULTS)
@@ -73,9 +73,10 @@ async def _run_fault(directory: Path, plan: Plan, fault: Fault, say: Say) -> Rep
 
 
 async def _time_idle_connection(idle_s: list[float], task_status: trio.TaskStatus[None]) -> None:
-    """Append how long a connection outlives the fault, like that of a consumer of a quiet topic.
+    """Measure how long an idle connection outlives the fault, and append the time to `idle_s`.
 
-    The load cannot show this: its consumers always have a pull that the kernel retransmits.
+    A consumer of a quiet topic has such a connection. The load cannot show this, because its
+    consumers always have a pull that the kernel retransmits.
     """
     async with await trio.open_tcp_stream(VIRTUAL_ADDRESS, STABLE_PORT) as stream:
         await trio.sleep(SHARING_S)

@@ -1,1 +1,1 @@
-"""What is done to real processes from outside of them: to their network, to their disks."""
+"""Faults that are injected into real processes from outside: signals, network and disks."""

@@ -1,7 +1,7 @@
-"""Small disks for members, which the scenario can fill.
+"""Small disks that a scenario can fill.
 
-A disk is a tmpfs mounted where a member keeps its data: a real file system with a real end, which
-needs the right to mount. Without that right `CannotMount` says what to do.
+A disk is a tmpfs mounted on a member's data directory, so it is a real file system with a real size
+limit. This requires permission to mount. Without it, `CannotMount` explains what to do.
 """
 
 import os
@@ -15,16 +15,16 @@ from typing import Final
 from attrs import frozen
 
 BALLAST: Final = "ballast"
-BLOCK_BYTES: Final = 4096  # a page: what the file system gives out
+BLOCK_BYTES: Final = 4096  # One page, which is the file system's allocation unit.
 
 HINT: Final = (
-    "be root, or have a user namespace of your own:"
-    " unshare --user --map-root-user --mount make chaos SCENARIO=full-disk"
+    "run as root, or in a user namespace: unshare --user --map-root-user --mount make chaos "
+    "SCENARIO=full-disk"
 )
 
 
 class CannotMount(Exception):
-    """Refused: this process cannot mount a file system, or not take one away again."""
+    """Refused: this process cannot mount or unmount a file system."""
 
 
 @frozen
@@ -38,30 +38,37 @@ class SmallDisk:
         return shutil.disk_usage(self.directory).free
 
     def leave(self, free_bytes: int) -> None:
-        """Take up space, until at most so much is left."""
+        """Allocate space until at most `free_bytes` are free."""
         with (self.directory / BALLAST).open("ab") as ballast:
             wanted = self.free_bytes - free_bytes
             if wanted > 0:
-                with suppress(OSError):  # others take space, too; the rest is done below
+                # Other processes allocate space too. `fill` uses up whatever remains.
+                with suppress(OSError):
                     os.posix_fallocate(ballast.fileno(), ballast.tell(), wanted)
 
     def fill(self) -> None:
-        """Take up all there is."""
+        """Allocate all free space."""
         self.leave(0)
         with (self.directory / BALLAST).open("ab", buffering=0) as ballast, suppress(OSError):
             while True:
                 ballast.write(bytes(BLOCK_BYTES))
 
     def relieve(self) -> None:
-        """Give the space back."""
+        """Free the space that `leave` and `fill` allocated."""
         (self.directory / BALLAST).unlink(missing_ok=True)
 
 
 @contextmanager
 def small_disks(*directories: Path, size_bytes: int) -> Iterator[dict[Path, SmallDisk]]:
-    """A disk at each of these directories, gone with the block. Raises: CannotMount."""
+    """Mount a disk on each directory for the duration of the block.
+
+    **Raises** CannotMount if mounting or unmounting fails.
+    """
     with ExitStack() as mounted:
-        yield {each: mounted.enter_context(_mounted(each, size_bytes)) for each in directories}
+        yield {
+            directory: mounted.enter_context(_mounted(directory, size_bytes))
+            for directory in directories
+        }
 
 
 @contextmanager
@@ -79,6 +86,6 @@ def _run(*words: str) -> None:
     try:
         done = subprocess.run(words, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
-        raise CannotMount(f"there is no {words[0]} command: {HINT}") from error
+        raise CannotMount(f"the {words[0]} command was not found: {HINT}") from error
     if done.returncode != 0:
         raise CannotMount(f"{' '.join(words)}: {done.stderr.strip()}; {HINT}")

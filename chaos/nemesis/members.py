@@ -1,4 +1,4 @@
-"""What is done to members: killed and started again, or stopped for a while."""
+"""Kills, restarts and pauses members, and transfers leadership between them."""
 
 from contextlib import suppress
 
@@ -13,8 +13,9 @@ from dledger_py.cluster.local import LocalCluster
 async def kill(
     cluster: LocalCluster, load: Load, number: int, *, all_members: bool
 ) -> tuple[str, ...]:
-    """SIGKILL the leader of one group after the other, by `number`, or every member; return the
-    victims.
+    """SIGKILL a leader or all members, and return the killed nodes.
+
+    `number` selects the broker group, so that successive calls rotate through the broker groups.
     """
     groups = cluster.layout.broker_names
     leader = (await cluster.wait_leaders())[groups[(number - 1) % len(groups)]]
@@ -26,20 +27,24 @@ async def kill(
 
 
 async def hand_over(cluster: LocalCluster, load: Load, number: int) -> None:
-    """Let the leader of one group after the other, by `number`, hand over to the last member: where
-    several could, the first ones are elected, and the last would never lead."""
+    """Transfer the leadership of the broker group that `number` selects to its last follower.
+
+    Elections favour the first eligible members, so the last one would otherwise never be the
+    leader.
+    """
     groups = cluster.layout.broker_names
     group = groups[(number - 1) % len(groups)]
     leader = await cluster.wait_leader(group=group)
-    node = max(each for each in cluster.members if each != leader)
-    load.fault("given the lead", node)
-    with suppress(ResponseError):  # it is too far behind: then its leader goes on
+    node = max(member for member in cluster.members if member != leader)
+    load.fault("made the leader", node)
+    # The transfer fails if the node lags too far behind. The old leader then continues.
+    with suppress(ResponseError):
         await Admin(cluster.namesrv_address).transfer_leader(node, broker_name=group)
     await load.more_sends()
 
 
 async def recover(cluster: LocalCluster, load: Load, killed: tuple[str, ...]) -> None:
-    """Let the others take over (if any are left), bring the killed back, wait for more sends."""
+    """Wait for any survivors to take over, restart the killed nodes, and wait for more sends."""
     if len(killed) < len(cluster.members):
         await load.more_sends()
     async with trio.open_nursery() as starting:
@@ -49,9 +54,9 @@ async def recover(cluster: LocalCluster, load: Load, killed: tuple[str, ...]) ->
 
 
 async def pause(cluster: LocalCluster, load: Load, seconds: float, leads: bool) -> str:
-    """SIGSTOP the leader of the first group, or another member, for so long; what happened."""
+    """Pause the first broker group's leader or a follower with SIGSTOP, and return a summary."""
     leader = await cluster.wait_leader()
-    node = leader if leads else next(each for each in cluster.members if each != leader)
+    node = leader if leads else next(member for member in cluster.members if member != leader)
     what = "leader" if leads else "follower"
     load.fault(f"paused {seconds:g} s as {what}", node)
     cluster.pause(node)
@@ -59,4 +64,4 @@ async def pause(cluster: LocalCluster, load: Load, seconds: float, leads: bool) 
     load.fault(f"resumed as {what}", node)
     cluster.resume(node)
     await load.more_sends()
-    return f"{node}, {what}, for {seconds:g} s; {await cluster.wait_leader()} leads"
+    return f"{node} ({what}) for {seconds:g} s; the leader is {await cluster.wait_leader()}"

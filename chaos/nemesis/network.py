@@ -1,21 +1,22 @@
-"""The network between the members of a local cluster, with faults.
+"""A proxy that injects network faults between the members of a local cluster.
 
     async with open_network() as network:
         async with LocalCluster(directory, dialled=network.dialled).running() as cluster:
             network.cut_off("n0", ["n1", "n2"])
             network.heal()
 
-Every member dials the others at ports of this process, one for each pair and purpose, and this
-process forwards each connection to the port where the other really listens. Clients and name
-servers are not in between: they reach every member all the time.
+Members connect to each other through ports of this process, one for each pair of members and
+purpose. This process forwards each connection to the port on which the target really listens.
+Clients and name servers bypass the proxy, so they can always reach every member.
 
 Invariants:
-- A *way* is one direction between two members, whichever of them dialled: what n0 sends to n1.
-- A closed way loses nothing and delivers nothing: bytes are held, in order, and connections stay
-  open, as with a switch that drops packets and a kernel that sends them again. What was held is
-  delivered when the way opens.
-- Bytes held here are bounded; beyond, the sender's own socket fills up.
-- `break_connections` is the other kind of fault: it resets both ends.
+- A *link* is one direction between two members, such as everything that n0 sends to n1. It does not
+  matter which of them opened the connection.
+- A closed link neither loses nor delivers data. The bytes are buffered in order and connections
+  stay open, as if a switch dropped packets and the kernel retransmitted them. The buffered bytes
+  are delivered when the link opens.
+- The buffers are bounded. When they are full, the sender's socket buffer fills up.
+- `break_connections` is a different kind of fault, which resets both ends.
 """
 
 import math
@@ -29,13 +30,14 @@ import trio
 from attrs import define, field
 
 CHUNK_BYTES: Final = 64 * 1024
-HELD_CHUNKS_MAX: Final = 64  # of one connection and direction: 4 MiB, beside the sockets' buffers
-RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER: on, for no time
+# Per connection and direction. This is 4 MiB in addition to the socket buffers.
+HELD_CHUNKS_MAX: Final = 64
+RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER enabled with a zero timeout.
 
 
 @define(eq=False)
 class Way:
-    """What one member sends to another: whether and how fast it arrives."""
+    """The link from one member to another, which can be closed, delayed or throttled."""
 
     delay_s: float = 0.0
     bytes_per_s: float = math.inf
@@ -49,25 +51,25 @@ class Way:
         return self._open.is_set()
 
     def close(self) -> None:
-        """Deliver nothing from now on."""
+        """Stop delivering data."""
         if self.is_open:
             self._open = trio.Event()
 
     def open(self) -> None:
-        """Deliver what was held, and all that follows."""
+        """Deliver the buffered data and everything that follows."""
         self._open.set()
 
     async def wait_arrival(self, sent_at: float, size: int) -> None:
-        """Until `size` bytes that were sent at this time have come along."""
+        """Wait until `size` bytes that were sent at `sent_at` have crossed the link."""
         await trio.sleep_until(sent_at + self.delay_s)
         await trio.sleep(size / self.bytes_per_s)
-        while not self.is_open:  # it may have closed again before we were scheduled
+        while not self.is_open:  # The link may have closed again before this task was scheduled.
             await self._open.wait()
 
 
 @define(eq=False)
 class Network:
-    """All ways, and the connections that go along them."""
+    """All links and the connections that use them."""
 
     _nursery: trio.Nursery
     _ways: dict[tuple[str, str], Way] = field(factory=dict)
@@ -75,22 +77,22 @@ class Network:
     _carried: dict[trio.CancelScope, frozenset[str]] = field(factory=dict)
 
     def dialled(self, dialler: str, owner: str, address: str) -> str:
-        """The address at which `dialler` reaches what `owner` has at `address`: a port of ours."""
-        place = (dialler, owner, address)
-        if place not in self._listeners:
-            listener = self._listeners[place] = _listener(address.rpartition(":")[0])
+        """Return the proxy address through which `dialler` reaches `owner`'s `address`."""
+        key = (dialler, owner, address)
+        if key not in self._listeners:
+            listener = self._listeners[key] = _listener(address.rpartition(":")[0])
             self._nursery.start_soon(self._accept, listener, dialler, owner, address)
-        host, port = self._listeners[place].socket.getsockname()
+        host, port = self._listeners[key].socket.getsockname()
         return f"{host}:{port}"
 
-    def way(self, speaker: str, listener: str) -> Way:
-        """The way from `speaker` to `listener`."""
-        return self._ways.setdefault((speaker, listener), Way())
+    def way(self, sender: str, receiver: str) -> Way:
+        """Return the link from `sender` to `receiver`."""
+        return self._ways.setdefault((sender, receiver), Way())
 
     def cut_off(
         self, node: str, others: Iterable[str], *, outwards: bool = True, inwards: bool = True
     ) -> None:
-        """Deliver nothing from `node` to the others, or from them to it, or both."""
+        """Block traffic from `node` to the others, from the others to `node`, or both."""
         for other in others:
             if outwards:
                 self.way(node, other).close()
@@ -98,19 +100,19 @@ class Network:
                 self.way(other, node).close()
 
     def heal(self) -> None:
-        """Open every way, without delay or limit."""
-        for way in self._ways.values():
-            way.delay_s = 0.0
-            way.bytes_per_s = math.inf
-            way.open()
+        """Open every link, and remove its delay and bandwidth limit."""
+        for link in self._ways.values():
+            link.delay_s = 0.0
+            link.bytes_per_s = math.inf
+            link.open()
 
     def break_connections(self, node: str) -> None:
-        """Reset all connections this member has with others; new ones may be dialled at once."""
+        """Reset this member's connections to other members. It can reconnect immediately."""
         for scope, ends in self._carried.items():
             if node in ends:
                 scope.cancel()
 
-    # --- carrying --------------------------------------------------------------------------------
+    # --- forwarding -------------------------------------------------------------------------------
 
     async def _accept(
         self, listener: trio.SocketListener, dialler: str, owner: str, address: str
@@ -118,9 +120,9 @@ class Network:
         async with listener:
             while True:
                 stream = await listener.accept()
-                self._nursery.start_soon(self._carry, stream, dialler, owner, address)
+                self._nursery.start_soon(self._forward, stream, dialler, owner, address)
 
-    async def _carry(
+    async def _forward(
         self, client: trio.SocketStream, dialler: str, owner: str, address: str
     ) -> None:
         host, _, port = address.rpartition(":")
@@ -130,13 +132,13 @@ class Network:
                 async with client:
                     await self.way(dialler, owner).wait_arrival(trio.current_time(), 0)
                     async with await trio.open_tcp_stream(host, int(port)) as server:
-                        await self._carry_both(client, server, dialler, owner, scope)
+                        await self._forward_both_directions(client, server, dialler, owner, scope)
             except OSError:
-                pass  # no process listens there: the dialler sees its connection end
+                pass  # No process listens on that port, so the dialler sees its connection close.
             finally:
                 del self._carried[scope]
 
-    async def _carry_both(
+    async def _forward_both_directions(
         self,
         client: trio.SocketStream,
         server: trio.SocketStream,
@@ -156,16 +158,16 @@ class Network:
 
 @asynccontextmanager
 async def open_network() -> AsyncIterator[Network]:
-    """A network whose ways are all open; gone with the block, connections and all."""
+    """Open a network without faults. Leaving the block closes all of its connections."""
     async with trio.open_nursery() as nursery:
         yield Network(nursery)
         nursery.cancel_scope.cancel()
 
 
 async def _pump(
-    source: trio.SocketStream, sink: trio.SocketStream, way: Way, broken: trio.CancelScope
+    source: trio.SocketStream, sink: trio.SocketStream, link: Way, broken: trio.CancelScope
 ) -> None:
-    """Carry one direction to its end. A reset on either side resets both."""
+    """Forward one direction until end of file. A reset on either side resets both."""
     send, receive = trio.open_memory_channel[tuple[float, bytes]](HELD_CHUNKS_MAX)
 
     async def read() -> None:
@@ -179,7 +181,7 @@ async def _pump(
     async def deliver() -> None:
         async with receive:
             async for sent_at, chunk in receive:
-                await way.wait_arrival(sent_at, len(chunk))
+                await link.wait_arrival(sent_at, len(chunk))
                 if chunk:
                     await sink.send_all(chunk)
                 else:

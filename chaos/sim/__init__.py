@@ -1,6 +1,6 @@
-"""A simulated cluster of consensus cores under one seed: network, disks, faults, and checks after
-every event.
+"""A deterministic simulation of a cluster of Raft cores.
 
-`python -m chaos.sim --seed 42 --profile hell` repeats a run exactly. Pure: simulated time, seeded
-randomness, no I/O.
+It simulates the network, the disks and faults, and checks the invariants after every event. Time is
+simulated, all randomness is seeded, and there is no I/O, so `python -m chaos.sim --seed 42
+--profile hell` repeats a run exactly.
 """

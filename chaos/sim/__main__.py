@@ -1,4 +1,7 @@
-"""`python -m chaos.sim --seed 42 --runs 100 --profile hell`: status 1 if an invariant broke."""
+"""Simulate a Raft cluster: `python -m chaos.sim --seed 42 --runs 100 --profile hell`.
+
+The exit status is 1 if an invariant is violated.
+"""
 
 import argparse
 import sys
@@ -8,29 +11,33 @@ from chaos.sim.campaign import Totals, results
 from chaos.sim.profiles import PROFILES
 
 REPORT_RUNS = 500
-"""A long run prints its figures this often."""
+"""The number of runs between progress reports."""
 
 
 def main() -> int:
-    """Run the seeds asked for; stop at the first violation and print its last events."""
+    """Run the requested seeds. Stop at the first violation and print the last events before it."""
     parser = argparse.ArgumentParser(prog="python -m chaos.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--runs", type=int, default=1, help="how many seeds")
-    parser.add_argument("--hours", type=float, default=0.0, help="simulated hours instead of runs")
+    parser.add_argument("--runs", type=int, default=1, help="the number of seeds to run")
+    parser.add_argument(
+        "--hours", type=float, default=0.0, help="simulated hours to run (overrides --runs)"
+    )
     parser.add_argument("--profile", choices=(*PROFILES, "all"), default="swarm")
     parser.add_argument("--members", type=int, choices=(1, 3, 5, 7), default=[3], nargs="+")
-    parser.add_argument("--seconds", type=float, default=60.0, help="simulated time with faults")
-    chosen = parser.parse_args()
-    profiles = PROFILES if chosen.profile == "all" else (chosen.profile,)
-    settings = tuple(product(profiles, chosen.members))
+    parser.add_argument(
+        "--seconds", type=float, default=60.0, help="simulated seconds of faults per run"
+    )
+    options = parser.parse_args()
+    profiles = PROFILES if options.profile == "all" else (options.profile,)
+    settings = tuple(product(profiles, options.members))
     totals = Totals()
-    for result in results(chosen.seed, settings, chosen.runs, chosen.hours, chosen.seconds):
+    for result in results(options.seed, settings, options.runs, options.hours, options.seconds):
         totals.add(result)
         if result.violation:
             print(result.event_log)
             print(
-                f"seed {result.seed} ({result.profile}, {result.members} members,"
-                f" {chosen.seconds:g} s): {result.violation}"
+                f"seed {result.seed} ({result.profile}, {result.members} members, "
+                f"{options.seconds:g} s): {result.violation}"
             )
             return 1
         if totals.runs % REPORT_RUNS == 0:

@@ -1,6 +1,4 @@
-"""Many seeds in a row: by number or by simulated hours, through one profile or all, and what came
-of them in figures.
-"""
+"""Runs many seeds, up to a number of runs or of simulated hours, and sums up the results."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -49,26 +47,25 @@ class Totals:
             self.faults[kind] = self.faults.get(kind, 0) + times
 
     def describe(self) -> str:
-        """The figures in a few lines, the last trace among them: equal runs end in equal ones."""
+        """Return a summary. It includes the last trace, which is the same for identical runs."""
         took = time.monotonic() - self.began
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         return (
-            f"{self.runs} runs held: {self.simulated_s / 3600:.2f} simulated hours"
-            f" in {took:.1f} s ({self.simulated_s / took:.0f} times real time,"
-            f" {self.simulated_s / took / 60:.2f} hours per minute)\n"
-            f"  {self.events} events, {self.elections} elections, {self.committed} entries,"
-            f" {self.reads} reads, {self.transfers} transfers, {self.changes} changes,"
-            f" {self.drops} drops, {self.installs} copies\n"
-            f"  faults: {faults or 'none'}\n"
-            f"  last trace {self.trace:08x}"
+            f"{self.runs} runs passed: {self.simulated_s / 3600:.2f} simulated hours in "
+            f"{took:.1f} s ({self.simulated_s / took:.0f} times real time, "
+            f"{self.simulated_s / took / 60:.2f} hours per minute)\n  {self.events} events, "
+            f"{self.elections} elections, {self.committed} entries, {self.reads} reads, "
+            f"{self.transfers} transfers, {self.changes} changes, {self.drops} trims, "
+            f"{self.installs} copies\n  faults: {faults or 'none'}\n  last trace {self.trace:08x}"
         )
 
 
 def results(
     first_seed: int, settings: Sequence[Setting], runs: int, hours: float, seconds: float
 ) -> Iterator[Result]:
-    """Run every seed, each under the next setting: `runs` of them, or if `hours` is not 0, until so
-    many hours have been simulated.
+    """Run consecutive seeds, cycling through `settings`, and yield their results.
+
+    Stop after `runs` seeds or, if `hours` is not 0, after that many simulated hours.
     """
     simulated_s = 0.0
     count = 0

@@ -1,12 +1,12 @@
-"""A disk that keeps what was synced and, at a crash, a random prefix of what was not.
+"""A simulated disk. A crash keeps all synced writes and a random prefix of the others.
 
 Invariants:
-- Writes become durable in order. A write's term and vote are durable before its entries; of its
-  entries any prefix may survive.
-- `log`, `term` and `vote` are the durable image. The checks compare messages with it, not with what
-  the core believes.
-- A log may begin anywhere. The terms of the trimmed entries are kept for the checks, not for the
-  core.
+- Writes become durable in order. A write's term and vote become durable before its entries, and any
+  prefix of its entries may survive.
+- `log`, `term` and `vote` are the durable image. The checks compare messages with this image, not
+  with the core's state.
+- A log may start at any index. The terms of trimmed entries are kept for the checks, but the core
+  cannot see them.
 """
 
 from collections import deque
@@ -22,7 +22,7 @@ from dledger_py.raft.types import Entry, HardState, Index, Kind, NodeId, Persist
 
 @frozen(kw_only=True)
 class State:
-    """A durable state of the machine: everything up to `index` applied."""
+    """A durable state of the state machine, with all entries up to `index` applied."""
 
     index: Index
     state: int
@@ -30,8 +30,9 @@ class State:
 
 @frozen(kw_only=True)
 class Copy:
-    """What one member gives another that fell behind: its log as far as it is known to be
-    committed, and what belongs to it.
+    """The data that a member sends to a member that has fallen behind.
+
+    It contains the part of the log that is known to be committed, and the matching state.
     """
 
     past: tuple[Term, ...]
@@ -57,7 +58,7 @@ class Copy:
 
 
 class SimDisk:
-    """One member's disk; it outlives the member's restarts."""
+    """One member's disk, which survives the member's restarts."""
 
     def __init__(self, founders: tuple[NodeId, ...]) -> None:
         self.term: Term = 0
@@ -66,7 +67,7 @@ class SimDisk:
         self.log: list[Entry] = []
         self.past: list[Term] = []
         self.configuration: tuple[Index, Configuration] = (0, Configuration(voters=founders))
-        """In force before the log starts, and its index."""
+        """The index and the value of the configuration that applies before the start of the log."""
         self.state = State(index=0, state=0)
         self.queue: deque[Persist] = deque()
         self.flushing: deque[Persist] = deque()
@@ -81,22 +82,18 @@ class SimDisk:
 
     @property
     def committed(self) -> Index:
-        """Up to where the disk knows entries to be committed: by the commit hint or by the
-        state.
-        """
+        """The highest index that the commit hint or the stored state shows to be committed."""
         return max(self.commit, self.state.index)
 
     def start_flush(self) -> bool:
-        """Take all that is queued into one flush; False if one is running or there is nothing to
-        do.
-        """
+        """Start flushing the queue. Return False if it is empty or a flush is running."""
         if self.flushing or not self.queue:
             return False
         self.flushing, self.queue = self.queue, deque()
         return True
 
     def finish_flush(self) -> int:
-        """The flush is done: return the last write it made durable."""
+        """Complete the flush, and return the id of the last write that it made durable."""
         write = 0
         while self.flushing:
             persist = self.flushing.popleft()
@@ -105,7 +102,7 @@ class SimDisk:
         return write
 
     def crash(self, random: Random) -> None:
-        """Lose what was not synced, from a random place on."""
+        """Discard the unsynced writes from a random point on."""
         pending = [*self.flushing, *self.queue]
         self.flushing.clear()
         self.queue.clear()
@@ -119,7 +116,7 @@ class SimDisk:
             self._store(torn, random.randrange(len(torn.entries) + 1))
 
     def log_view(self) -> LogView:
-        """The log as recovery would show it to a core."""
+        """Return the log as a core would see it after recovery."""
         runs: list[tuple[Index, Term]] = []
         configurations = [self.configuration] if self.past else []
         for entry in self.log:
@@ -136,7 +133,7 @@ class SimDisk:
         )
 
     def read(self, first: Index, max_bytes: int) -> tuple[Entry, ...]:
-        """Return durable entries from `first` on, at least one; none if it was dropped."""
+        """Return at least one durable entry starting at `first`, or none if it was trimmed."""
         entries: list[Entry] = []
         if first < self.first_index:
             return ()
@@ -148,16 +145,14 @@ class SimDisk:
         return tuple(entries)
 
     def has(self, index: Index, term: Term) -> bool:
-        """Whether the durable log holds an entry of `term` at `index`, or held it until it was
-        trimmed.
-        """
+        """Check whether the durable log has an entry of `term` at `index`, or has trimmed one."""
         past = self.past
         if index <= len(past):
             return index == 0 or past[index - 1] == term
         return index <= self.last_index and self.log[index - len(past) - 1].term == term
 
     def trim_before(self, first_index: Index, state: State) -> None:
-        """Trim the beginning of the log, once `state`, which covers it, is durable."""
+        """Store `state` durably, and trim the entries before `first_index`, which it covers."""
         count = first_index - self.first_index
         for entry in self.log[:count]:
             if entry.kind == Kind.CONFIG:
@@ -167,7 +162,7 @@ class SimDisk:
         self.state = state
 
     def copy(self, state: State) -> Copy:
-        """What a member at `state`, all of it committed, has to give."""
+        """Return a copy of the log up to `state`, which must be committed."""
         return Copy(
             past=tuple(self.past),
             entries=tuple(self.log[: state.index - len(self.past)]),
@@ -176,7 +171,7 @@ class SimDisk:
         )
 
     def install(self, copy: Copy) -> None:
-        """Replace the log by the copy; term and vote stay."""
+        """Replace the log with the copy, preserving the term and the vote."""
         hard = HardState(term=self.term, vote=self.vote)
         hard = hard_state_with(hard, copy.state.index, copy.last_term)
         self.term, self.vote, self.commit = hard.term, hard.vote, hard.commit

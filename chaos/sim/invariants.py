@@ -1,20 +1,31 @@
-"""What must hold after every event, whatever goes wrong. Each check names its invariant.
+"""The invariants that must hold after every event. Each check names its invariant.
 
-The checker keeps its own records of the effects it sees (every member's log as sent to its disk,
-every committed entry, every vote and acknowledgement) and judges durability by the simulated disks.
-It takes from the core only its role, term, commit index and matches.
+The checker keeps its own records of the effects that it sees: every member's log as sent to its
+disk, every committed entry, and every vote and acknowledgement. It uses the simulated disks to
+determine what is durable. From the core, it reads only the role, the term, the commit index and the
+match indexes.
 
-    I1 one leader per term              I2 one vote per member and term
-    I3 terms in messages never fall     I4 commit never falls
-    I5 commit within the log            I6 no committed entry is truncated
-    I7 committed entries agree          I8 leaders have what was committed
-    I9 equal index and term: same log   I10 leaders do not truncate
-    I11 messages rest on durable state  I12 commits are of the own term
-    I13 matches are true and durable    I14 applied in order, once
-    I15 one change of membership at a time, by majorities of the latest configuration in the log
-    I16 nothing needed is trimmed       I17 bounded messages
-    I18 reads are fresh
-    I19-I22 liveness, in world.py       I23 transfers end, also there
+- I1: There is at most one leader per term.
+- I2: A member votes at most once per term.
+- I3: The terms in a member's messages never decrease.
+- I4: The commit index never decreases.
+- I5: The commit index is within the log.
+- I6: No committed entry is truncated.
+- I7: Committed entries are the same on all members.
+- I8: A leader has all committed entries.
+- I9: Logs with the same term at an index are identical up to that index.
+- I10: A leader never truncates its log.
+- I11: Messages depend only on durable state.
+- I12: A leader advances the commit index only to entries of its own term.
+- I13: Match indexes are correct and durable.
+- I14: Entries are applied in order, exactly once.
+- I15: The membership changes one step at a time, and majorities are those of the latest
+  configuration in the log.
+- I16: No entry that is still needed is trimmed.
+- I17: The number of messages is bounded.
+- I18: Reads are not stale.
+- I19 to I22: The cluster is live (checked in world.py).
+- I23: Leadership transfers complete (also checked in world.py).
 """
 
 from collections.abc import Mapping
@@ -46,34 +57,39 @@ from dledger_py.raft.types import (
 )
 
 STEP_SENDS_MAX = 200
-"""Sends one event may cause: a window (64) for each of two followers, and a little."""
+"""The most messages that one event may cause: a window (64) for each of two followers, plus a
+margin.
+"""
 
-IN_THE_AIR_MAX = 6_000
-"""Messages and other events pending in the world: far above what windows and rates allow, far
-below a storm.
+PENDING_EVENTS_MAX = 6_000
+"""The most messages and other events that may be pending. This is far above what windows and rates
+allow, and far below a message storm.
 """
 
 
 SENDS_PER_SECOND_MAX = 7_500
-"""Messages per follower that all members together may send in one simulated second. Correct runs
-come near only when every follower fetches two thousand entries one by one, out of order, at three
-to four messages each: in proportion to what it lacks, where a storm grows with the number of
-messages.
+"""The most messages per follower that all members together may send in one simulated second.
+
+A correct run only comes close when every follower fetches two thousand entries one at a time and
+out of order, at three to four messages each. That traffic is proportional to the missing entries,
+whereas a storm grows with the number of messages.
 """
 
 
 NOTICES_MAX = 200
-"""How often a leader may send `TooFarBehind` to one follower in one simulated second: with every
-heartbeat (40, if clocks run fast) and for readers, not for every answer.
+"""The most `TooFarBehind` messages that a leader may send to a follower in one simulated second.
+
+This allows one for every heartbeat (40 if clocks run fast) and some for reads, but not one for
+every response.
 """
 
 
 class Violation(Exception):
-    """An invariant is broken."""
+    """An invariant was violated."""
 
 
 class Checker:
-    """The world's memory of what has happened, and the judge of what happens next."""
+    """Records what has happened in the simulation, and checks each new step against it."""
 
     def __init__(self, nodes: Mapping[NodeId, Node]) -> None:
         self._nodes = nodes
@@ -90,39 +106,39 @@ class Checker:
         self._entries: dict[tuple[Index, Term], tuple[Term, bytes | memoryview]] = {}
 
     def check_start(self, node: Node) -> None:
-        """A member has restarted from its disk."""
+        """Check a member that has restarted from its disk."""
         sent_term = self._sent_terms[node.name]
-        self._require(node.core.term >= sent_term, "I3", node, f"sent term {sent_term}")
+        self._require(node.core.term >= sent_term, "I3", node, f"had already sent term {sent_term}")
         vote = self._votes.get((node.name, node.core.term), node.core.vote)
-        self._require(node.core.vote == vote, "I2", node, f"has voted for {vote} and forgot")
+        self._require(node.core.vote == vote, "I2", node, f"forgot its vote for {vote}")
         for entry, known in zip(node.log[: node.commit], self.committed, strict=False):
             self._require(entry.term == known.term, "I7", node, "starts with {}", entry)
-        self._require(node.commit <= len(self.committed), "I5", node, "starts ahead of all")
+        self._require(node.commit <= len(self.committed), "I5", node, "starts past the commit")
         state = node.disk.state
         covered = state.index >= node.disk.first_index - 1
         self._require(covered, "I16", node, f"{state} does not reach the log")
         self._require(state.state == self.states[state.index], "I14", node, f"starts with {state}")
 
     def check_drop(self, node: Node, first_index: Index) -> None:
-        """A member drops what lies before `first_index`."""
+        """Check a member that trims the entries before `first_index`."""
         committed = first_index - 1 <= min(node.commit, node.disk.last_index)
-        self._require(committed, "I16", node, f"drops what is before {first_index}")
-        self._require(first_index - 1 <= node.applied, "I16", node, "drops what is not applied")
+        self._require(committed, "I16", node, f"trims the entries before {first_index}")
+        self._require(first_index - 1 <= node.applied, "I16", node, "trims unapplied entries")
 
     def check_install(self, node: Node, copy: Copy) -> None:
-        """A member's log is replaced by a copy of another's."""
+        """Check a member whose log is being replaced with a copy of another member's log."""
         up_to = copy.state.index
         terms = [*copy.past, *(entry.term for entry in copy.entries)]
         known = [entry.term for entry in self.committed[:up_to]]
-        self._require(terms[:up_to] == known, "I16", node, f"gets a copy up to {up_to}")
+        self._require(terms[:up_to] == known, "I16", node, f"gets a wrong copy up to {up_to}")
         for entry in self.committed[copy.last_index :]:
-            held = node.disk.has(entry.index, entry.term)
-            self._require(not held, "I16", node, "loses {}, which is committed", entry)
+            present = node.disk.has(entry.index, entry.term)
+            self._require(not present, "I16", node, "loses {}, which is committed", entry)
 
     def check_persist(self, node: Node, persist: Persist) -> None:
-        """A member asks for a write; called before the record of its log is changed."""
+        """Check a write request. Call this before updating the record of the member's log."""
         if persist.first is None:
-            self._require(not persist.entries, "form", node, "entries without a place")
+            self._require(not persist.entries, "form", node, "entries without an index")
             return
         log = node.log
         first = persist.first
@@ -131,17 +147,19 @@ class Checker:
             self._require(first > node.commit, "I6", node, f"truncates at {first}")
             self._require(type(node.core.role) is not Leader, "I10", node, f"truncates at {first}")
         prev_term = log[first - 2].term if first > 1 else 0
-        for place, entry in enumerate(persist.entries):
-            self._require(entry.index == first + place, "form", node, f"gap at {entry.index}")
+        for offset, entry in enumerate(persist.entries):
+            self._require(entry.index == first + offset, "form", node, f"gap at {entry.index}")
             known = self._entries.setdefault((entry.index, entry.term), (prev_term, entry.payload))
             same = known == (prev_term, entry.payload)
-            self._require(same, "I9", node, "{} differs from what others have there", entry)
+            self._require(
+                same, "I9", node, "{} differs from the same entry on other members", entry
+            )
             prev_term = entry.term
             if entry.kind == Kind.CONFIG and type(node.core.role) is Leader:
                 self._check_configuration(node, entry)
 
     def check_send(self, node: Node, send: Send) -> None:
-        """A member speaks."""
+        """Check a message that a member sends."""
         message = send.message
         disk = node.disk
         term = message.term
@@ -161,7 +179,7 @@ class Checker:
             durable = disk.term > term or disk.vote == vote
             self._require(durable, "I11", node, "{}: vote for {} is durable", message, disk.vote)
         elif type(message) in (AppendEntries, TooFarBehind):
-            # Within one step a leader may send, and learn that it is no member any more.
+            # Within one step, a leader may send a message and then learn that it has been removed.
             led = self._leaders.get(term) == (node.name, node.incarnation)
             leaving = led and node.name not in node.configurations[-1][1].voters
             leads = type(node.core.role) is Leader
@@ -169,10 +187,10 @@ class Checker:
             if type(message) is TooFarBehind:
                 notices = self._notices.get((node.name, send.to), 0) + 1
                 self._notices[node.name, send.to] = notices
-                self._require(notices <= NOTICES_MAX, "I17", node, "says {} again", message)
+                self._require(notices <= NOTICES_MAX, "I17", node, "sends {} too often", message)
 
     def check_sends(self, now_us: int, sends: int) -> None:
-        """So many messages were just sent."""
+        """Count the messages that were just sent, and check the message rate."""
         second = now_us // 1_000_000
         if second != self._second:
             self._second = second
@@ -183,16 +201,18 @@ class Checker:
             raise Violation(f"I17: {self._sent} messages in one second")
 
     def check_step(self, node: Node, sends: int) -> None:
-        """A member has taken a step and its effects are in the books."""
+        """Check a member after it has taken a step and its effects have been recorded."""
         core = node.core
         log = node.log
         if core.log.last_index != len(log) or sends > STEP_SENDS_MAX:
             self._require(sends <= STEP_SENDS_MAX, "I17", node, f"{sends} messages in one step")
-            self._require(False, "form", node, f"says {core.log.last_index}, asked for {len(log)}")
+            self._require(
+                False, "form", node, f"reports {core.log.last_index} entries but wrote {len(log)}"
+            )
         if core.commit != node.commit:
             self._check_commit(node)
         if core.log.configuration_index != node.configurations[-1][0]:
-            self._require(False, "I15", node, f"in the log are {node.configurations}")
+            self._require(False, "I15", node, f"the log contains {node.configurations}")
         role = core.role
         if type(role) is Leader:
             if role is not node.led:
@@ -201,8 +221,9 @@ class Checker:
             self._check_matches(node, role)
 
     def check_apply(self, node: Node, index: Index) -> None:
-        """A member applies the entry at `index`, the next one; its state is a hash over all it
-        has applied.
+        """Check a member that has applied the next entry, which is at `index`.
+
+        The member's state is a hash of all entries that it has applied.
         """
         entry = node.log[index - 1]
         self._require(node.disk.has(index, entry.term), "I14", node, "{} is not durable", entry)
@@ -210,13 +231,13 @@ class Checker:
         self._require(node.state == self.states[index], "I14", node, "states differ at {}", index)
 
     def check_transferred(self, node: Node, leader: NodeId) -> None:
-        """A member reports that leadership has moved."""
+        """Check a member's report that leadership has been transferred."""
         known = self._leaders.get(node.core.term)
         moved = known is not None and known[0] == leader
-        self._require(moved, "I23", node, f"calls {leader} the leader, but {known} leads")
+        self._require(moved, "I23", node, f"reports {leader} as the leader, but it is {known}")
 
     def check_changed(self, node: Node, change: Change, index: Index) -> None:
-        """A member reports that a change of the membership is complete."""
+        """Check a member's report that a membership change is complete."""
         self._require(index <= node.core.commit, "I15", node, f"{change} is not committed")
         after = decode(node.log[index - 1].payload)
         match change:
@@ -231,8 +252,8 @@ class Checker:
         self._require(done and not after.is_joint, "I15", node, f"{change} led to {after}")
 
     def check_air(self, pending: int) -> None:
-        """How much is under way in the world."""
-        if pending > IN_THE_AIR_MAX:
+        """Check the number of pending events."""
+        if pending > PENDING_EVENTS_MAX:
             raise Violation(f"I17: {pending} events pending")
 
     def _check_commit(self, node: Node) -> None:
@@ -256,45 +277,52 @@ class Checker:
             term = log[commit - 1].term
             self._require(term == core.term, "I12", node, f"{commit} is of term {term}")
             nodes = self._nodes.values()
-            holders = [each.name for each in nodes if each.disk.has(commit, term)]
-            decide = can_decide(node.configurations[-1][1], holders)
-            self._require(decide, "I11", node, f"{commit} is durable on {holders}")
+            holders = [member.name for member in nodes if member.disk.has(commit, term)]
+            has_quorum = can_decide(node.configurations[-1][1], holders)
+            self._require(has_quorum, "I11", node, f"{commit} is durable on {holders}")
 
     def _check_leader(self, node: Node) -> None:
         core = node.core
         identity = (node.name, node.incarnation)
         known = self._leaders.setdefault(core.term, identity)
-        self._require(known == identity, "I1", node, f"{known} has led term {core.term}")
+        self._require(
+            known == identity, "I1", node, f"{known} was already the leader of term {core.term}"
+        )
         votes = [
             name
             for name in self._nodes
             if name == node.name or self._votes.get((name, core.term)) == node.name
         ]
-        decide = can_decide(node.configurations[-1][1], votes)
-        self._require(decide, "I15", node, f"leads by the votes of {votes}")
+        has_quorum = can_decide(node.configurations[-1][1], votes)
+        self._require(has_quorum, "I15", node, f"was elected with the votes of only {votes}")
         log = node.log
         for index, entry in enumerate(self.committed, 1):
             if self.committed_in[index - 1] < core.term:
                 has = index <= len(log) and log[index - 1].term == entry.term
-                self._require(has, "I8", node, "lacks {}, committed before", entry)
+                self._require(has, "I8", node, "is missing the committed entry {}", entry)
 
     def _check_configuration(self, node: Node, entry: Entry) -> None:
-        """A leader appends a configuration, which the record of its log does not have yet."""
+        """Check a configuration entry that a leader appends, before the entry is recorded."""
         core = node.core
         index, before = node.configurations[-1]
         after = decode(entry.payload)
         self._require(index <= core.commit, "I15", node, f"{before} at {index} is uncommitted")
-        own = core.commit > 0 and node.log[core.commit - 1].term == core.term
-        self._require(own, "I15", node, f"{after} before an entry of its term is committed")
+        own_term_committed = core.commit > 0 and node.log[core.commit - 1].term == core.term
+        self._require(
+            own_term_committed,
+            "I15",
+            node,
+            f"appends {after} before an entry of its term is committed",
+        )
         if before.is_joint:
-            lawful = (after.voters, after.voters_old) == (before.voters, ())
+            allowed = (after.voters, after.voters_old) == (before.voters, ())
         elif after.is_joint:
             newcomers = [name for name in after.voters if name not in before.voters]
-            taught = all(name in before.learners for name in newcomers)
-            lawful = after.voters_old == before.voters and taught
+            were_learners = all(name in before.learners for name in newcomers)
+            allowed = after.voters_old == before.voters and were_learners
         else:
-            lawful = after.voters == before.voters
-        self._require(lawful, "I15", node, f"{before} must not become {after}")
+            allowed = after.voters == before.voters
+        self._require(allowed, "I15", node, f"{before} must not become {after}")
 
     def _check_matches(self, node: Node, role: Leader) -> None:
         matches = node.matches
@@ -303,11 +331,16 @@ class Checker:
                 matches[name] = match
                 disk = self._nodes[name].disk
                 if disk.term == node.core.term and match > 0:
-                    true = match <= len(node.log) and disk.has(match, node.log[match - 1].term)
-                    self._require(true, "I13", node, f"counts {name} up to {match}")
+                    correct = match <= len(node.log) and disk.has(match, node.log[match - 1].term)
+                    self._require(
+                        correct, "I13", node, f"has a wrong match index {match} for {name}"
+                    )
 
     def _require(self, holds: bool, invariant: str, node: Node, what: str, *about: object) -> None:
-        """`about` is put into `what` only when it is needed: most of what is checked holds."""
+        """Raise Violation unless `holds` is true.
+
+        `about` is formatted into `what` only on failure, because almost all checks pass.
+        """
         if not holds:
             what = what.format(*about) if about else what
             core = node.core
@@ -318,13 +351,14 @@ class Checker:
 
 
 def can_decide(configuration: Configuration, names: list[NodeId]) -> bool:
-    """Whether `names` are a majority, of both sets if the configuration is joint; counted here
-    once more, so that the core's own counting is judged too.
+    """Check whether `names` are a majority, in both voter sets if the configuration is joint.
+
+    This is implemented independently of the core, so that the core's counting is also checked.
     """
     groups = [configuration.voters, configuration.voters_old]
-    return all(2 * sum(one in names for one in group) > len(group) for group in groups if group)
+    return all(2 * sum(voter in names for voter in group) > len(group) for group in groups if group)
 
 
 def apply(state: int, entry: Entry) -> int:
-    """The state machine: a running checksum of everything applied."""
+    """Apply an entry to the state machine, which is a running checksum of all applied entries."""
     return crc32(entry.payload, state ^ entry.term)

@@ -1,6 +1,7 @@
-"""What goes wrong and when: crashes, partitions, broken connections, disks that fail, leaders
-killed right after their election. Meanwhile operators hand leadership over and change the
-membership.
+"""Schedules the faults of a simulation.
+
+The faults are crashes, partitions, broken connections, disk failures, and leaders that are killed
+right after their election. Leadership transfers and membership changes run at the same time.
 """
 
 from collections.abc import Callable
@@ -24,7 +25,7 @@ from dledger_py.raft.types import (
 
 
 class Nemesis:
-    """Plans faults in a world until it is healed."""
+    """Injects faults into a world until the world is healed."""
 
     def __init__(self, world: World, retention: Retention) -> None:
         self._world = world
@@ -41,15 +42,15 @@ class Nemesis:
         self._plan(world.knobs.stall_rate, self._stall)
         self._plan(world.knobs.ambush_rate, self._ambush)
 
-    def _plan(self, rate: float, strike: Callable[[], None]) -> None:
+    def _plan(self, rate: float, inject: Callable[[], None]) -> None:
         if rate:
             delay = int(self._random.expovariate(rate) * 1_000_000)
-            self._world.at(delay, self._strike, rate, strike)
+            self._world.at(delay, self._inject, rate, inject)
 
-    def _strike(self, rate: float, strike: Callable[[], None]) -> None:
+    def _inject(self, rate: float, inject: Callable[[], None]) -> None:
         if self._world.now < self._world.knobs.faulty_us:
-            strike()
-            self._plan(rate, strike)
+            inject()
+            self._plan(rate, inject)
 
     def _crash_any(self) -> None:
         self._crash(self._random.choice(list(self._world.nodes.values())))
@@ -66,7 +67,7 @@ class Nemesis:
                     self._report(world.nodes[peer], node.name)
 
     def _crash_new_leader(self, node: Node) -> None:
-        """A new leader: perhaps let it live for a few round trips only."""
+        """With some probability, crash a new leader after a few round trips."""
         world = self._world
         if self._random.random() < world.knobs.leader_kill_chance:
             trip = 2 * world.knobs.delay_us + world.knobs.sync_us
@@ -78,21 +79,24 @@ class Nemesis:
             self._crash(node)
 
     def _partition(self) -> None:
-        """Cut the members in two, or one off, or a random set of links; perhaps one way only."""
+        """Split the cluster in two, isolate one member, or cut random links, possibly one way."""
         world = self._world
         if len(world.names) == 1:
             return  # There is no other member.
         if any(world.blocked.values()) and self._random.random() < 0.8:
-            return  # Mostly one at a time: cutting off a leader finds more if the others agree.
+            # Usually keep to one partition at a time. Isolating a leader finds more bugs if the
+            # other members can still agree.
+            return
         names = list(world.names)
         self._random.shuffle(names)
         shape = self._random.randrange(4)
-        if shape == 3:  # Cut a leader off: it does not know yet, and the others elect another.
+        # Isolate a leader, so that the others elect a new one without its knowledge.
+        if shape == 3:
             leading = [name for name in names if type(world.nodes[name].core.role) is Leader]
             names = [*leading[:1], *(name for name in names if name not in leading[:1])]
         cut = 1 if shape in (0, 3) else self._random.randrange(1, len(names))
         links = [(a, b) for a in names[:cut] for b in names[cut:]]
-        if shape == 2:  # A ring, a bridge, or whatever comes out.
+        if shape == 2:  # Cut random links, which may form a ring or a bridge.
             pairs = [(a, b) for a in names for b in names if a < b]
             links = [pair for pair in pairs if self._random.random() < 0.5]
         one_way = self._random.random() < world.knobs.one_way
@@ -106,7 +110,7 @@ class Nemesis:
         self._cut(links)
 
     def _cut(self, links: list[tuple[NodeId, NodeId]]) -> None:
-        """Nothing gets over these links for a while."""
+        """Block these links for a while."""
         world = self._world
         for link in links:
             world.blocked[link] = world.blocked.get(link, 0) + 1
@@ -120,7 +124,7 @@ class Nemesis:
                 blocked[link] -= 1
 
     def _disable_disk(self) -> None:
-        """A disk is ill for a while: its member must not lead."""
+        """Make a member unelectable for a while, as a failing disk would."""
         world = self._world
         node = self._random.choice(list(world.nodes.values()))
         world.count("disks sick")
@@ -133,13 +137,13 @@ class Nemesis:
             self._world.post(node, ElectableChanged(electable=electable))
 
     def _hand_over(self) -> None:
-        """Hand leadership to any member, also to the leader itself or one that is down."""
+        """Transfer leadership to any member, including the leader itself or one that is down."""
         node = self._leader_or_any()
         if node.up:
             self._world.transfer(node, self._random.choice(list(self._world.names)))
 
     def _change_members(self) -> None:
-        """Mostly something that is possible as far as the member asked knows."""
+        """Request a membership change, usually one that is valid in the member's configuration."""
         node = self._leader_or_any()
         if not node.up:
             return
@@ -161,29 +165,29 @@ class Nemesis:
         self._world.change_members(node, change)
 
     def _retain(self) -> None:
-        """A leader finds its log too long."""
+        """Make a leader decide to trim its log."""
         node = self._leader_or_any()
         if node.up:
             self._retention.decide(node)
 
     def _stall(self) -> None:
-        """A member stands still, stopped or busy with something else, and its clock with it."""
+        """Stall a member and its clock, as if its process were stopped or busy."""
         world = self._world
         node = self._leader_or_any()
         if world.listens(node):
             world.count("stalls")
             length = int(self._random.uniform(0.05, 2.5) * 1_000_000)
             node.still_until = world.now + length
-            world.at(length, self._go_on, node, node.incarnation)
+            world.at(length, self._resume, node, node.incarnation)
 
-    def _go_on(self, node: Node, incarnation: int) -> None:
-        """It finds that out before anything else, and a client is there at once."""
+    def _resume(self, node: Node, incarnation: int) -> None:
+        """Notify the member of the stall before any other event, and then read immediately."""
         if node.up and node.incarnation == incarnation:
             self._world.post(node, ClockStalled())
             self._world.read(node)
 
     def _ambush(self) -> None:
-        """A leader hands over, or all others restart; and it is cut off before it hears of that."""
+        """Start a transfer or restart all followers, and isolate the leader before it notices."""
         world = self._world
         leader = self._leader_or_any()
         others = [name for name in world.names if name != leader.name]
@@ -217,8 +221,8 @@ class Nemesis:
 
     def _report(self, node: Node, peer: NodeId) -> None:
         if self._random.random() < self._world.knobs.unreachable:
-            self._world.at(self._random.randrange(20_000), self._tell, node, peer)
+            self._world.at(self._random.randrange(20_000), self._notify_unreachable, node, peer)
 
-    def _tell(self, node: Node, peer: NodeId) -> None:
+    def _notify_unreachable(self, node: Node, peer: NodeId) -> None:
         if node.up:
             self._world.post(node, PeerUnreachable(peer=peer))

@@ -1,4 +1,4 @@
-"""One simulated member: a core while it is up, its disk, and the checker's record of its log."""
+"""One simulated member: its core (while it is up), its disk, and the checker's copy of its log."""
 
 from collections.abc import Iterable
 from random import Random
@@ -12,7 +12,7 @@ from dledger_py.raft.types import Change, Entry, HardState, Index, Kind, NodeId,
 
 
 class Node:
-    """One member through all its restarts. `start` gives it its first core."""
+    """One member across all its restarts. It has no core until `start` is called."""
 
     def __init__(self, seed: int, name: NodeId, founders: tuple[NodeId, ...], tick_us: int) -> None:
         self._seed = seed
@@ -24,19 +24,20 @@ class Node:
         self.electable = True
         self.tick_us = tick_us
         self.still_until = 0
-        """Until then the process stands still, and events for it wait."""
+        """The process is stalled until this time, and its events are postponed."""
         self.core: Raft
 
     def start(self, config: RaftConfig, committed: list[Entry]) -> None:
-        """Start from what the disk kept; `committed` are the entries that the cluster committed.
+        """Start from the disk's contents. `committed` contains the cluster's committed entries.
 
-        **Raises** ValueError if the core refuses the disk's content.
+        **Raises** ValueError if the core rejects the disk's contents.
         """
         disk = self.disk
         self.up = True
         self.still_until = 0
         self.incarnation += 1
-        # This record of the log is whole: the trimmed entries are what was committed there.
+        # This copy of the log is complete, because the trimmed entries are filled in from
+        # `committed`.
         self.log: list[Entry] = [*committed[: disk.first_index - 1], *disk.log]
         self.configurations = [(0, Configuration(voters=self._founders))]
         self.note_configurations(self.log)
@@ -55,18 +56,19 @@ class Node:
         self.waiting: dict[Index, tuple[int, Term]] = {}
         self.reads: dict[int, Index] = {}
         self.transfers: dict[int, int] = {}
-        """Ticket and tick of every transfer asked for and not completed."""
+        """The start tick of each pending transfer, keyed by ticket."""
         self.changes: dict[int, Change] = {}
 
     def note_configurations(self, entries: Iterable[Entry]) -> None:
-        """Record the configurations in this member's log: all of them, unlike the core, and
-        without asking it.
+        """Record the configurations in this member's log.
+
+        This record is independent of the core and, unlike the core, keeps all configurations.
         """
         for entry in entries:
             if entry.kind == Kind.CONFIG:
                 self.configurations.append((entry.index, decode(entry.payload)))
 
     def forget_configurations(self, first: Index) -> None:
-        """The log was truncated at `first`."""
+        """Forget the configurations from `first` on, after the log was truncated there."""
         while self.configurations[-1][0] >= first:
             self.configurations.pop()

@@ -1,14 +1,17 @@
-"""What goes wrong in a run, how often: the knobs, and the profiles that draw them.
+"""The knobs that control the faults of a run, and the profiles that draw their values.
 
-*swarm* draws every knob anew for every seed, many of them off: a fault that is always on hides what
-happens without it. *hell* aims: tiny windows, a leader killed within a few round trips of its
-election, messages late by several election timeouts, slow disks. Random faults alone miss much of
-what the aimed ones find within minutes. *cut* cuts links and heals them, and leaves leaders alive:
-the one that is cut off does not know of its successor yet, and candidates are stranded in terms
-that no other member knows. *change* is one of the others, while leadership is handed over and
-members come and go. *retain* is one of the others, *change* included, while logs are trimmed,
-members are away for long, and get copies of the others' logs. *lease* lets readers rely on clocks
-that go at different rates, while leaders are cut off, handed over, and stand still.
+- *swarm* draws every knob for each seed and turns many of them off, because a fault that is always
+  on hides the bugs that only occur without it.
+- *hell* uses targeted faults: tiny windows, leaders killed within a few round trips of their
+  election, messages delayed by several election timeouts, and slow disks. These find many bugs
+  within minutes that random faults miss.
+- *cut* cuts and heals links but leaves leaders alive. An isolated leader does not know about its
+  successor, and candidates are stranded in terms that no other member knows.
+- *change* adds leadership transfers and membership changes to one of the profiles above.
+- *retain* adds log trimming to one of the profiles above. Members are down for a long time and
+  receive copies of other members' logs.
+- *lease* serves reads from leases while clocks run at different rates and leaders are isolated,
+  replaced and stalled.
 """
 
 from collections.abc import Callable
@@ -20,7 +23,7 @@ from dledger_py.raft.config import SLACK_TICKS
 
 ELECTION_TIMEOUT_US = 500_000
 HEARTBEATS = 5
-"""In an election timeout."""
+"""The number of heartbeats per election timeout."""
 
 PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease")
 
@@ -30,13 +33,13 @@ class Knobs:
     """One run's settings. Times are simulated microseconds, rates are per simulated second."""
 
     faulty_us: int
-    """How long faults go on; afterwards the world is healed and must come to rest."""
+    """How long faults are injected. Afterwards the world is healed and must settle."""
 
     loss: float
     repeat: float
     delay_us: int
-    """Typical one-way delay; each message takes half to one and a half of it, so messages
-    overtake each other.
+    """The typical one-way delay. Each message takes 0.5 to 1.5 times as long, so messages overtake
+    each other.
     """
 
     late: float
@@ -46,16 +49,16 @@ class Knobs:
     crash_rate: float
     down_us: int
     leader_kill_chance: float
-    """Probability that a new leader is killed within a few round trips."""
+    """The probability that a new leader is killed within a few round trips."""
 
     partition_rate: float
     partition_us: int
     one_way: float
-    """Which part of the partitions blocks one direction only."""
+    """The fraction of partitions that block only one direction."""
 
     unreachable: float
-    """Probability that a crash or partition is reported as `PeerUnreachable`, and a tenth of it
-    for false reports.
+    """The probability that a crash or partition is reported as `PeerUnreachable`. False reports
+    occur at a tenth of this rate.
     """
 
     skew: float
@@ -63,7 +66,7 @@ class Knobs:
 
     sync_us: int
     sync_stall: float
-    """Probability that one flush takes up to two election timeouts."""
+    """The probability that a flush stalls for up to two election timeouts."""
 
     unelectable_rate: float
     propose_rate: float
@@ -79,24 +82,24 @@ class Knobs:
     transfer_rate: float = 0.0
     change_rate: float = 0.0
     spares: int = 0
-    """Nodes that are no members at first."""
+    """The number of nodes that are not members initially."""
 
     retention_rate: float = 0.0
     """How often retention trims logs."""
 
     election_timeout_ticks: int = 10
-    """Few ticks make fast runs. Leases need more of them: they are rounded down."""
+    """Fewer ticks make runs faster. Leases need more ticks, because they are rounded down."""
 
     lease_ticks: int = 0
     stall_rate: float = 0.0
-    """How often a member stands still for a while: it handles no message and no tick."""
+    """How often a member stalls for a while and handles no messages or ticks."""
 
     ambush_rate: float = 0.0
-    """How often a leader is cut off in the very moment in which others find a reason to elect."""
+    """How often a leader is isolated just as the other members start an election."""
 
     @property
     def tick_us(self) -> int:
-        """How long a tick is by a clock that goes right."""
+        """The length of a tick on an accurate clock."""
         return ELECTION_TIMEOUT_US // self.election_timeout_ticks
 
     @property
@@ -210,9 +213,9 @@ def _cut(random: Random, faulty_us: int) -> Knobs:
 
 
 def _change(random: Random, faulty_us: int) -> Knobs:
-    around = random.choice((_swarm, _hell, _cut))(random, faulty_us)
+    base = random.choice((_swarm, _hell, _cut))(random, faulty_us)
     return evolve(
-        around,
+        base,
         transfer_rate=random.choice((0.0, 0.3, 1.0)),
         change_rate=random.choice((0.5, 2.0, 5.0)),
         spares=2,
@@ -220,23 +223,23 @@ def _change(random: Random, faulty_us: int) -> Knobs:
 
 
 def _retain(random: Random, faulty_us: int) -> Knobs:
-    around = random.choice((_swarm, _hell, _cut, _change, _change))(random, faulty_us)
+    base = random.choice((_swarm, _hell, _cut, _change, _change))(random, faulty_us)
     return evolve(
-        around,
+        base,
         retention_rate=random.choice((0.3, 1.0, 3.0)),
         down_us=random.choice((300_000, 2_000_000, 6_000_000)),
         partition_us=random.choice((500_000, 2_000_000, 5_000_000)),
-        crash_rate=max(around.crash_rate, random.choice((0.0, 0.2))),
-        partition_rate=max(around.partition_rate, 0.2),
-        late=max(around.late, random.choice((0.0, 0.1))),
-        late_us=max(around.late_us, 4 * ELECTION_TIMEOUT_US),
+        crash_rate=max(base.crash_rate, random.choice((0.0, 0.2))),
+        partition_rate=max(base.partition_rate, 0.2),
+        late=max(base.late, random.choice((0.0, 0.1))),
+        late_us=max(base.late_us, 4 * ELECTION_TIMEOUT_US),
     )
 
 
 def _lease(random: Random, faulty_us: int) -> Knobs:
-    around = random.choice((_swarm, _hell, _cut, _cut, _change))(random, faulty_us)
+    base = random.choice((_swarm, _hell, _cut, _cut, _change))(random, faulty_us)
     return evolve(
-        around,
+        base,
         election_timeout_ticks=50,
         lease_ticks=50 // 2 - SLACK_TICKS,
         # Two clocks then differ by a factor of less than two.
@@ -245,7 +248,7 @@ def _lease(random: Random, faulty_us: int) -> Knobs:
         ambush_rate=random.choice((0.0, 0.3, 1.0)),
         transfer_rate=random.choice((0.0, 0.3)),
         read_rate=random.choice((20.0, 50.0)),
-        propose_rate=max(around.propose_rate, 10.0),
+        propose_rate=max(base.propose_rate, 10.0),
     )
 
 
@@ -260,7 +263,7 @@ _DRAWN: dict[str, Callable[[Random, int], Knobs]] = {
 
 
 def healed(knobs: Knobs) -> Knobs:
-    """The same world once nothing goes wrong any more."""
+    """Return the same knobs with all faults turned off."""
     return evolve(
         knobs,
         transfer_rate=0.0,

@@ -1,11 +1,11 @@
-"""Trimmed logs, and members that need trimmed entries.
+"""Simulates log trimming, and members that need entries that have been trimmed.
 
-Retention decides for all members up to where the log may be trimmed. Each member trims that much
-when it comes to it, and no more than it has applied. A member that was down, cut off or slow for
-too long then falls behind, and gets a copy of another member's log: mostly of the leader that
-refused it.
+Retention decides for all members how far the log may be trimmed. Each member trims its log some
+time later, but never past its applied index. A member that was down, partitioned or slow for too
+long then falls behind. It receives a copy of another member's log, usually from the leader that
+reported it as too far behind.
 
-See also: when retention decides (nemesis.py), what a copy is (disk.py).
+See also: nemesis.py (when retention runs), disk.py (the contents of a copy).
 """
 
 from random import Random
@@ -17,23 +17,23 @@ from dledger_py.raft.far_behind import may_replace
 from dledger_py.raft.types import FellBehind, Index, NodeId, Trimmed
 
 COPY_US = 400_000
-"""A copy takes up to this long; leaders come and go meanwhile."""
+"""The longest time that a copy takes. The leader may change in the meantime."""
 
 
 class Retention:
-    """Drops and copies in one world."""
+    """Trims and copies the logs in one world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         world.on_fell_behind = self.fell_behind
         self._random = Random(f"{world.seed}/retention")
         self.first_index: Index = 1
-        """What lies before it may be trimmed."""
+        """Entries before this index may be trimmed."""
         self.drops = 0
         self.installs = 0
 
     def decide(self, leader: Node) -> None:
-        """A leader finds that some of its log is old; now and then all that is applied."""
+        """Expire a random part of the leader's log, and sometimes all applied entries."""
         up_to = leader.applied + 1
         first = up_to if self._random.random() < 0.3 else self._random.randrange(1, up_to + 1)
         if first > self.first_index:
@@ -55,8 +55,10 @@ class Retention:
         return node.applied + 1
 
     def fell_behind(self, node: Node, incarnation: int, effect: FellBehind) -> None:
-        """A member needs a copy. Half of them stop at once, as they should; the others go on for
-        as long as the copying takes and hear of other leaders, so that `may_replace` is asked.
+        """Start copying a log to a member that has fallen behind.
+
+        Half of the time the member stops immediately, as it should. Otherwise it keeps running
+        during the copy and may hear from other leaders, which exercises `may_replace`.
         """
         world = self._world
         if not node.up or node.incarnation != incarnation:
@@ -68,7 +70,7 @@ class Retention:
 
     def _arrived(self, node: Node, incarnation: int, leader: NodeId) -> None:
         if node.incarnation != incarnation:
-            return  # It came back by itself; if it is still behind, it will report so again.
+            return  # The member has restarted. If it is still behind, it will report that again.
         if node.up:
             self._world.crash(node)
         copy = self._copy(node, leader)
@@ -80,21 +82,21 @@ class Retention:
     def _copy(self, node: Node, leader: NodeId) -> Copy | None:
         nodes = self._world.nodes
         if not nodes[leader].up or self._random.random() < 0.3:
-            others = [each for each in nodes.values() if each.up and each is not node]
+            others = [peer for peer in nodes.values() if peer.up and peer is not node]
             return self.copy_of(self._random.choice(others)) if others else None
         return self.copy_of(nodes[leader])
 
     def copy_of(self, source: Node) -> Copy:
-        """What `source` can give: no more than it knows to be committed."""
+        """Return a copy of the part of `source`'s log that it knows to be committed."""
         return source.disk.copy(State(index=source.applied, state=source.state))
 
     def fits(self, node: Node, copy: Copy) -> bool:
-        """Whether the copy may replace the log of a member as its disk has it now."""
+        """Check whether the copy may replace the log that is currently on the member's disk."""
         return may_replace(
             node.disk.log_view(), copy.first_index, copy.previous_term, copy.last_index
         )
 
     def install(self, node: Node, copy: Copy) -> None:
-        """Give the copy to the disk of a member that is down."""
+        """Install the copy on the disk of a member that is down."""
         self._world.checker.check_install(node, copy)
         node.disk.install(copy)

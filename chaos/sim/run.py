@@ -1,4 +1,4 @@
-"""Run one seed and return what happened."""
+"""Runs one seed of the Raft simulation."""
 
 from attrs import frozen
 
@@ -10,7 +10,7 @@ from chaos.sim.world import World
 
 @frozen(kw_only=True)
 class Result:
-    """One run; `violation` is empty if everything held, and then so is `event_log`."""
+    """The result of one run. `violation` and `event_log` are empty if all invariants held."""
 
     seed: int
     profile: str
@@ -24,21 +24,21 @@ class Result:
     acknowledged: int
     reads: int
     reads_at_once: int
-    """Of these, those that took no round: by lease, or of a group of one."""
+    """The reads that needed no round trip, because of a lease or a single-member group."""
 
     transfers: int
     changes: int
     drops: int
     installs: int
     faults: tuple[tuple[str, int], ...]
-    """How often each kind struck."""
+    """The number of injected faults of each kind."""
 
     violation: str
     event_log: str
 
 
 def run(seed: int, profile: str, members: int, seconds: float) -> Result:
-    """Run one seed: `seconds` of faults, then healing and rest."""
+    """Run one seed: inject faults for `seconds`, heal the cluster, and let it settle."""
     world = World(seed=seed, profile=profile, members=members, seconds=seconds)
     retention = Retention(world)
     Nemesis(world, retention)

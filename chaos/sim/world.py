@@ -1,14 +1,15 @@
 """The simulated cluster: members, their disks, the network between them, clients, and time.
 
 Invariants:
-- One seed, one run: every source of randomness is a `Random` derived from the seed by name, events
-  at equal times happen in the order they were scheduled, and no loop runs over a set. `trace` is a
-  checksum of all that happened.
-- The world performs effects as a driver would, but late, repeated, reordered, or not at all where
+- A run is fully determined by its seed. Every source of randomness is a `Random` derived from the
+  seed and a name, simultaneous events run in the order in which they were scheduled, and no loop
+  iterates over a set. `trace` is a checksum of everything that happened.
+- The world performs effects as a driver would, but delays, repeats, reorders or drops them where
   that is allowed.
-- After `faulty_us` everything is healed, and the members have to elect, agree and answer.
+- After `faulty_us`, everything is healed. The members must then elect a leader, converge, and
+  respond to all requests.
 
-See also: what goes wrong and when (nemesis.py), what must hold (invariants.py).
+See also: nemesis.py (which faults occur and when), invariants.py (the checks).
 """
 
 from collections import deque
@@ -71,19 +72,19 @@ LAST_EVENTS = 60
 """How many of the last events a failure prints."""
 
 REST_TIMEOUTS = 24
-"""Election timeouts (each up to doubled by chance) a healed world has to come to rest in; a
-leader must be there after 20.
+"""The number of election timeouts within which a healed world must settle. Randomisation can double
+each timeout. There must be a leader after 20 of them.
 """
 
 TRANSFER_TIMEOUTS = 2
-"""A transfer ends within one election timeout, and one more if leadership ended meanwhile."""
+"""A transfer completes within one election timeout, or two if the leader steps down meanwhile."""
 
 CALM_TERMS_MAX = 4
-"""Terms a healed world may spend until it rests."""
+"""The most terms that a healed world may use before it settles."""
 
 
 class World:
-    """A cluster and all that happens to it."""
+    """A simulated cluster and its environment."""
 
     def __init__(self, *, seed: int, profile: str, members: int, seconds: float = 20.0) -> None:
         self.seed = seed
@@ -111,7 +112,7 @@ class World:
         self._sequence = 0
         self._values: dict[int, bytes] = {}
         self._tickets = 0
-        # Any: the arguments of whatever is to be called.
+        # Any: the arguments of the scheduled call.
         self._queue: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self.nodes = {
             name: Node(seed, name, self.founders, self.knobs.tick_us) for name in self.names
@@ -127,7 +128,7 @@ class World:
             self.at(self.random.randrange(100_000), self._read_some)
 
     def config(self, name: NodeId) -> RaftConfig:
-        """The settings of one member."""
+        """Return the configuration of one member."""
         knobs = self.knobs
         return RaftConfig(
             node=name,
@@ -152,7 +153,7 @@ class World:
         heappush(self._queue, (self.now + delay_us, self._sequence, call, args))
 
     def run_until(self, until_us: int) -> None:
-        """Let time pass. **Raises** Violation."""
+        """Advance the simulation to `until_us`. Raise Violation if an invariant is violated."""
         queue = self._queue
         while queue and queue[0][0] <= until_us:
             self.now, _, call, args = heappop(queue)
@@ -162,22 +163,25 @@ class World:
         self.now = until_us
 
     def run(self) -> None:
-        """The whole run: faults, healing, rest. **Raises** Violation."""
+        """Inject faults, heal the cluster, and let it settle.
+
+        **Raises** Violation if an invariant is violated.
+        """
         self.run_until(self.knobs.faulty_us)
         self.knobs = healed(self.knobs)
         self._heal()
         term = max(node.core.term for node in self.nodes.values())
         self.run_until(self.now + 2 * 10 * ELECTION_TIMEOUT_US)
-        self._check_led()
+        self._check_has_leader()
         self.run_until(self.now + (REST_TIMEOUTS - 20) * ELECTION_TIMEOUT_US)
-        self._check_rest(term)
+        self._check_settled(term)
 
     def count(self, fault: str) -> None:
-        """Something has gone wrong."""
+        """Count an injected fault."""
         self.faults[fault] = self.faults.get(fault, 0) + 1
 
     def post(self, node: Node, event: Event) -> None:
-        """Give an event to a member that is up, perform the effects, check everything."""
+        """Pass an event to a running member, perform the effects, and check the invariants."""
         core = node.core
         self.events += 1
         try:
@@ -221,7 +225,9 @@ class World:
                     self.on_elected(node)
             case ReadEntries(first=first):
                 if not node.disk.first_index <= first <= node.disk.last_index:
-                    raise Violation(f"{node.name} wants to read {first}, which is not on its disk")
+                    raise Violation(
+                        f"{node.name} tried to read entry {first}, which is not on its disk"
+                    )
                 delay = self.random.randrange(2 * self.knobs.sync_us)
                 self.at(delay, self._read, node, node.incarnation, effect)
             case FellBehind():
@@ -319,8 +325,8 @@ class World:
                 self.reads_passed += 1
                 if outcome.index < floor:
                     raise Violation(
-                        f"I18: {node.name} lets a read pass at {outcome.index},"
-                        f" {floor} was acknowledged before it was asked"
+                        f"I18: {node.name} served a read at index {outcome.index}, but {floor} "
+                        "was acknowledged before the read started"
                     )
         elif type(outcome) is Lost:
             if node.waiting.pop(outcome.index) != (ticket, outcome.term):
@@ -333,7 +339,7 @@ class World:
         outcome = complete.outcome
         if node.core.now - asked_at > self.transfer_ticks_max:
             raise Violation(
-                f"I23: {node.name} completed a transfer after {node.core.now - asked_at}"
+                f"I23: {node.name} completed a transfer after {node.core.now - asked_at} ticks"
             )
         if type(outcome) is Transferred and outcome.leader != node.name:
             self.transfers_done += 1
@@ -362,22 +368,24 @@ class World:
             value += bytes(self.clients.randrange(knobs.payload_bytes_max))
             self._values[self._tickets] = value
             self.post(node, Propose(ticket=self._tickets, payload=value))
-        self._again(self.clients.expovariate(knobs.propose_rate / batch_size), self._propose_some)
+        self._schedule_again(
+            self.clients.expovariate(knobs.propose_rate / batch_size), self._propose_some
+        )
 
     def _read_some(self) -> None:
         node = self._leader_or_any()
         for _ in range(self.clients.choice((1, 1, 3)) if self.listens(node) else 0):
             self.read(node)
-        self._again(self.clients.expovariate(self.knobs.read_rate), self._read_some)
+        self._schedule_again(self.clients.expovariate(self.knobs.read_rate), self._read_some)
 
-    def _again(self, pause_s: float, call: Callable[[], None]) -> None:
-        """Call it once more after a pause, unless the world is to come to rest before that."""
+    def _schedule_again(self, pause_s: float, call: Callable[[], None]) -> None:
+        """Schedule the call after a pause, unless the world should be settling by then."""
         at = self.now + int(pause_s * 1_000_000)
         if at < self.knobs.faulty_us + 10 * ELECTION_TIMEOUT_US:
             self.at(at - self.now, call)
 
     def read(self, node: Node) -> None:
-        """A client asks for what has been acknowledged before."""
+        """Start a read, which must see everything that has been acknowledged so far."""
         self._tickets += 1
         node.reads[self._tickets] = self.acked_index
         passed = self.reads_passed
@@ -385,7 +393,7 @@ class World:
         self.reads_at_once += self.reads_passed - passed
 
     def _leader_or_any(self) -> Node:
-        """Mostly a member that leads, of whatever term; sometimes any other."""
+        """Return a leader of any term most of the time, and otherwise a random member."""
         nodes = list(self.nodes.values())
         leaders = [node for node in nodes if node.up and type(node.core.role) is Leader]
         return self.clients.choice(leaders if leaders and self.clients.random() < 0.9 else nodes)
@@ -393,24 +401,24 @@ class World:
     # -------------------------------------------------------------------------------------- members
 
     def transfer(self, node: Node, to: NodeId) -> None:
-        """An operator asks a member to hand its leadership over."""
+        """Ask a member to transfer its leadership."""
         self._tickets += 1
         node.transfers[self._tickets] = node.core.now
         self.post(node, TransferLeadership(ticket=self._tickets, to=to))
 
     def change_members(self, node: Node, change: Change) -> None:
-        """An operator asks a member for a change of the membership."""
+        """Ask a member to change the membership."""
         self._tickets += 1
         node.changes[self._tickets] = change
         self.post(node, ChangeMembers(ticket=self._tickets, change=change))
 
     def crash(self, node: Node) -> None:
-        """The member is gone, and with it what its disk had not synced."""
+        """Crash the member, which may lose the writes that its disk had not synced."""
         node.up = False
         node.disk.crash(self.random)
 
     def restart(self, node: Node) -> None:
-        """The member comes back with what its disk kept."""
+        """Restart the member from its disk."""
         if not node.up:
             self._start(node)
             self.checker.check_start(node)
@@ -423,7 +431,7 @@ class World:
             raise Violation(f"{node.name} cannot start from its disk: {error}") from error
 
     def listens(self, node: Node) -> bool:
-        """Whether a member answers clients."""
+        """Check whether a member is responding to clients."""
         return node.up and self.now >= node.still_until
 
     def _start_ticking(self, node: Node) -> None:
@@ -451,14 +459,14 @@ class World:
 
     # ----------------------------------------------------------------------------------------- rest
 
-    def _check_led(self) -> None:
+    def _check_has_leader(self) -> None:
         for node in self.nodes.values():
             role = node.core.role
             if type(role) is Leader and node.core.commit >= role.start_index:
                 return
         raise Violation("I19: a healed world has no leader that can commit")
 
-    def _check_rest(self, term: Term) -> None:
+    def _check_settled(self, term: Term) -> None:
         committed = self.checker.committed
         final = self._final_configuration()
         for node in self.nodes.values():
@@ -466,12 +474,12 @@ class World:
                 raise Violation(f"I20: {node.name} applied {node.applied} of {len(committed)}")
             if node.waiting or node.reads or node.transfers or node.changes:
                 owed = [*node.waiting.values(), *node.reads, *node.transfers, *node.changes]
-                raise Violation(f"{node.name} still owes {owed}")
+                raise Violation(f"{node.name} has not completed the requests {owed}")
             if node.core.term > term + CALM_TERMS_MAX:
                 raise Violation(f"I22: {node.name} went from term {term} to {node.core.term}")
         for value, index in self.acked.items():
             if committed[index - 1].payload != value:
-                raise Violation(f"I21: what was acknowledged at {index} is not there")
+                raise Violation(f"I21: the value acknowledged at index {index} was lost")
         commands = [entry for entry in committed if entry.kind == Kind.COMMAND]
         payloads = [bytes(entry.payload) for entry in commands]
         if len(dict.fromkeys(payloads)) != len(payloads):
@@ -481,20 +489,22 @@ class World:
                 raise Violation(f"a refused proposal was committed: {payload!r}")
 
     def _final_configuration(self) -> Configuration:
-        """The one a healed world has come to rest in: committed, not joint, and led by it."""
+        """Return the final configuration, and check that it is not joint and the leader uses it."""
         final = Configuration(voters=self.founders)
         for entry in self.checker.committed:
             if entry.kind == Kind.CONFIG:
                 final = decode(entry.payload)
         if final.is_joint:
-            raise Violation(f"I15: a healed world rests in the joint {final}")
+            raise Violation(f"I15: a healed world is stuck in the joint configuration {final}")
         for node in self.nodes.values():
             if type(node.core.role) is Leader and node.core.configuration != final:
-                raise Violation(f"I15: {node.name} leads {node.core.configuration}, not {final}")
+                raise Violation(
+                    f"I15: the leader {node.name} uses {node.core.configuration}, not {final}"
+                )
         return final
 
     def describe(self) -> str:
-        """The last events, for people."""
+        """Return the last events in readable form."""
         lines = []
         for now, name, event, effects in self.event_log:
             lines.append(f"{now / 1_000_000:10.6f} {name} {brief(event)}")
@@ -503,23 +513,23 @@ class World:
 
 
 def kind_of(event: Event) -> str:
-    """A short name for the trace; messages by their own type."""
+    """Return a short name for the event in the trace. A message is named after its type."""
     if type(event) is Received:
         return f"{event.sender} {type(event.message).__name__}"
     return type(event).__name__
 
 
-def brief(thing: object) -> str:
-    """A line without payloads."""
-    if isinstance(thing, Received):
-        return f"{thing.sender} -> {brief(thing.message)}"
-    if isinstance(thing, Send):
-        return f"-> {thing.to} {brief(thing.message)}"
-    if isinstance(thing, AppendEntries | Persist):
-        spots = [f"{entry.index}@{entry.term}" for entry in thing.entries]
-        shown = spots if len(spots) < 4 else [spots[0], "...", spots[-1]]
+def brief(item: object) -> str:
+    """Return a one-line description without payloads."""
+    if isinstance(item, Received):
+        return f"{item.sender} -> {brief(item.message)}"
+    if isinstance(item, Send):
+        return f"-> {item.to} {brief(item.message)}"
+    if isinstance(item, AppendEntries | Persist):
+        labels = [f"{entry.index}@{entry.term}" for entry in item.entries]
+        shown = labels if len(labels) < 4 else [labels[0], "...", labels[-1]]
         rest = [
-            f"{name}={getattr(thing, name)}"
+            f"{name}={getattr(item, name)}"
             for name in (
                 "write",
                 "term",
@@ -530,7 +540,7 @@ def brief(thing: object) -> str:
                 "commit",
                 "round",
             )
-            if hasattr(thing, name)
+            if hasattr(item, name)
         ]
-        return f"{type(thing).__name__}({', '.join(rest)}) [{' '.join(shown)}]"
-    return str(thing)
+        return f"{type(item).__name__}({', '.join(rest)}) [{' '.join(shown)}]"
+    return str(item)

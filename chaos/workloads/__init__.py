@@ -1,1 +1,1 @@
-"""Clients that use a cluster and write down what they see."""
+"""Clients that use a cluster and record what they observe."""

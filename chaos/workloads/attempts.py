@@ -1,8 +1,8 @@
-"""Single attempts: what the client would try again by itself is tried once here, and written down.
+"""Sends requests once, without the client's automatic retries, and records the outcomes.
 
-What a message must not do twice can be judged only where it was tried once. An attempt goes to the
-group's leader, as far as known, and ends as done, as refused (it must not have happened), or
-unknown. After a failure the next one goes to another member.
+Checkers can only detect a duplicate if they know how many attempts were made. An attempt goes to
+the presumed leader of the broker group. Its outcome is done, refused (it must not have taken
+effect) or unknown. After a failure, the next attempt goes to another member.
 """
 
 import time
@@ -30,18 +30,18 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
-BEAT_PAUSE_S = 0.5  # a new leader is to know its producers soon
+HEARTBEAT_INTERVAL_S = 0.5  # A new leader must learn about its producers quickly.
 PRODUCER_GROUP = "chaos-producers"
 
 
 def now_ms() -> int:
-    """The clock that brokers stamp by."""
+    """Return the time on the wall clock, which brokers use for timestamps."""
     return time.time_ns() // 1_000_000
 
 
 @frozen
-class Ending:
-    """How one attempt ended; with the answer, if it was done."""
+class AttemptResult:
+    """The outcome of one attempt, and the response if it succeeded."""
 
     outcome: Outcome
     reply: Reply[Any] | None = None
@@ -53,7 +53,7 @@ class Ending:
 
 @define(eq=False, kw_only=True)
 class Attempts:
-    """A client that gives up at once. Made by `open_attempts`."""
+    """A client that never retries. Use `open_attempts` to create one."""
 
     recorder: Recorder
     brokers: Sequence[str]
@@ -70,20 +70,22 @@ class Attempts:
         body: bytes = b"",
         *,
         accept: Collection[int] = (0,),
-    ) -> Ending:
-        """Ask the leader of this group, which has the topic, once. It is done if the answer's code
-        is one of those to `accept`."""
+    ) -> AttemptResult:
+        """Send the request once to the leader of this broker group, which must have the topic.
+
+        The outcome is done if the response code is in `accept`.
+        """
         try:
             group = (await self.routes.get(topic)).groups.get(broker)
             if group is None:
                 await self.routes.refresh(topic, self.routes.known(topic))
-                return Ending(Outcome.REFUSED)
+                return AttemptResult(Outcome.REFUSED)
         except ClientError:
-            return Ending(Outcome.REFUSED)
+            return AttemptResult(Outcome.REFUSED)
         address = self.members.address(group)
         try:
             connection = await self.pool.get(address)
-            return Ending(
+            return AttemptResult(
                 Outcome.DONE,
                 await connection.call(
                     request, body, timeout_s=retry.ATTEMPT_TIMEOUT_S, accept=accept
@@ -91,13 +93,13 @@ class Attempts:
             )
         except ResponseError as error:
             if retry.member_failed(error.code):
-                await self._turn_away(topic, group, address)
+                await self._switch_member(topic, group, address)
             unknown = error.code == ResponseCode.SYSTEM_ERROR
-            return Ending(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
+            return AttemptResult(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
         except ClientError as error:
-            await self._turn_away(topic, group, address)
+            await self._switch_member(topic, group, address)
             unknown = isinstance(error, Indefinite)
-            return Ending(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
+            return AttemptResult(Outcome.UNKNOWN if unknown else Outcome.REFUSED)
 
     async def send(
         self,
@@ -110,8 +112,8 @@ class Attempts:
         producer_group: str = PRODUCER_GROUP,
         unique_id: str | None = None,
         properties: Mapping[str, str] | None = None,
-    ) -> Ending:
-        """Send the value once; with the unique id of an earlier attempt, the same message again."""
+    ) -> AttemptResult:
+        """Send the value once. Pass an earlier attempt's `unique_id` to resend that message."""
         request = SendMessage(
             producer_group=producer_group,
             topic=topic,
@@ -123,19 +125,19 @@ class Attempts:
             ),
             broker_name=broker,
         )
-        ending = await self.call(topic, broker, request, value.encode())
-        self.recorder.add(Tried(at_ms=now_ms(), topic=topic, value=value, outcome=ending.outcome))
-        return ending
+        attempt = await self.call(topic, broker, request, value.encode())
+        self.recorder.add(Tried(at_ms=now_ms(), topic=topic, value=value, outcome=attempt.outcome))
+        return attempt
 
     async def beat(self, topic: str, data: HeartbeatData) -> None:
-        """Send heartbeats to every member of the topic's groups."""
+        """Send heartbeats to every member of the topic's broker groups."""
         body = encode_heartbeat(data)
         while True:
-            with trio.move_on_after(BEAT_PAUSE_S):
-                async with trio.open_nursery() as beating:
+            with trio.move_on_after(HEARTBEAT_INTERVAL_S):
+                async with trio.open_nursery() as nursery:
                     for address in await self._addresses(topic):
-                        beating.start_soon(self._beat, address, body)
-            await trio.sleep(BEAT_PAUSE_S)
+                        nursery.start_soon(self._beat, address, body)
+            await trio.sleep(HEARTBEAT_INTERVAL_S)
 
     async def _addresses(self, topic: str) -> Sequence[str]:
         try:
@@ -146,13 +148,13 @@ class Attempts:
     async def _beat(self, address: str, body: bytes) -> None:
         try:
             connection = await self.pool.get(address)
-            await connection.call(Heartbeat(), body, timeout_s=BEAT_PAUSE_S)
+            await connection.call(Heartbeat(), body, timeout_s=HEARTBEAT_INTERVAL_S)
         except ClientError:
-            pass  # it is down; the next beat comes soon
+            pass  # The broker is down. The next heartbeat follows soon.
 
-    async def _turn_away(self, topic: str, group: BrokerGroup, address: str) -> None:
+    async def _switch_member(self, topic: str, group: BrokerGroup, address: str) -> None:
         self.members.failed(group, address)
-        with suppress(ClientError):  # the old route will do for another attempt
+        with suppress(ClientError):  # The old route is good enough for another attempt.
             await self.routes.refresh(topic, self.routes.known(topic))
 
 
@@ -164,7 +166,7 @@ async def open_attempts(
     *,
     on_request: OnRequest | None = None,
 ) -> AsyncIterator[Attempts]:
-    """A client of its own for as long as the block lasts."""
+    """Open a separate client for the duration of the block."""
     async with trio.open_nursery() as tasks:
         pool = Pool(tasks, on_request)
         yield Attempts(

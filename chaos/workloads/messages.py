@@ -1,10 +1,10 @@
-"""Producers, consumers and an offset committer on one topic, all through the public client.
+"""Producers, consumers and an offset committer for one topic, using the public client.
 
-With one broker group, producers send to one queue after the other. With several, the client
-chooses, so that it can use another group while one has no leader.
+With one broker group, producers send to each queue in turn. With several, the client chooses the
+queue, so that it can switch to another broker group while one has no leader.
 
-Every client records the attempt before it acts and the outcome after it, so that a history
-separates what was acknowledged from what was only tried.
+Each client records an attempt before making it and the outcome afterwards, so that a history
+distinguishes acknowledged operations from those that were only attempted.
 """
 
 from collections.abc import Sequence
@@ -30,28 +30,29 @@ from dledger_py.client import Client, ClientError, SendRefused, SendUncertain, c
 
 log = structlog.get_logger()
 
-PAUSE_S = 0.002  # between two sends of one producer: some hundred sends a second in all
+# The pause between a producer's sends, which gives a few hundred sends per second in total.
+PAUSE_S = 0.002
 OFFSET_PAUSE_S = 0.05
 COMMITTER_GROUP = "offset-keeper"
 
 
 @define(eq=False, kw_only=True)
 class Workload:
-    """What every client of one run shares."""
+    """The settings and the state that all clients of a run share."""
 
     name_server: str
     client: Client
     topic: str
     group: str
     brokers: Sequence[str]
-    """The groups that have the topic."""
+    """The broker groups that have the topic."""
     queues: int
-    """Of the topic, in each group."""
+    """The topic's number of queues in each broker group."""
     recorder: Recorder
     body_bytes: int = 1024
 
     async def produce(self, name: str, stopped: trio.Event) -> None:
-        """Send one message after the other, to one queue after the other, until `stopped`."""
+        """Send messages one at a time, to each queue in turn, until `stopped` is set."""
         for number in count():
             if stopped.is_set():
                 return
@@ -61,7 +62,7 @@ class Workload:
     async def send(
         self, producer: str, number: int, *, timeout_s: float | None = None
     ) -> ClientError | None:
-        """One send, written down. Returns the error it ended with, if it did."""
+        """Send and record one message. Return the error if the send failed."""
         value = f"{producer}-{number:06d}"
         self.recorder.add(Sent(at_ns=now_ns(), producer=producer, value=value))
         body = value.encode().ljust(self.body_bytes, b".")
@@ -87,7 +88,7 @@ class Workload:
         return None
 
     async def consume(self, name: str) -> None:
-        """Be a member of the group until cancelled, with a client of its own."""
+        """Consume the topic with a separate client until cancelled."""
         async with (
             connect(self.name_server) as client,
             client.consumer(self.group, {self.topic: "*"}, from_="first") as messages,
@@ -106,14 +107,15 @@ class Workload:
                     )
 
     async def keep_offsets(self, stopped: trio.Event) -> None:
-        """Commit growing offsets for a group of its own, and read each back."""
+        """Commit increasing offsets for a separate consumer group, and read each one back."""
         offset = 0
         known: set[str] = set()
         while not stopped.is_set():
             offset += 1
-            broker, queue_id = self._places()[offset % len(self._places())]
+            broker, queue_id = self._all_queues()[offset % len(self._all_queues())]
             try:
-                if broker not in known:  # as a consumer would make the group known
+                # Register the consumer group with a pull, as a consumer would.
+                if broker not in known:
                     await self.client.pull(
                         self.topic, queue_id, 0, broker=broker, group=COMMITTER_GROUP
                     )
@@ -151,7 +153,7 @@ class Workload:
 
     async def inspect(self) -> None:
         """Read every queue from its first offset to its end."""
-        for broker, queue_id in self._places():
+        for broker, queue_id in self._all_queues():
             async for message in read_to_end(self.client, self.topic, broker, queue_id):
                 self.recorder.add(
                     Stored(
@@ -162,11 +164,11 @@ class Workload:
                     )
                 )
 
-    def _places(self) -> list[tuple[str, int]]:
-        """Every queue: its broker and number."""
+    def _all_queues(self) -> list[tuple[str, int]]:
+        """Return the broker and the queue id of every queue."""
         return [(broker, queue_id) for broker in self.brokers for queue_id in range(self.queues)]
 
 
 def value_of(body: bytes) -> str:
-    """The value a message stands for."""
+    """Return the value that identifies the message with this body."""
     return body.rstrip(b".").decode()

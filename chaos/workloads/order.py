@@ -1,8 +1,8 @@
-"""Producers of numbered messages, and consumers that work in order and hand queues on.
+"""Producers of numbered messages, and ordered consumers that hand over their queues.
 
-A consumer works on a queue for a short time, commits, and unlocks it for the others: mistakes at a
-change of owner have many chances to show. It stops by itself when no broker has confirmed for
-`OWNED_S` that the queue is still its own.
+A consumer works on a queue for a short time, commits its offset, and unlocks the queue for the
+others. This gives bugs in ownership changes many chances to appear. A consumer stops if no broker
+has confirmed its lock for `OWNED_S`.
 """
 
 from itertools import count
@@ -32,83 +32,84 @@ from dledger_py.remoting.commands.statistics import MessageQueue
 
 QUEUES = 3
 KEYS = 6
-PAUSE_S = 0.1  # between two numbers of a key
+PAUSE_S = 0.1  # The pause between two messages of a key.
 TWICE_EVERY = 5
 RETRY_S = 0.02
-FREE_S = 0.05  # before a queue of another consumer is tried again
-MESSAGES_AT_ONCE = 8
-STINT_S = 0.5  # how long a queue is worked on before others get it
-LONG_STINT_S = 18.0  # so long that leaders change meanwhile
-OWNED_S = 25.0  # after half a minute it would have to ask again
+FREE_S = 0.05  # The pause before retrying a queue that another consumer has locked.
+PULL_BATCH_SIZE = 8
+STINT_S = 0.5  # How long a consumer keeps a queue.
+LONG_STINT_S = 18.0  # Long enough for the leader to change in the meantime.
+OWNED_S = 25.0  # After 30 s, the consumer would have to renew its lock.
 
 Queue = tuple[str, int]  # broker, queue id
 
 
 @define(eq=False, kw_only=True)
 class Order:
-    """What the producers and consumers share."""
+    """The state that the producers and consumers share."""
 
     attempts: Attempts
     client: Client
 
     async def produce(self, key: str, queue: Queue, stopped: trio.Event) -> None:
-        """Send the numbers of a key, each until it is acknowledged, until `stopped`. Some are sent
-        once more, as by a client that missed the answer.
+        """Send a key's messages until `stopped` is set, retrying each until it is acknowledged.
+
+        Some are then sent again, as if the client had missed the response.
         """
         broker, queue_id = queue
         for number in count():
-            unique_id, heard = self.attempts.ids.make(), 0
-            while heard < (2 if number % TWICE_EVERY == 0 else 1):
+            unique_id, acks = self.attempts.ids.make(), 0
+            while acks < (2 if number % TWICE_EVERY == 0 else 1):
                 if stopped.is_set():
                     return
-                ending = await self.attempts.send(
+                attempt = await self.attempts.send(
                     TOPIC, broker, queue_id, value_of(key, number), unique_id=unique_id
                 )
-                heard += ending.done
-                if not ending.done:
+                acks += attempt.done
+                if not attempt.done:
                     await trio.sleep(RETRY_S)
             await trio.sleep(PAUSE_S)
 
     def queues(self) -> list[Queue]:
-        """Of all groups."""
+        """Return the queues of all broker groups."""
         return [(broker, number) for broker in self.attempts.brokers for number in range(QUEUES)]
 
     def places(self) -> list[tuple[str, Queue]]:
-        """Every key with its queue, for ever."""
+        """Return each key with its queue. The assignment never changes."""
         queues = self.queues()
         return [(f"key{number}", queues[number % len(queues)]) for number in range(KEYS)]
 
     async def consume(self, owner: str, first: int, stint_s: float = STINT_S) -> None:
-        """Work on one queue after the other, beginning with the `first`, until cancelled."""
+        """Consume each queue in turn, starting with number `first`, until cancelled."""
         queues = self.queues()
         for number in count(first):
             queue = queues[number % len(queues)]
-            if await self._take(owner, queue):
+            if await self._lock(owner, queue):
                 await self._work(owner, queue, stint_s)
-                await self._leave(owner, queue)
+                await self._unlock(owner, queue)
             await trio.sleep(FREE_S)
 
-    async def _take(self, owner: str, queue: Queue) -> bool:
+    async def _lock(self, owner: str, queue: Queue) -> bool:
         broker, queue_id = queue
-        ending = await self.attempts.call(TOPIC, broker, LockQueues(), _asked(owner, queue))
-        if ending.reply is None:
+        attempt = await self.attempts.call(TOPIC, broker, LockQueues(), _lock_body(owner, queue))
+        if attempt.reply is None:
             return False
-        if not decode_body(QueuesLocked, ending.reply.body).queues:
+        if not decode_body(QueuesLocked, attempt.reply.body).queues:
             return False
         self.attempts.recorder.add(
             QueueTaken(at_ns=now_ns(), owner=owner, broker=broker, queue_id=queue_id)
         )
         return True
 
-    async def _leave(self, owner: str, queue: Queue) -> None:
+    async def _unlock(self, owner: str, queue: Queue) -> None:
         broker, queue_id = queue
         self.attempts.recorder.add(
             QueueLeft(at_ns=now_ns(), owner=owner, broker=broker, queue_id=queue_id)
         )
-        await self.attempts.call(TOPIC, broker, UnlockQueues(), _asked(owner, queue))
+        await self.attempts.call(TOPIC, broker, UnlockQueues(), _lock_body(owner, queue))
 
     async def _work(self, owner: str, queue: Queue, stint_s: float) -> None:
-        """Handle and commit; what is not committed, the next owner begins with again."""
+        """Handle and commit messages. The next owner repeats anything that was not committed."""
         until = trio.current_time() + stint_s
         offset: int | None = None
         with trio.move_on_after(OWNED_S):
@@ -118,7 +119,8 @@ class Order:
                         offset = await self._committed(queue)
                     offset = await self._handle(owner, queue, offset)
                     await self._commit(queue, offset)
-                except ClientError:  # no leader now: the queue stays ours
+                except ClientError:
+                    # There is no leader at the moment, but the lock is still valid.
                     await trio.sleep(RETRY_S)
 
     async def _committed(self, queue: Queue) -> int:
@@ -147,10 +149,10 @@ class Order:
         )
 
     async def _handle(self, owner: str, queue: Queue, offset: int) -> int:
-        """Handle what comes next, or wait a moment for it; the offset behind it."""
+        """Handle the next messages, waiting briefly if there are none. Return the next offset."""
         broker, queue_id = queue
         result = await self.client.pull(
-            TOPIC, queue_id, offset, MESSAGES_AT_ONCE, broker=broker, group=GROUP, wait_s=STINT_S
+            TOPIC, queue_id, offset, PULL_BATCH_SIZE, broker=broker, group=GROUP, wait_s=STINT_S
         )
         for message in result.messages:
             key, _, number = message.body.decode().rpartition("-")
@@ -164,10 +166,10 @@ class Order:
                     number=int(number),
                 )
             )
-        return max(offset, result.next_offset)  # a member that lags behind names an earlier one
+        return max(offset, result.next_offset)  # A lagging member may return an earlier offset.
 
 
-def _asked(owner: str, queue: Queue) -> bytes:
+def _lock_body(owner: str, queue: Queue) -> bytes:
     broker, queue_id = queue
     wanted = MessageQueue(topic=TOPIC, broker_name=broker, queue_id=queue_id)
     return encode_body(QueuesOfClient(client_id=owner, consumer_group=GROUP, mq_set=(wanted,)))

@@ -1,6 +1,4 @@
-"""Consumers that pop: each message is theirs for a while, and some of them do not acknowledge at
-first.
-"""
+"""Pop consumers, which leave some messages unacknowledged on their first delivery."""
 
 from itertools import count
 
@@ -27,15 +25,18 @@ from dledger_py.remoting.wire.message import Record, decode_records
 QUEUES = 2
 CONSUMERS = 3
 PAUSE_S = 0.05
-AGAIN_S = 0.05
+RETRY_S = 0.05
 INVISIBLE_MS = 4_000
-"""Longer than an election: an acknowledgement that waits for a leader is to be in time."""
+"""The invisible time is longer than an election, so that an acknowledgement that has to wait for a
+new leader is still in time.
+"""
 
 POLL_MS = 500
 BATCH = 4
 
 FATES = ("taken", "taken", "silent", "taken")
-"""One after the other. The first consumer of a `silent` message does not acknowledge it."""
+"""Messages cycle through these fates. A `silent` message is not acknowledged on its first delivery.
+"""
 
 
 @define(eq=False, kw_only=True)
@@ -45,7 +46,7 @@ class Pops:
     attempts: Attempts
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send messages, in whose values stands what becomes of them, until `stopped`."""
+        """Send messages until `stopped` is set. Each value includes the message's fate."""
         brokers = self.attempts.brokers
         for number in count():
             if stopped.is_set():
@@ -56,13 +57,13 @@ class Pops:
             await trio.sleep(PAUSE_S)
 
     async def consume(self) -> None:
-        """Be the group until cancelled: several consumers of each broker."""
+        """Run several consumers for each broker group until cancelled."""
         async with trio.open_nursery() as consumers:
             for broker in self.attempts.brokers:
                 for _ in range(CONSUMERS):
-                    consumers.start_soon(self._pop_for_ever, broker)
+                    consumers.start_soon(self._pop_forever, broker)
 
-    async def _pop_for_ever(self, broker: str) -> None:
+    async def _pop_forever(self, broker: str) -> None:
         while True:
             began_ms = now_ms()
             request = PopMessage(
@@ -74,14 +75,14 @@ class Pops:
                 poll_time=POLL_MS,
                 born_time=began_ms,
             )
-            ending = await self.attempts.call(
+            attempt = await self.attempts.call(
                 TOPIC, broker, request, accept=(0, ResponseCode.POLLING_TIMEOUT)
             )
-            if ending.reply is None or ending.reply.code != ResponseCode.SUCCESS:
-                await trio.sleep(0 if ending.done else AGAIN_S)
+            if attempt.reply is None or attempt.reply.code != ResponseCode.SUCCESS:
+                await trio.sleep(0 if attempt.done else RETRY_S)
                 continue
-            for record in decode_records(ending.reply.body):
-                handle = _handle_of(record, ending.reply.header, broker)
+            for record in decode_records(attempt.reply.body):
+                handle = _handle_of(record, attempt.reply.header, broker)
                 value = record.body.decode()
                 self.attempts.recorder.add(
                     Popped(
@@ -96,7 +97,7 @@ class Pops:
                     await self._acknowledge(value, handle)
 
     async def _acknowledge(self, value: str, handle: Handle) -> None:
-        """Until that is heard, or the message is the consumer's no more."""
+        """Retry the acknowledgement until it succeeds or the invisible time expires."""
         until_ms = handle.pop_ms + handle.invisible_ms
         request = AckMessage(
             consumer_group=GROUP,
@@ -106,23 +107,23 @@ class Pops:
             offset=handle.offset,
         )
         while now_ms() < until_ms:
-            ending = await self.attempts.call(TOPIC, handle.broker_name, request)
+            attempt = await self.attempts.call(TOPIC, handle.broker_name, request)
             self.attempts.recorder.add(
                 PopAcknowledged(
                     value=value,
                     popped_ms=handle.pop_ms,
                     until_ms=until_ms,
                     at_ms=now_ms(),
-                    outcome=ending.outcome,
+                    outcome=attempt.outcome,
                 )
             )
-            if ending.outcome is Outcome.DONE:
+            if attempt.outcome is Outcome.DONE:
                 return
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_S)
 
 
 def _handle_of(record: Record, reply: PopReply, broker: str) -> Handle:
-    """As clients make it."""
+    """Build the receipt handle in the same way as the clients do."""
     text = record.property(props.POP_CK)
     if text is not None:
         return decode_handle(text)

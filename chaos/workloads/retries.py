@@ -1,4 +1,4 @@
-"""A consumer that cannot handle some messages: it gives them back, some of them again and again."""
+"""A consumer that fails to handle some messages and sends them back, some of them repeatedly."""
 
 from itertools import count
 
@@ -15,16 +15,18 @@ from dledger_py.remoting.wire.message import parse_offset_message_id
 
 QUEUES = 2
 PAUSE_S = 0.1
-AGAIN_S = 0.05
-TRIES_MAX = 1_000  # far beyond every election
+RETRY_S = 0.05
+TRIES_MAX = 1_000  # Enough to outlast any election.
 WAIT_S = 0.5
 LEVEL = 1
 LEVEL_MS = 1_000
 TIMES_MAX = 2
-"""How often a message may come back that is never handled, before it is a dead letter."""
+"""The number of redeliveries after which a failing message becomes a dead letter."""
 
 FATES = ("handled", "once", "twice", "dropped", "hopeless", "handled")
-"""One after the other. `dropped` is given up at once; `hopeless` comes back too often."""
+"""Messages cycle through these fates. A `dropped` message is rejected immediately, and a `hopeless`
+one exceeds the retry limit.
+"""
 
 
 @define(eq=False, kw_only=True)
@@ -35,7 +37,7 @@ class Retries:
     client: Client
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send messages, in whose values stands what becomes of them, until `stopped`."""
+        """Send messages until `stopped` is set. Each value includes the message's fate."""
         brokers = self.attempts.brokers
         for number in count():
             if stopped.is_set():
@@ -46,7 +48,7 @@ class Retries:
             await trio.sleep(PAUSE_S)
 
     async def consume(self) -> None:
-        """Be the group: follow its topic and its retry topic until cancelled."""
+        """Consume the topic and the consumer group's retry topic until cancelled."""
         async with trio.open_nursery() as readers:
             for broker in self.attempts.brokers:
                 readers.start_soon(self._read, RETRY_TOPIC, broker, 0)
@@ -60,24 +62,25 @@ class Retries:
                 result = await self.client.pull(
                     topic, queue_id, offset, broker=broker, group=GROUP, wait_s=WAIT_S
                 )
-            except ClientError:  # no leader now, or no retry topic yet
-                await trio.sleep(AGAIN_S)
+            except ClientError:  # There is no leader, or the retry topic does not exist yet.
+                await trio.sleep(RETRY_S)
                 continue
             for message in result.messages:
                 self.attempts.recorder.add(found(message))
                 await self._handle(message)
-            offset = max(offset, result.next_offset)  # a member that lags names an earlier one
+            # A lagging member may return an earlier offset.
+            offset = max(offset, result.next_offset)
 
     async def _handle(self, message: Message) -> None:
-        """Give it back, until that is acknowledged, if it is one that is to be given back."""
+        """Send the message back if its fate requires that, retrying until it is acknowledged."""
         fate = message.body.decode().partition("-")[0]
-        back = {"once": 1, "twice": 2, "dropped": 1, "hopeless": TIMES_MAX + 1}.get(fate, 0)
-        if message.reconsume_times >= back:
+        failures = {"once": 1, "twice": 2, "dropped": 1, "hopeless": TIMES_MAX + 1}.get(fate, 0)
+        if message.reconsume_times >= failures:
             return
         for _ in range(TRIES_MAX):
             if await self._send_back(message, give_up=fate == "dropped") is Outcome.DONE:
                 return
-            await trio.sleep(AGAIN_S)
+            await trio.sleep(RETRY_S)
 
     async def _send_back(self, message: Message, *, give_up: bool) -> Outcome:
         _host, _port, position = parse_offset_message_id(message.offset_message_id)
@@ -92,14 +95,14 @@ class Retries:
             broker_name=message.queue.broker,
         )
         earliest_ms = now_ms() + (0 if dead else LEVEL_MS)
-        ending = await self.attempts.call(TOPIC, message.queue.broker, request)
+        attempt = await self.attempts.call(TOPIC, message.queue.broker, request)
         self.attempts.recorder.add(
             SentBack(
                 value=message.body.decode(),
                 times=message.reconsume_times,
                 dead=dead,
                 earliest_ms=earliest_ms,
-                outcome=ending.outcome,
+                outcome=attempt.outcome,
             )
         )
-        return ending.outcome
+        return attempt.outcome

@@ -1,4 +1,4 @@
-"""Delayed messages, by level and by time, and recalls up to the last moment."""
+"""Sends messages with delay levels and delivery times, and recalls some just before delivery."""
 
 from itertools import count
 from random import Random
@@ -17,23 +17,25 @@ PAUSE_S = 0.02
 LEVELS_MS = {1: 1_000, 2: 5_000}
 SOON_MS = (200, 4_000)
 FAR_MS = (21_000, 26_000)
-"""More than 20 s ahead a message waits in an outer ring of the wheel, and is moved inwards once."""
-TRIES_MAX = 100  # far beyond every election
-RECALLED = 0.25  # of those that can be
+"""A message that is due in more than 20 s waits in an outer ring of the timer wheel, and is moved
+inwards once.
+"""
+TRIES_MAX = 100  # Enough to outlast any election.
+RECALLED = 0.25  # The fraction of recallable messages that is recalled.
 LAST_MOMENT_MS = 40
 
 
 @define(eq=False, kw_only=True)
 class Timers:
-    """The producer; it sends one message after the other."""
+    """The producer, which sends one message at a time."""
 
     attempts: Attempts
     far: bool
-    """Whether some messages are timed so far ahead that they are moved inwards."""
+    """Whether some delays are long enough to use an outer ring of the timer wheel."""
     random: Random = field(factory=lambda: Random(7))
 
     async def run(self, stopped: trio.Event) -> None:
-        """Send until `stopped`, and end when the last recall has."""
+        """Send messages until `stopped` is set, and return after the last recall has completed."""
         async with trio.open_nursery() as recalling:
             for number in count():
                 if stopped.is_set():
@@ -44,39 +46,44 @@ class Timers:
     async def _send(self, number: int, recalling: trio.Nursery) -> None:
         brokers = self.attempts.brokers
         broker = brokers[number % len(brokers)]
-        timed, wish = self._timed(f"timed-{number:06d}", broker, number)
+        timed, properties = self._timed(f"timed-{number:06d}", broker, number)
         self.attempts.recorder.add(timed)
         unique_id = self.attempts.ids.make()
         for _ in range(TRIES_MAX):
-            ending = await self.attempts.send(
-                TOPIC, broker, timed.queue_id, timed.value, unique_id=unique_id, properties=wish
+            attempt = await self.attempts.send(
+                TOPIC,
+                broker,
+                timed.queue_id,
+                timed.value,
+                unique_id=unique_id,
+                properties=properties,
             )
-            if ending.outcome is not Outcome.UNKNOWN:
+            if attempt.outcome is not Outcome.UNKNOWN:
                 break
             await trio.sleep(PAUSE_S)
-        if ending.reply is None:
+        if attempt.reply is None:
             return
-        handle = ending.reply.header.recall_handle
+        handle = attempt.reply.header.recall_handle
         if handle is not None and self.random.random() < RECALLED:
             recalling.start_soon(self._recall, timed, broker, handle)
 
     def _timed(self, value: str, broker: str, number: int) -> tuple[Timed, dict[str, str]]:
-        """When a message is due, and how it is asked for."""
+        """Choose a delay, and return its event and the message properties that request it."""
         now = now_ms()
         level, exact = 0, False
         match number % 6:
             case 0 | 1 as kind:
                 level = kind + 1
-                after_ms, wish = LEVELS_MS[level], {props.DELAY: str(level)}
+                after_ms, properties = LEVELS_MS[level], {props.DELAY: str(level)}
             case 2:
                 after_ms = 1_000 * self.random.randint(1, 4)
-                wish = {props.TIMER_DELAY_SEC: str(after_ms // 1_000)}
+                properties = {props.TIMER_DELAY_SEC: str(after_ms // 1_000)}
             case 3:
                 after_ms = self.random.randint(*SOON_MS)
-                wish = {props.TIMER_DELAY_MS: str(after_ms)}
+                properties = {props.TIMER_DELAY_MS: str(after_ms)}
             case kind:
                 after_ms = self.random.randint(*(FAR_MS if self.far and kind == 4 else SOON_MS))
-                wish, exact = {props.TIMER_DELIVER_MS: str(now + after_ms)}, True
+                properties, exact = {props.TIMER_DELIVER_MS: str(now + after_ms)}, True
         timed = Timed(
             value=value,
             broker=broker,
@@ -85,13 +92,13 @@ class Timers:
             level=level,
             exact=exact,
         )
-        return timed, wish
+        return timed, properties
 
     async def _recall(self, timed: Timed, broker: str, handle: str) -> None:
-        """Some time before it is due: often in the very last moment, sometimes too late."""
+        """Recall the message before it is due, often at the last moment and sometimes too late."""
         left_ms = timed.earliest_ms - now_ms()
         before_ms = self.random.choice((LAST_MOMENT_MS, left_ms)) * self.random.random()
         await trio.sleep(max(0, left_ms - before_ms) / 1000)
         request = RecallMessage(topic=TOPIC, recall_handle=handle, broker_name=broker)
-        ending = await self.attempts.call(TOPIC, broker, request)
-        self.attempts.recorder.add(Recalled(value=timed.value, outcome=ending.outcome))
+        attempt = await self.attempts.call(TOPIC, broker, request)
+        self.attempts.recorder.add(Recalled(value=timed.value, outcome=attempt.outcome))

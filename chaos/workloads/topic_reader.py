@@ -1,4 +1,4 @@
-"""Reading topics from their first message to their end, and writing down what stands where."""
+"""Reads topics from start to end, and records the position of each message."""
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 
@@ -11,7 +11,7 @@ from dledger_py.client import Client, ClientError, Message, NoRoute
 
 FOLLOW_PAUSE_S = 0.3
 LAGGING_S = 0.05
-EMPTY_MAX = 200  # a member that just went on is behind for a moment, not for ten seconds
+EMPTY_MAX = 200  # A member that has just resumed lags briefly, but not for ten seconds.
 
 Place = tuple[str, str, int]  # topic, broker, queue id
 
@@ -19,7 +19,7 @@ Place = tuple[str, str, int]  # topic, broker, queue id
 async def read_to_end(
     client: Client, topic: str, broker: str, queue_id: int, offset: int | None = None
 ) -> AsyncIterator[Message]:
-    """The messages of a queue, from its first offset or this one, up to its end of now."""
+    """Yield a queue's messages from `offset` (by default the first) to its current end."""
     place = (topic, queue_id)
     if offset is None:
         offset = await client.min_offset(*place, broker=broker)
@@ -33,12 +33,12 @@ async def read_to_end(
             offset, empty = result.next_offset, 0
             continue
         empty += 1
-        assert empty < EMPTY_MAX, f"queue {queue_id} of {topic} stands still at {offset}"
+        assert empty < EMPTY_MAX, f"queue {queue_id} of {topic} is stuck at offset {offset}"
         await trio.sleep(LAGGING_S)
 
 
 def found(message: Message, *, at_end: bool = False) -> Found:
-    """What is written down of a message that was read."""
+    """Return the event that records a message that was read."""
     queue = message.queue
     return Found(
         topic=queue.topic,
@@ -54,7 +54,7 @@ def found(message: Message, *, at_end: bool = False) -> Found:
 
 @define(eq=False, kw_only=True)
 class Follower:
-    """Reads topics while they grow, so that a place is seen more than once."""
+    """Reads topics while they grow, so that each position is observed more than once."""
 
     client: Client
     recorder: Recorder
@@ -62,14 +62,14 @@ class Follower:
     _next: dict[Place, int] = field(factory=dict)
 
     async def follow(self) -> None:
-        """Until cancelled."""
+        """Read new messages until cancelled."""
         while True:
             await self.catch_up()
             await trio.sleep(FOLLOW_PAUSE_S)
 
     async def catch_up(self) -> None:
-        """Read what has come since the last time, as far as it can be read now."""
-        for place in await self._places():
+        """Read the messages that have arrived since the last call, skipping unavailable queues."""
+        for place in await self._all_queues():
             topic, broker, queue_id = place
             try:
                 async for message in read_to_end(
@@ -78,20 +78,20 @@ class Follower:
                     self.recorder.add(found(message))
                     self._next[place] = message.queue_offset + 1
             except ClientError:
-                pass  # there is no leader now: the next time will do
+                pass  # There is no leader at the moment. The next call will catch up.
 
     async def read_all(self) -> None:
-        """Read everything once more, now that all is over. Raises: ClientError."""
-        for topic, broker, queue_id in await self._places():
+        """Read all messages again at the end of the run. Raise ClientError if a read fails."""
+        for topic, broker, queue_id in await self._all_queues():
             async for message in read_to_end(self.client, topic, broker, queue_id):
                 self.recorder.add(found(message, at_end=True))
 
-    async def _places(self) -> Iterable[Place]:
-        places = []
+    async def _all_queues(self) -> Iterable[Place]:
+        found_queues = []
         for topic in self.topics:
             try:
                 queues = await self.client.queues(topic)
             except NoRoute:
-                continue  # the topic was not needed yet
-            places += [(queue.topic, queue.broker, queue.queue_id) for queue in queues]
-        return places
+                continue  # The topic has not been created yet.
+            found_queues += [(queue.topic, queue.broker, queue.queue_id) for queue in queues]
+        return found_queues

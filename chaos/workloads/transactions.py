@@ -1,7 +1,7 @@
-"""A producer of transactions: it ends some at once and leaves others to the check-back.
+"""A transactional producer that resolves some transactions itself and others by check-back.
 
-The value of a transaction says how it ends, so that a check can be answered for a half message
-whose send got no answer.
+A message's value says how its transaction ends, so the producer can respond to a check even if the
+send of the half message got no response.
 """
 
 from itertools import count
@@ -37,69 +37,74 @@ FATES = (
     *("rollback", "rollback-twice"),
     *("checked-commit", "checked-rollback", "checked-late", "mute"),
 )
-"""One after the other. `-twice`: the same decision again, then the other one, which must not count.
-`-later`: it is delayed as well. `checked-late`: only the second check is answered. `mute`: none is.
+"""Transactions cycle through these fates.
+
+- `-twice`: the decision is repeated and then contradicted, which must have no effect.
+- `-later`: the message is also delayed.
+- `checked-late`: the producer responds only to the second check.
+- `mute`: the producer responds to no check.
 """
 
 
 @define(eq=False, kw_only=True)
 class Transactions:
-    """The producer, which also answers checks."""
+    """The producer, which also responds to transaction checks."""
 
     attempts: Attempts
     checks: trio.MemoryReceiveChannel[Frame]
-    """Where `taken_by` puts what brokers ask."""
+    """The check requests from brokers, which `taken_by` queues."""
     _asked: dict[str, int] = field(factory=dict)
 
     async def produce(self, stopped: trio.Event) -> None:
-        """Send half messages, and end those that are to be ended, until `stopped`."""
+        """Send half messages and resolve them according to their fates, until `stopped` is set."""
         for number in count():
             if stopped.is_set():
                 return
-            await self._one(number)
+            await self._run_transaction(number)
             await trio.sleep(PAUSE_S)
 
     async def answer_checks(self) -> None:
-        """Until cancelled."""
-        async with trio.open_nursery() as answering:
+        """Respond to transaction checks until cancelled."""
+        async with trio.open_nursery() as nursery:
             async for frame in self.checks:
-                answering.start_soon(self._answer, frame)
+                nursery.start_soon(self._respond_to_check, frame)
 
-    async def _one(self, number: int) -> None:
+    async def _run_transaction(self, number: int) -> None:
         fate = FATES[number % len(FATES)]
         brokers = self.attempts.brokers
         broker = brokers[number % len(brokers)]
         value = f"{fate}-{number:06d}"
-        wish = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: GROUP}
+        properties = {props.TRANSACTION_PREPARED: "true", props.PRODUCER_GROUP: GROUP}
         if fate == "commit-later":
-            wish[props.DELAY] = "1"
-        ending = await self.attempts.send(
+            properties[props.DELAY] = "1"
+        attempt = await self.attempts.send(
             TOPIC,
             broker,
             number % QUEUES,
             value,
             sys_flag=TRANSACTION_PREPARED,
             producer_group=GROUP,
-            properties=wish,
+            properties=properties,
         )
-        if ending.reply is None or fate.startswith(("checked", "mute")):
+        if attempt.reply is None or fate.startswith(("checked", "mute")):
             return
-        half = ending.reply.header
+        half = attempt.reply.header
         commit = fate.startswith("commit")
-        words = (commit, commit, not commit) if fate.endswith("twice") else (commit,)
-        for word in words:
+        decisions = (commit, commit, not commit) if fate.endswith("twice") else (commit,)
+        for decision in decisions:
             outcome = await self._end(
                 value,
                 broker,
                 half.queue_offset,
                 parse_offset_message_id(half.msg_id)[2],
-                commit=word,
+                commit=decision,
                 by_check=False,
             )
             if outcome is not Outcome.DONE:
-                return  # it will be asked; the other word might be the first to arrive
+                # Leave it to a check, because the opposite decision might otherwise arrive first.
+                return
 
-    async def _answer(self, frame: Frame) -> None:
+    async def _respond_to_check(self, frame: Frame) -> None:
         check = decode_request(frame.code, frame.fields)
         assert isinstance(check, CheckTransactionState)
         half = decode_record(frame.body)
@@ -138,14 +143,14 @@ class Transactions:
             from_transaction_check=by_check,
             broker_name=broker,
         )
-        ending = await self.attempts.call(TOPIC, broker, request)
+        attempt = await self.attempts.call(TOPIC, broker, request)
         self.attempts.recorder.add(
-            Ended(value=value, commit=commit, by_check=by_check, outcome=ending.outcome)
+            Ended(value=value, commit=commit, by_check=by_check, outcome=attempt.outcome)
         )
-        return ending.outcome
+        return attempt.outcome
 
 
 def taken_by(checks: trio.MemorySendChannel[Frame], _connection: Connection, frame: Frame) -> None:
-    """What to do with a request of a broker: keep the checks."""
+    """Handle a request from a broker by queueing it if it is a transaction check."""
     if frame.code == CheckTransactionState.code:
         checks.send_nowait(frame)

@@ -1,4 +1,4 @@
-"""Each judge passes a good history and catches the smallest bad one."""
+"""Tests that each checker passes a valid history and catches a minimal invalid one."""
 
 import pytest
 from attrs import evolve
@@ -101,7 +101,7 @@ def test_the_smallest_bad_history_is_caught(checker, events: list[Event]) -> Non
     assert 1 == len(checker(History(events)))
 
 
-def test_a_query_that_began_before_the_commit_was_answered_may_miss_it() -> None:
+def test_a_query_that_started_before_a_commit_was_acknowledged_may_miss_it() -> None:
     assert () == rewound(History([committed(9, at=5), read(4, began=4)]))
 
 
@@ -111,7 +111,7 @@ def test_two_producers_may_interleave() -> None:
     assert () == reordered(History(events))
 
 
-def test_places_and_offsets_are_those_of_one_broker() -> None:
+def test_positions_and_offsets_are_checked_per_broker_group() -> None:
     events = [
         sent("a"),
         evolve(acked("a", 7), broker="x"),
@@ -124,7 +124,7 @@ def test_places_and_offsets_are_those_of_one_broker() -> None:
         *(sent(f"a{offset}") for offset in range(7)),
         *(evolve(stored(f"a{offset}", offset), broker="x") for offset in range(7)),
         evolve(stored("a", 7), broker="x"),
-        evolve(stored("a", 1), broker="y"),  # a client may turn to another group
+        evolve(stored("a", 1), broker="y"),  # A client may switch to another broker group.
         evolve(stored("b", 0), broker="y"),
     ]
 
@@ -134,10 +134,18 @@ def test_places_and_offsets_are_those_of_one_broker() -> None:
 @pytest.mark.parametrize(
     ("checker", "events", "where"),
     [
-        (displaced, [acked("a", 3), stored("b", 3)], "queue 0 of x offset 3 held a and b"),
+        (
+            displaced,
+            [acked("a", 3), stored("b", 3)],
+            "queue 0 of x offset 3 contained both a and b",
+        ),
         (holes, [stored("a", 0), stored("b", 2)], "queue 0 of x has 2 messages"),
         (repeated, [stored("a", 0), stored("a", 2)], "first at queue 0 of x offset 0, last at"),
-        (rewound, [committed(9, at=1), read(4, began=2)], "group g queue 0 of x was at 9"),
+        (
+            rewound,
+            [committed(9, at=1), read(4, began=2)],
+            "group g committed offset 9 for queue 0 of x",
+        ),
         (reordered, [acked("a", 1), acked("b", 0)], "1 then 0 of queue 0 of x"),
     ],
 )
@@ -171,7 +179,7 @@ def test_a_gap_is_the_longest_pause_between_a_fault_and_the_next() -> None:
     ) == write_gaps(History(events))
 
 
-def test_a_pause_that_outlasts_a_fault_belongs_to_the_next_one_too() -> None:
+def test_a_pause_that_outlasts_a_fault_also_counts_for_the_next_fault() -> None:
     events = [
         acked("a", 0, at=1 * SECOND),
         fault(2 * SECOND, "n1"),
@@ -188,7 +196,7 @@ def test_a_fault_after_which_nothing_was_acknowledged_has_an_infinite_gap() -> N
     assert (Gap(what="killed", nodes=("n1",), seconds=float("inf")),) == write_gaps(History(events))
 
 
-def test_a_pause_of_writes_may_be_so_long_and_no_longer() -> None:
+def test_a_write_pause_over_the_limit_is_reported() -> None:
     gaps = [Gap(what="healed", nodes=("n1",), seconds=seconds) for seconds in (1.9, 2.0, 2.1)]
 
     (finding,) = stalled(gaps, at_most_s=2.0)

@@ -1,4 +1,4 @@
-"""The network between members: what is held, what is delivered, who is told."""
+"""Tests how the fault-injecting network buffers, delivers and resets traffic between members."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,12 +11,12 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from chaos.nemesis.network import Network, Way, open_network
 
 DEADLINE_S = 20
-HOLD_S = 0.2  # how long nothing may arrive where nothing should
+HOLD_S = 0.2  # How long a test waits to confirm that nothing arrives.
 
 
 @define(eq=False)
 class Ends:
-    """A connection that n0 dialled to n1, through the network."""
+    """A connection from n0 to n1 through the network."""
 
     network: Network
     client: trio.SocketStream
@@ -37,48 +37,48 @@ async def connected() -> AsyncIterator[Ends]:
                 yield Ends(network, client, server)
 
 
-async def said(
+async def arrives(
     speaker: trio.SocketStream, listener: trio.SocketStream, word: bytes, within_s: float = HOLD_S
 ) -> bool:
-    """Whether a word arrives in time."""
+    """Send some bytes, and check whether they arrive in time."""
     await speaker.send_all(word)
     with trio.move_on_after(within_s):
-        return await heard(listener, len(word)) == word
+        return await receive_exactly(listener, len(word)) == word
     return False
 
 
-async def heard(stream: trio.SocketStream, size: int) -> bytes:
+async def receive_exactly(stream: trio.SocketStream, size: int) -> bytes:
     found = b""
     while len(found) < size and (more := await stream.receive_some(size - len(found))):
         found += more
     return found
 
 
-async def test_both_directions_are_carried_until_each_side_is_done() -> None:
+async def test_both_directions_are_forwarded_until_each_side_closes() -> None:
     async with connected() as ends:
         large = bytes(range(256)) * 4096
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ends.client.send_all, large)
-            assert large == await heard(ends.server, len(large))
+            assert large == await receive_exactly(ends.server, len(large))
         await ends.server.send_all(b"answer")
-        assert b"answer" == await heard(ends.client, 6)
+        assert b"answer" == await receive_exactly(ends.client, 6)
         await ends.client.send_eof()
         assert b"" == await ends.server.receive_some()
 
 
 @pytest.mark.parametrize("deaf", [False, True])
-async def test_one_direction_is_held_and_the_other_goes_on(deaf: bool) -> None:
+async def test_blocking_one_direction_does_not_affect_the_other(deaf: bool) -> None:
     async with connected() as ends:
         blocked, open_ = (ends.client, ends.server), (ends.server, ends.client)
         if deaf:
             blocked, open_ = open_, blocked
         ends.network.cut_off("n0", ["n1"], outwards=not deaf, inwards=deaf)
 
-        assert not await said(*blocked, b"first")
-        assert not await said(*blocked, b"second")
-        assert await said(*open_, b"word", DEADLINE_S)
+        assert not await arrives(*blocked, b"first")
+        assert not await arrives(*blocked, b"second")
+        assert await arrives(*open_, b"word", DEADLINE_S)
         ends.network.heal()
-        assert b"firstsecond" == await heard(blocked[1], 11)
+        assert b"firstsecond" == await receive_exactly(blocked[1], 11)
 
 
 async def test_a_dial_over_a_blocked_link_waits_and_connects_later() -> None:
@@ -95,13 +95,13 @@ async def test_a_dial_over_a_blocked_link_waits_and_connects_later() -> None:
                 assert waiting.cancelled_caught
                 network.heal()
                 async with await listener.accept() as server:
-                    assert b"hello" == await heard(server, 5)
+                    assert b"hello" == await receive_exactly(server, 5)
 
 
 async def test_broken_connections_are_reset_on_both_sides() -> None:
     async with connected() as ends:
-        ends.network.break_connections("n2")  # of another member
-        assert await said(ends.client, ends.server, b"word", DEADLINE_S)
+        ends.network.break_connections("n2")  # This is an unrelated member.
+        assert await arrives(ends.client, ends.server, b"word", DEADLINE_S)
         ends.network.break_connections("n1")
 
         for stream in (ends.client, ends.server):
@@ -124,10 +124,10 @@ async def test_bytes_arrive_after_the_delay(autojump_clock: MockClock) -> None:
     await way.wait_arrival(start, 10)
     again = trio.current_time() - start
 
-    assert (3.0, 3.0) == (delayed, again)  # a delay is no limit to how much is under way
+    assert (3.0, 3.0) == (delayed, again)  # A delay does not limit the data in flight.
 
 
-async def test_a_slow_way_carries_so_many_bytes_a_second(autojump_clock: MockClock) -> None:
+async def test_a_throttled_link_limits_the_bytes_per_second(autojump_clock: MockClock) -> None:
     way = Way(bytes_per_s=1000)
     start = trio.current_time()
     for _ in range(3):
@@ -136,7 +136,7 @@ async def test_a_slow_way_carries_so_many_bytes_a_second(autojump_clock: MockClo
     assert 1.5 == trio.current_time() - start
 
 
-async def test_a_blocked_link_holds_what_was_sent_before() -> None:
+async def test_a_blocked_link_holds_back_data_that_is_already_in_flight() -> None:
     way = Way()
     arrived = trio.Event()
 

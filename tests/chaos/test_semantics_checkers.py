@@ -1,4 +1,4 @@
-"""Each judge of the semantics passes a good history and catches the smallest bad one."""
+"""Tests that each feature checker passes a valid history and catches a minimal invalid one."""
 
 import pytest
 from attrs import evolve
@@ -235,10 +235,10 @@ POPS: list[Event] = [
     acknowledged("p1"),
     to_pop("p2", UNKNOWN),
     popped("p2"),
-    acknowledged("p2", 201),  # too late: the outcome is unknown
+    acknowledged("p2", 201),  # This is too late, so its effect is unknown.
     popped("p2", 200, until=300, began=210, times=1),
     acknowledged("p2", 250, 300),
-    popped("p2", 300, until=400, began=240, times=2),  # by one that asked before
+    popped("p2", 300, until=400, began=240, times=2),  # The request started earlier.
     acknowledged("p2", 350, 400, UNKNOWN),
     to_pop("p3", UNKNOWN),
     to_pop("p4", REFUSED),
@@ -348,39 +348,37 @@ def test_the_smallest_bad_history_is_caught(checker, events: list[Event]) -> Non
         (pops.pops_idle, lambda event: isinstance(event, Popped) and event.times, 1),
     ],
 )
-def test_a_run_in_which_something_never_happened_proves_nothing(
-    checker, without, count: int
-) -> None:
+def test_a_run_that_never_exercises_a_feature_fails(checker, without, count: int) -> None:
     assert count == len(checker(History([event for event in GOOD if not without(event)])))
 
 
-def test_two_groups_do_not_know_what_the_other_stores() -> None:
+def test_duplicates_in_different_broker_groups_are_allowed() -> None:
     events = [Stored(value="a", broker=broker, queue_id=0, offset=0) for broker in ("x", "y")]
 
     assert () == repeated(History(events))
 
 
-def test_a_place_that_is_read_twice_counts_once() -> None:
+def test_a_position_that_is_read_twice_counts_once() -> None:
     events = [*delayed("a"), evolve(delivered("a"), at_end=False), delivered("a")]
 
     assert () == timers.timers_repeated(History(events))
 
 
-def test_a_message_sent_after_another_was_due_may_stand_behind_it() -> None:
+def test_a_message_sent_after_another_was_due_may_be_delivered_after_it() -> None:
     late = [timed("a", 100), tried("a", timers.TOPIC, at=100)]
     events = [*late, *delayed("b", 150), delivered("b", 0), delivered("a", 1)]
 
     assert () == timers.timers_reordered(History(events))
 
 
-def test_what_was_far_ahead_may_change_places() -> None:
+def test_messages_with_long_delays_may_be_reordered() -> None:
     far = 10_002
     events = [*delayed("a", far), *delayed("b", 20_000), delivered("b", 0), delivered("a", 1)]
 
     assert () == timers.timers_reordered(History(events))
 
 
-def test_times_that_are_close_to_each_other_may_change_places() -> None:
+def test_messages_with_close_delivery_times_may_be_reordered() -> None:
     events = [*delayed("a", 100), *delayed("b", 149), delivered("b", 0), delivered("a", 1)]
 
     assert () == timers.timers_reordered(History(events))
@@ -394,29 +392,31 @@ def test_times_that_are_close_to_each_other_may_change_places() -> None:
         (checked("t", 1, age=999), False),
     ],
 )
-def test_a_producer_is_asked_neither_too_early_nor_too_often(check: Checked, right: bool) -> None:
+def test_transaction_checks_must_not_be_too_early_or_too_frequent(
+    check: Checked, right: bool
+) -> None:
     findings = transactions.wrongly_checked(History([check]), timeout_ms=1_000, checks_max=5)
 
     assert right is not bool(findings)
 
 
-def test_the_figures_are_reported() -> None:
+def test_the_summary_lines_are_reported() -> None:
     history = History(GOOD)
 
-    assert (
-        "delayed: 3 delivered, the latest 5 ms after its time; 1 of 3 recalls were in time"
-        == timers.figures(history)
+    assert "delayed: 3 delivered, at most 5 ms late; 1 of 3 recalls were in time" == timers.figures(
+        history
     )
     assert (
         "transactions: 3 committed, 2 rolled back, 1 expired;"
-        " 2 ended by an answer to one of 2 checks" == transactions.figures(history)
+        " 2 resolved by 2 checks" == transactions.figures(history)
     )
-    assert "in order: 2 handled, 1 of them again; queues changed hands 1 times" == order.figures(
+    assert "in order: 2 handled, 1 repeated; queues changed owners 1 times" == order.figures(
         history
     )
-    assert "retries: 2 came again, 2 are dead letters; 1 answers were not heard" == retries.figures(
+    assert "retries: 2 redelivered, 2 dead letters; 1 requests got no response" == retries.figures(
         history
     )
-    assert "pops: 4 popped, 2 of them again; 2 acknowledgements were not heard" == pops.figures(
-        history
+    assert (
+        "pops: 4 popped, 2 of them redelivered; 2 acknowledgements got no response"
+        == pops.figures(history)
     )

@@ -1,4 +1,4 @@
-"""The judge of Apache's clients finds loss, disorder and long pauses."""
+"""Tests that the checker for Apache's clients finds loss, reordering and long pauses."""
 
 import pytest
 
@@ -12,7 +12,7 @@ LIMIT = Limit(send_s=2, consumer_s=3)
 
 
 def stream_of(events: str, *, ordered: bool = False) -> Stream:
-    """`a1@2` acknowledges message 1 at second 2; `r` is a delivery and `f` a failed send."""
+    """Build a stream. `a1@2` acknowledges message 1 at 2 s, `r` is a delivery and `f` a failure."""
     stream = Stream(client="java", ordered=ordered)
     for word in events.split():
         number, at_s = word[1:].split("@")
@@ -35,7 +35,7 @@ def test_each_kind_of_failure_is_found(events, finding):
     assert findings(stream_of(events, ordered=True), [0], LIMIT) == [f"java-ordered: {finding}"]
 
 
-def test_failed_sends_fail_a_run_where_the_client_would_repeat_them():
+def test_failed_sends_fail_a_run_if_the_client_should_retry_them():
     stream = stream_of("f0@1 a1@1 r1@1", ordered=False)
 
     assert findings(stream, [0], limit("java", "kill", Setup())) == [
@@ -62,7 +62,7 @@ def test_one_stuck_queue_is_a_consumer_pause_although_others_are_consumed():
     assert effects(stream, [0]) == [Effect(failed_sends=0, send_pause_s=1, consumer_pause_s=4)]
 
 
-def test_pauses_and_failed_sends_belong_to_the_last_fault_and_the_start_is_ignored():
+def test_effects_are_attributed_to_the_last_fault_and_startup_is_ignored():
     stream = stream_of("f0@0 a1@1 r1@9 a2@9 r2@9 f3@11 a4@12 r4@12 a5@13 r5@14")
     assert effects(stream, [10, 12.5]) == [
         Effect(failed_sends=1, send_pause_s=3, consumer_pause_s=3),

@@ -1,4 +1,4 @@
-"""Planted bugs are caught within their number of seeds, and harmless changes are not accused."""
+"""Tests that planted bugs are caught within their seeds, and that harmless changes survive."""
 
 import pytest
 
@@ -26,7 +26,7 @@ CLASSIC = (
     "late write vouches for what replaced it (ABA)",
     "match falls with a late acknowledgement",
 )
-"""Mistakes that were made in Raft libraries before, in elections and replication alone."""
+"""Mistakes that Raft libraries have made in elections and replication."""
 
 
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
@@ -43,7 +43,7 @@ def test_a_planted_bug_is_caught_and_a_harmless_one_survives(mutant: Mutant) -> 
         assert result is not None, f"{mutant.name} survived {mutant.seeds} seeds"
 
 
-def test_planted_bugs_are_to_be_caught_within_few_seeds() -> None:
+def test_planted_bugs_have_small_seed_budgets() -> None:
     harmful = [mutant for mutant in MUTANTS if not mutant.harmless]
 
     assert len(harmful) >= 50
@@ -51,13 +51,13 @@ def test_planted_bugs_are_to_be_caught_within_few_seeds() -> None:
     assert max(mutant.seeds for mutant in harmful) <= 60
 
 
-def test_the_classic_mistakes_are_among_them() -> None:
+def test_the_mutants_include_the_classic_mistakes() -> None:
     assert len(CLASSIC) == 18
     assert [] == [name for name in CLASSIC if name not in BY_NAME]
     assert len(MUTANTS) == len(BY_NAME)
 
 
-def test_planted_bugs_are_removed_again() -> None:
+def test_planted_bugs_are_removed_afterwards() -> None:
     before = (dict(RULES), dict(STALE))
     for mutant in MUTANTS:
         with planted(mutant.patches):

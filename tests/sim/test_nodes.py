@@ -1,6 +1,4 @@
-"""Whole members in simulation: seeds that must hold, runs that must repeat themselves, planted bugs
-that must be found.
-"""
+"""Tests the simulation of complete brokers: invariants, determinism and planted bugs."""
 
 import subprocess
 import sys
@@ -16,14 +14,14 @@ SECONDS = 20.0
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("members,seed", ((3, 0), (3, 1), (3, 2), (5, 0)))
-def test_whole_members_hold_every_invariant(members: int, seed: int) -> None:
+def test_complete_brokers_satisfy_every_invariant(members: int, seed: int) -> None:
     result = run(seed, members, SECONDS)
 
     assert not result.violation, (
         f"python -m chaos.sim.nodes --seed {seed} --members {members}"
         f" --seconds {SECONDS}\n{result.event_log}\n{result.violation}"
     )
-    # A world in which nothing happens holds every invariant.
+    # A run in which nothing happens would satisfy every invariant.
     assert result.acknowledged > 20
     assert result.elections >= 1
     assert result.states_compared > 10
@@ -32,8 +30,8 @@ def test_whole_members_hold_every_invariant(members: int, seed: int) -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed,hash_seed", ((1, "1"), (2, "77")))
-def test_a_run_repeats_itself_in_another_process(seed: int, hash_seed: str) -> None:
-    """Where hashes are others, and so the order of every set."""
+def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str) -> None:
+    """The other process has a different hash seed, and therefore a different order in every set."""
     figures = subprocess.run(
         [sys.executable, "-m", "chaos.sim.nodes", "--seconds", "6", "--seed", str(seed)],
         capture_output=True,
@@ -45,17 +43,17 @@ def test_a_run_repeats_itself_in_another_process(seed: int, hash_seed: str) -> N
     assert f"{run(seed, 3, 6.0).trace:08x}" == figures.split("last trace ")[1].strip()
 
 
-def test_seeds_differ() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert run(1, 3, 2.0).trace != run(2, 3, 2.0).trace
 
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_bug_in_the_wiring_is_caught(mutant: Mutant) -> None:
+def test_a_bug_outside_the_raft_core_is_caught(mutant: Mutant) -> None:
     assert hunt(mutant) is not None, f"{mutant.name} survived {mutant.seeds} seeds"
 
 
-def test_a_failing_plan_is_made_short() -> None:
+def test_a_failing_plan_is_shrunk() -> None:
     faults = plan_of(1, 3, 200.0)
     guilty = {faults[3], faults[-2]}
     runs = 0

@@ -1,4 +1,4 @@
-"""Whole members in simulation, with consumers that pop."""
+"""Tests the simulation of complete brokers with pop consumers."""
 
 import pytest
 
@@ -10,7 +10,7 @@ SEED_WITH_POPS = 3
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [SEED_WITH_POPS, SEED_WITH_POPS + 4])
-def test_attempts_are_counted_exactly_through_faults(seed: int) -> None:
+def test_attempts_are_counted_exactly_despite_faults(seed: int) -> None:
     result = run(seed, 3, 10.0)
 
     assert not result.violation, result.event_log

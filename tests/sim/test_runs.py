@@ -1,4 +1,4 @@
-"""Seeds that must hold, and runs that must repeat themselves."""
+"""Tests that the Raft simulation satisfies its invariants and is deterministic."""
 
 import subprocess
 import sys
@@ -49,11 +49,11 @@ def test_every_invariant_holds(
         changes += result.changes
         drops += result.drops
         copies += result.installs
-    # A world in which nothing happens holds every invariant.
+    # A run in which nothing happens would satisfy every invariant.
     assert acknowledged > 0
     assert elections > 0
     if len(seeds) < count:
-        return  # too few runs for an average
+        return  # There are too few runs for an average.
     assert acknowledged > 20 * count
     assert elections > count
     assert reads > count
@@ -67,19 +67,19 @@ def test_every_invariant_holds(
         assert copies > count // 2
 
 
-def test_a_cluster_of_one_holds_too() -> None:
+def test_the_invariants_hold_for_a_single_member() -> None:
     for seed in range(5):
         assert not run(seed, "hell", 1, 8.0).violation
 
 
 @pytest.mark.parametrize("profile", ("swarm", "hell"))
-def test_a_seed_repeats_itself(profile: str) -> None:
+def test_the_same_seed_gives_the_same_run(profile: str) -> None:
     for seed in (3, 4):
         assert run(seed, profile, 3, 8.0) == run(seed, profile, 3, 8.0)
     assert run(5, profile, 3, 8.0).trace != run(6, profile, 3, 8.0).trace
 
 
-def test_a_seed_repeats_itself_in_another_process() -> None:
+def test_the_same_seed_gives_the_same_run_in_another_process() -> None:
     command = [sys.executable, "-m", "chaos.sim", "--seed", "7", "--runs", "1"]
     command += ["--profile", "hell", "--seconds", "8"]
     traces = [
@@ -92,7 +92,7 @@ def test_a_seed_repeats_itself_in_another_process() -> None:
     assert f"{run(7, 'hell', 3, 8.0).trace:08x}" == traces[0].strip() == traces[1].strip()
 
 
-def test_hours_are_simulated_one_profile_after_the_other_and_faults_are_counted() -> None:
+def test_a_timed_campaign_cycles_through_the_profiles_and_counts_faults() -> None:
     totals = Totals()
     settings = (("swarm", 3), ("hell", 5))
     seen = list(results(10, settings, runs=0, hours=0.04, seconds=20.0))
@@ -107,5 +107,5 @@ def test_hours_are_simulated_one_profile_after_the_other_and_faults_are_counted(
     assert "0.04 simulated hours" in totals.describe()
 
 
-def test_a_number_of_runs_is_that_many() -> None:
+def test_a_campaign_stops_after_the_requested_number_of_runs() -> None:
     assert [5, 6] == [r.seed for r in results(5, (("swarm", 3),), runs=2, hours=0.0, seconds=3.0)]

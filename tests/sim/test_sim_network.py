@@ -1,4 +1,4 @@
-"""The simulated network: what it owes to those who simulate on it."""
+"""Tests the guarantees of the simulated network."""
 
 import errno
 from contextlib import suppress
@@ -25,7 +25,7 @@ async def connected(network: Network, agenda: Agenda) -> tuple[SimSocket, SimSoc
     return sock, listener.backlog.popleft()
 
 
-def send_all_it_takes(sock: SimSocket) -> None:
+def fill_send_buffer(sock: SimSocket) -> None:
     with suppress(BlockingIOError):
         while True:
             sock.send(bytes(10))
@@ -33,7 +33,7 @@ def send_all_it_takes(sock: SimSocket) -> None:
 
 @pytest.mark.parametrize("healed", [True, False], ids=["healed in time", "never healed"])
 def test_sending_to_a_closed_connection_fails_once_the_network_can_report_it(healed: bool) -> None:
-    """Its buffer is full by then: it says nothing more by itself."""
+    """The sender's buffer is full by then, so it sends nothing that would trigger another reset."""
     agenda = Agenda()
     network = Network(agenda, Random(1), Weather(buffer_bytes=BUFFER_BYTES))
 
@@ -42,7 +42,7 @@ def test_sending_to_a_closed_connection_fails_once_the_network_can_report_it(hea
         sock.setsockopt(6, 18, 5000)  # TCP_USER_TIMEOUT
         network.cut((THERE, HERE))
         other.close()
-        send_all_it_takes(sock)
+        fill_send_buffer(sock)
         await trio.sleep(3.0)
         assert not sock.error
         if healed:

@@ -1,8 +1,7 @@
-"""Planted bugs: they show what the simulator catches.
+"""Planted bugs (mutants) that show which mistakes the simulator catches.
 
-Each mutant replaces one decision of the core, or of the code around it, by a mistake that was made
-in some Raft implementation. A mutant that survives its seeds means that a fault profile or a check
-has stopped working.
+Each mutant replaces one decision in or around the core with a mistake that a Raft implementation
+has made. If a mutant survives its seeds, a fault profile or a check has stopped working.
 """
 
 from chaos.sim.mutants.consensus import CONSENSUS

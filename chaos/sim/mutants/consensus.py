@@ -26,8 +26,8 @@ from dledger_py.raft.types import (
 from dledger_py.raft.writes import Writes
 
 
-def sent_at_once(*kinds: type[Message]) -> Any:
-    """A `send_once_durable` that does not wait for the disk with messages of `kinds`."""
+def send_before_durable(*kinds: type[Message]) -> Any:
+    """Return a `send_once_durable` that sends messages of `kinds` without waiting for the disk."""
     original = Raft.send_once_durable
 
     def send_once_durable(self: Raft, to: NodeId, message: Message) -> None:
@@ -48,11 +48,11 @@ def lead_counting_unsynced(self: Raft, leader: Leader, entry: Entry) -> None:
     self.commit_if_agreed(leader)
 
 
-def know_nothing(raft: Raft, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+def skip_no_entries(raft: Raft, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
     return entries
 
 
-def anything_goes(self: LogView, last_index: int, last_term: int) -> bool:
+def always_up_to_date(self: LogView, last_index: int, last_term: int) -> bool:
     return True
 
 
@@ -94,7 +94,7 @@ def count_old_vote(raft: Raft, sender: NodeId, message: VoteGranted) -> None:
 
 
 def truncate_nothing(self: Writes, first: int) -> None:
-    """The ABA race: a write may vouch for entries that replaced what it wrote."""
+    """Cause the ABA race, in which a late write confirms entries that have replaced its own."""
 
 
 def read_unconfirmed(raft: Raft, leader: Leader, ticket: int) -> None:
@@ -110,33 +110,33 @@ def read_before_own_commit(raft: Raft, leader: Leader) -> None:
         raft.emit(Complete(ticket=ticket, outcome=ReadReady(index=raft.commit)))
 
 
-def answer_every_answer(raft: Raft, sender: NodeId, message: AppendAccepted) -> None:
+def append_after_every_acknowledgement(raft: Raft, sender: NodeId, message: AppendAccepted) -> None:
     rules.advance_match(raft, sender, message)
     leader = raft.role
     assert type(leader) is Leader
     replication.send_heartbeat(raft, leader, leader.followers[sender])
 
 
-def commit_at_once(self: Raft) -> None:
+def announce_commit_before_durable(self: Raft) -> None:
     if self.commit > self._announced:
         self._announced = self.commit
         self._effects.append(Commit(up_to=self.commit))
 
 
 def never_probe(raft: Raft, sender: NodeId, message: AppendRefused) -> None:
-    """Lost appends are never sent again."""
+    """Never resend lost appends."""
 
 
 original_commit_up_to = Raft.commit_up_to
 
 
-def commit_what_was_sent(self: Raft, index: int) -> None:
+def let_commit_decrease(self: Raft, index: int) -> None:
     if index < self.commit:
         self.commit = index
     original_commit_up_to(self, index)
 
 
-def campaign_without_asking(self: Raft) -> None:
+def campaign_without_pre_vote(self: Raft) -> None:
     self.timer.restart()
     if self.may_campaign():
         self.campaign()
@@ -147,7 +147,7 @@ def count_old_match(raft: Raft, sender: NodeId, message: AppendAccepted) -> None
         rules.advance_match(raft, sender, message)
 
 
-def let_matches_fall(raft: Raft, sender: NodeId, message: AppendAccepted) -> None:
+def let_match_decrease(raft: Raft, sender: NodeId, message: AppendAccepted) -> None:
     leader = raft.role
     assert type(leader) is Leader
     leader.match[sender] = min(leader.match[sender], message.match)
@@ -168,19 +168,19 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="vote sent before it is durable",
         profile="swarm",
         seeds=10,
-        patches=((Raft, "send_once_durable", sent_at_once(VoteGranted)),),
+        patches=((Raft, "send_once_durable", send_before_durable(VoteGranted)),),
     ),
     Mutant(
         name="append acknowledged before it is durable",
         profile="swarm",
         seeds=10,
-        patches=((Raft, "send_once_durable", sent_at_once(AppendAccepted)),),
+        patches=((Raft, "send_once_durable", send_before_durable(AppendAccepted)),),
     ),
     Mutant(
         name="undurable term in a refusal",
         profile="hell",
         seeds=40,
-        patches=((Raft, "send_once_durable", sent_at_once(AppendRefused, VoteRefused)),),
+        patches=((Raft, "send_once_durable", send_before_durable(AppendRefused, VoteRefused)),),
     ),
     Mutant(
         name="leader counts its own unsynced entries",
@@ -192,19 +192,19 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="commit announced ahead of the own disk",
         profile="hell",
         seeds=20,
-        patches=((Raft, "_announce", commit_at_once),),
+        patches=((Raft, "_announce", announce_commit_before_durable),),
     ),
     Mutant(
         name="truncation without a conflict",
         profile="swarm",
         seeds=10,
-        patches=((follower_log, "skip_known_entries", know_nothing),),
+        patches=((follower_log, "skip_known_entries", skip_no_entries),),
     ),
     Mutant(
         name="vote for a worse log",
         profile="hell",
         seeds=60,
-        patches=((LogView, "is_up_to_date", anything_goes),),
+        patches=((LogView, "is_up_to_date", always_up_to_date),),
     ),
     Mutant(
         name="commit of an older term by counting (figure 8)",
@@ -281,7 +281,7 @@ CONSENSUS: tuple[Mutant, ...] = (
         profile="swarm",
         seeds=40,
         seconds=2.0,
-        patches=((RULES, (Leader, AppendAccepted), answer_every_answer),),
+        patches=((RULES, (Leader, AppendAccepted), append_after_every_acknowledgement),),
     ),
     Mutant(
         name="lost appends never sent again",
@@ -293,13 +293,13 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="commit index goes back with a late append",
         profile="hell",
         seeds=20,
-        patches=((Raft, "commit_up_to", commit_what_was_sent),),
+        patches=((Raft, "commit_up_to", let_commit_decrease),),
     ),
     Mutant(
         name="campaign without a pre-vote",
         profile="swarm",
         seeds=40,
-        patches=((Raft, "_start_pre_vote", campaign_without_asking),),
+        patches=((Raft, "_start_pre_vote", campaign_without_pre_vote),),
     ),
     Mutant(
         name="acknowledgements of an older term counted",
@@ -312,9 +312,9 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="match falls with a late acknowledgement",
         profile="hell",
         seeds=20,
-        patches=((RULES, (Leader, AppendAccepted), let_matches_fall),),
-        harmless="a match that is too low is still true; the commit index does not fall with it,"
-        " and the next acknowledgement raises it again",
+        patches=((RULES, (Leader, AppendAccepted), let_match_decrease),),
+        harmless="a match index that is too low is still correct; the commit index does not "
+        "decrease with it, and the next acknowledgement raises it again",
     ),
     Mutant(
         name="newer term adopted without writing it down",
@@ -327,6 +327,6 @@ CONSENSUS: tuple[Mutant, ...] = (
         profile="hell",
         seeds=20,
         patches=((LogView, "last_index_up_to_term", go_back_one_by_one),),
-        harmless="the leader goes back one entry per refusal: slower, and as right",
+        harmless="the leader goes back one entry per rejection, which is slower but correct",
     ),
 )

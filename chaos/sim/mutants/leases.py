@@ -1,4 +1,4 @@
-"""Planted bugs in leases: in their timing, and in the stickiness of the leader's followers."""
+"""Planted bugs in the timing of leases and in leader stickiness."""
 
 from typing import Any
 
@@ -13,8 +13,8 @@ from dledger_py.raft.roles import Leader
 from dledger_py.raft.types import ClockStalled, NodeId
 
 
-def believe_the_clock(raft: Raft, event: ClockStalled) -> None:
-    """Count on a clock that stood still."""
+def ignore_clock_stall(raft: Raft, event: ClockStalled) -> None:
+    """Keep trusting a clock that has stalled."""
 
 
 def forbid_nothing(self: LeaderStickiness, candidate: NodeId, now: int) -> bool:
@@ -26,15 +26,15 @@ def start_without_stickiness(config: RaftConfig) -> LeaderStickiness | None:
     return LeaderStickiness(ticks=timeout, until=0) if config.lease_ticks else None
 
 
-def holds_before_an_own_commit(raft: Raft, leader: Leader) -> bool:
-    own = leader.lease
-    if own is None or own.revoked:
+def lease_valid_before_own_commit(raft: Raft, leader: Leader) -> bool:
+    current = leader.lease
+    if current is None or current.revoked:
         return False
-    own.since[raft.node] = raft.now
-    return raft.now - raft.configuration.agreed(own.since) < own.ticks
+    current.since[raft.node] = raft.now
+    return raft.now - raft.configuration.agreed(current.since) < current.ticks
 
 
-def begin_with_the_answer(self: Lease, member: NodeId, round: int) -> None:
+def start_lease_at_response(self: Lease, member: NodeId, round: int) -> None:
     self.since[member] = max(self.since[member], self.rounds[-1][1] if self.rounds else 0)
 
 
@@ -50,8 +50,8 @@ def send_timeout_now_and_keep_the_lease(raft: Raft, leader: Leader, wanted: Any)
 original_start_ticking = World._start_ticking
 
 
-def tick_as_one_likes(self: World, node: Node) -> None:
-    """Clocks go at rates that differ by up to a factor of 36."""
+def tick_with_extreme_skew(self: World, node: Node) -> None:
+    """Run the clocks at rates that differ by up to a factor of 36."""
     original_start_ticking(self, node)
     node.tick_us = int(self.knobs.tick_us * self.random.choice((1 / 6, 6)))
 
@@ -61,7 +61,7 @@ LEASES: tuple[Mutant, ...] = (
         name="lease survives a clock that stood still",
         profile="lease",
         seeds=20,
-        patches=((reads, "clock_stalled", believe_the_clock),),
+        patches=((reads, "clock_stalled", ignore_clock_stall),),
     ),
     Mutant(
         name="leader stickiness ignored",
@@ -79,14 +79,14 @@ LEASES: tuple[Mutant, ...] = (
         name="lease before an own entry is committed",
         profile="lease",
         seeds=40,
-        patches=((lease, "holds", holds_before_an_own_commit),),
+        patches=((lease, "holds", lease_valid_before_own_commit),),
     ),
     Mutant(
         name="lease begins when the answer comes",
         profile="lease",
         seeds=40,
         first_seed=50,
-        patches=((Lease, "answered", begin_with_the_answer),),
+        patches=((Lease, "answered", start_lease_at_response),),
     ),
     Mutant(
         name="lease kept after TimeoutNow",
@@ -100,6 +100,6 @@ LEASES: tuple[Mutant, ...] = (
         profile="lease",
         seeds=40,
         first_seed=70,
-        patches=((World, "_start_ticking", tick_as_one_likes),),
+        patches=((World, "_start_ticking", tick_with_extreme_skew),),
     ),
 )

@@ -1,4 +1,4 @@
-"""Planted bugs in changing the membership and handing leadership over."""
+"""Planted bugs in membership changes and leadership transfers."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ from dledger_py.raft.types import (
 
 
 def never_give_up(raft: Raft, wanted: transfer.Transfer) -> None:
-    """The leader waits for a target that may be dead."""
+    """Wait forever for a transfer target that may be down."""
 
 
 original_commit_up_to = Raft.commit_up_to
@@ -22,11 +22,11 @@ original_commit_up_to = Raft.commit_up_to
 
 def use_committed_configuration(self: Raft) -> None:
     history = self.log._configurations
-    committed = [each for index, each in history if index <= self.commit]
+    committed = [candidate for index, candidate in history if index <= self.commit]
     configuration = committed[-1] if committed else history[0][1]
     self.configuration = configuration
     self.members = configuration.electors
-    self.peers = tuple(each for each in configuration.members if each != self.node)
+    self.peers = tuple(member for member in configuration.members if member != self.node)
 
 
 def commit_and_use_configuration(self: Raft, index: int) -> None:
@@ -51,11 +51,11 @@ def agreed_by_learners_too(self: Configuration, reached: dict[NodeId, int]) -> i
     return quorum.agreed(self.voters + self.learners, reached)
 
 
-def agreed_by_the_new_alone(self: Configuration, reached: dict[NodeId, int]) -> int:
+def agreed_by_new_voters_only(self: Configuration, reached: dict[NodeId, int]) -> int:
     return quorum.agreed(self.voters, reached)
 
 
-def majority_of_the_new_alone(self: Configuration, granted: Any) -> bool:
+def majority_of_new_voters_only(self: Configuration, granted: Any) -> bool:
     return quorum.is_majority(self.voters, granted)
 
 
@@ -63,7 +63,7 @@ def never_joint(self: Configuration, voters: Any, learners: Any) -> Configuratio
     return Configuration(voters=voters, learners=learners)
 
 
-def only_voters_stand(self: LogView, node: NodeId, commit: int) -> bool:
+def only_voters_campaign(self: LogView, node: NodeId, commit: int) -> bool:
     assert self.configuration is not None
     return node in self.configuration.electors
 
@@ -128,19 +128,19 @@ MEMBERSHIP: tuple[Mutant, ...] = (
         name="joint commits by the new voters alone",
         profile="change",
         seeds=40,
-        patches=((Configuration, "agreed", agreed_by_the_new_alone),),
+        patches=((Configuration, "agreed", agreed_by_new_voters_only),),
     ),
     Mutant(
         name="a leader that appended its own removal does not campaign",
         profile="change",
         seeds=40,
         members=1,
-        patches=((LogView, "may_campaign", only_voters_stand),),
+        patches=((LogView, "may_campaign", only_voters_campaign),),
     ),
     Mutant(
         name="joint elections by the new voters alone",
         profile="change",
         seeds=40,
-        patches=((Configuration, "is_majority", majority_of_the_new_alone),),
+        patches=((Configuration, "is_majority", majority_of_new_voters_only),),
     ),
 )

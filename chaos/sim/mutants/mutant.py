@@ -1,4 +1,4 @@
-"""What a planted bug is, and how it is hunted: it is in the code for as long as `planted` lasts."""
+"""Defines planted bugs, and runs seeds to catch them. A bug is active inside `planted`."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,10 +14,10 @@ Patch = tuple[Any, Any, Any]
 
 @frozen(kw_only=True)
 class Mutant:
-    """A planted bug, the profile that should find it, and within how many seeds.
+    """A planted bug, the profile that should catch it, and the number of seeds allowed.
 
-    One that is `harmless`, which says why, must survive them: a check that rejects it would reject
-    correct cores too.
+    If `harmless` is set, it explains why the change is not a bug. Such a mutant must survive its
+    seeds, because a check that rejected it would also reject correct implementations.
     """
 
     name: str
@@ -27,14 +27,14 @@ class Mutant:
     members: int = 3
     seconds: float = 20.0
     first_seed: int = 0
-    """Where to begin, if chance takes many seeds to find it."""
+    """The first seed to run. It is set for bugs that take many seeds to catch."""
 
     harmless: str = ""
 
 
 @contextmanager
 def planted(patches: tuple[Patch, ...]) -> Iterator[None]:
-    """Plant a bug, and remove it at the end."""
+    """Plant a bug for the duration of the block."""
     undo: list[Patch] = []
     for owner, name, value in patches:
         if isinstance(owner, dict):
@@ -54,7 +54,10 @@ def planted(patches: tuple[Patch, ...]) -> Iterator[None]:
 
 
 def hunt(mutant: Mutant, seeds: range | None = None) -> Result | None:
-    """Run its seeds, or others, until the mutant is caught; None if it survives all of them."""
+    """Return the first run that catches the mutant, or None if it survives all seeds.
+
+    `seeds` defaults to the mutant's own seeds.
+    """
     with planted(mutant.patches):
         for seed in seeds or range(mutant.first_seed, mutant.first_seed + mutant.seeds):
             result = run(seed, mutant.profile, mutant.members, mutant.seconds)

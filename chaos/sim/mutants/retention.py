@@ -1,4 +1,4 @@
-"""Planted bugs in trimming, and in copies for members that fell behind."""
+"""Planted bugs in log trimming, and in copying the log to members that have fallen behind."""
 
 from random import Random
 
@@ -24,7 +24,7 @@ from dledger_py.raft.types import (
 )
 
 
-def reach_of_all(self: Retention, node: Node) -> int:
+def allow_trimming_whole_log(self: Retention, node: Node) -> int:
     return len(node.log) + 1
 
 
@@ -44,7 +44,7 @@ def trim_and_forget_configurations(self: SimDisk, first_index: int, state: State
 original_copy_of = Retention.copy_of
 
 
-def copy_of_all(self: Retention, source: Node) -> Copy:
+def copy_whole_log(self: Retention, source: Node) -> Copy:
     return evolve(original_copy_of(self, source), entries=tuple(source.disk.log))
 
 
@@ -78,7 +78,7 @@ def refuse_what_was_trimmed(self: LogView, index: int, term: int) -> bool:
     return self.matches(index, term)
 
 
-def answer_every_refusal(raft: Raft, sender: NodeId, message: AppendRefused) -> None:
+def heartbeat_after_every_rejection(raft: Raft, sender: NodeId, message: AppendRefused) -> None:
     rules.probe_lower(raft, sender, message)
     leader = raft.role
     assert type(leader) is Leader
@@ -96,7 +96,7 @@ def send_nothing_to_a_follower_far_behind(
 
 
 def report_nothing(raft: Raft, leader: NodeId, first_index: int) -> None:
-    """Do not report it."""
+    """Do not report that this member has fallen behind."""
 
 
 def claim_the_start_of_the_leaders_log(raft: Raft, sender: NodeId, message: TooFarBehind) -> None:
@@ -124,7 +124,7 @@ def crash_and_remove_what_was_synced(self: SimDisk, random: Random) -> None:
         del self.log[-1:]
 
 
-def crash_and_believe_in_all(self: SimDisk, random: Random) -> None:
+def crash_and_mark_all_committed(self: SimDisk, random: Random) -> None:
     original_crash(self, random)
     self.commit = self.last_index
 
@@ -132,7 +132,7 @@ def crash_and_believe_in_all(self: SimDisk, random: Random) -> None:
 original_finish_flush = SimDisk.finish_flush
 
 
-def finish_what_has_only_been_asked_for(self: SimDisk) -> int:
+def report_queued_writes_as_durable(self: SimDisk) -> int:
     write = original_finish_flush(self)
     return self.queue[-1].write if self.queue else write
 
@@ -142,7 +142,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="trimmed beyond what is committed",
         profile="retain",
         seeds=10,
-        patches=((Retention, "_reach", reach_of_all),),
+        patches=((Retention, "_reach", allow_trimming_whole_log),),
     ),
     Mutant(
         name="trimmed before the state that covers it was durable",
@@ -166,15 +166,19 @@ RETENTION: tuple[Mutant, ...] = (
         name="copy holds uncommitted entries",
         profile="retain",
         seeds=40,
-        patches=((Retention, "copy_of", copy_of_all),),
-        harmless="an append could have brought them, and they are truncated like any others; only"
-        " what was acknowledged or is taken for committed must stay",
+        patches=((Retention, "copy_of", copy_whole_log),),
+        harmless="an append could have delivered the same entries, and they are truncated like "
+        "any others; only entries that were acknowledged or are considered committed must be "
+        "kept",
     ),
     Mutant(
         name="copy holds uncommitted entries and is taken for committed",
         profile="retain",
         seeds=40,
-        patches=((Retention, "copy_of", copy_of_all), (SimDisk, "install", install_as_committed)),
+        patches=(
+            (Retention, "copy_of", copy_whole_log),
+            (SimDisk, "install", install_as_committed),
+        ),
     ),
     Mutant(
         name="copy replaces the log of a member that has caught up",
@@ -217,7 +221,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="every refusal answered at once",
         profile="retain",
         seeds=40,
-        patches=((RULES, (Leader, AppendRefused), answer_every_refusal),),
+        patches=((RULES, (Leader, AppendRefused), heartbeat_after_every_rejection),),
     ),
     Mutant(
         name="a follower too far behind gets no heartbeat",
@@ -253,12 +257,12 @@ RETENTION: tuple[Mutant, ...] = (
         name="recovery takes all of its log for committed",
         profile="hell",
         seeds=20,
-        patches=((SimDisk, "crash", crash_and_believe_in_all),),
+        patches=((SimDisk, "crash", crash_and_mark_all_committed),),
     ),
     Mutant(
         name="one sync vouches for writes that came during it",
         profile="hell",
         seeds=20,
-        patches=((SimDisk, "finish_flush", finish_what_has_only_been_asked_for),),
+        patches=((SimDisk, "finish_flush", report_queued_writes_as_durable),),
     ),
 )

@@ -1,6 +1,7 @@
-"""Whole members under a seed: the real ledger, broker and name-server code, on a simulated network,
-disk and clock, in one process and one thread.
+"""A deterministic simulation of complete brokers.
 
-`python -m chaos.sim.nodes --seed 42` repeats a run exactly. What this adds to `chaos.sim`: the
-wiring around the core (sockets, frames, the writer, recovery, snapshots, consume queues, answers).
+It runs the real ledger, broker and name server code on a simulated network, disk and clock, in a
+single thread. `python -m chaos.sim.nodes --seed 42` repeats a run exactly. Unlike `chaos.sim`, it
+also covers the code around the Raft core: sockets, frames, the log writer, recovery, snapshots,
+consume queues and responses.
 """

@@ -1,4 +1,7 @@
-"""`python -m chaos.sim.nodes --seed 42 --runs 10`: status 1 if something that must hold did not."""
+"""Simulate complete brokers: `python -m chaos.sim.nodes --seed 42 --runs 10`.
+
+The exit status is 1 if an invariant is violated.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,10 @@ from chaos.sim.nodes.plan import Fault, shrink
 from chaos.sim.nodes.run import Result, plan_of, run
 
 REPORT_RUNS = 100
-"""A long run prints its figures this often."""
+"""The number of runs between progress reports."""
 
 SHRINK_RUNS = 60
-"""How often a failing seed is run again with fewer faults."""
+"""The maximum number of times that a failing seed is rerun with fewer faults."""
 
 
 @define
@@ -48,12 +51,12 @@ class Totals:
             self.faults[kind] = self.faults.get(kind, 0) + times
 
     def describe(self) -> str:
-        """The figures in a few lines, the last trace among them: equal runs end in equal ones."""
+        """Return a summary. It includes the last trace, which is the same for identical runs."""
         took = time.monotonic() - self.began
         faults = ", ".join(f"{times} {kind}" for kind, times in sorted(self.faults.items()))
         sums = ", ".join(f"{number} {name.replace('_', ' ')}" for name, number in self.sums.items())
         return (
-            f"{self.runs} runs held: {self.simulated_s / 3600:.2f} simulated hours"
+            f"{self.runs} runs passed: {self.simulated_s / 3600:.2f} simulated hours"
             f" in {took:.1f} s ({self.simulated_s / took:.1f} times real time,"
             f" {self.simulated_s / took / 60:.2f} hours per minute)\n"
             f"  {sums}\n"
@@ -63,21 +66,27 @@ class Totals:
 
 
 def main() -> int:
-    """Run the seeds asked for; stop at the first violation, shorten its plan, and print its last
-    events.
-    """
+    """Run the seeds. At the first violation, shrink the plan and print the last events."""
     parser = argparse.ArgumentParser(prog="python -m chaos.sim.nodes", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--runs", type=int, default=1, help="how many seeds")
-    parser.add_argument("--hours", type=float, default=0.0, help="simulated hours instead of runs")
+    parser.add_argument("--runs", type=int, default=1, help="the number of seeds to run")
+    parser.add_argument(
+        "--hours", type=float, default=0.0, help="simulated hours to run (overrides --runs)"
+    )
     parser.add_argument("--members", type=int, choices=(1, 3, 5), default=[3], nargs="+")
-    parser.add_argument("--seconds", type=float, default=60.0, help="simulated time with faults")
-    parser.add_argument("--no-shrink", action="store_true", help="tell a failure as it came")
-    chosen = parser.parse_args()
+    parser.add_argument(
+        "--seconds", type=float, default=60.0, help="simulated seconds of faults per run"
+    )
+    parser.add_argument(
+        "--no-shrink", action="store_true", help="do not shrink the plan of a failing run"
+    )
+    options = parser.parse_args()
     totals = Totals()
-    for result in _results(chosen.seed, chosen.members, chosen.runs, chosen.hours, chosen.seconds):
+    for result in _results(
+        options.seed, options.members, options.runs, options.hours, options.seconds
+    ):
         if result.violation:
-            _tell_failure(result, chosen.seconds, shorten=not chosen.no_shrink)
+            _print_failure(result, options.seconds, shorten=not options.no_shrink)
             return 1
         totals.add(result)
         if totals.runs % REPORT_RUNS == 0:
@@ -98,13 +107,13 @@ def _results(
         yield result
 
 
-def _tell_failure(result: Result, seconds: float, *, shorten: bool) -> None:
+def _print_failure(result: Result, seconds: float, *, shorten: bool) -> None:
     faults = plan_of(result.seed, result.members, seconds)
     if shorten:
         faults = shrink(faults, lambda fewer: _fails(result, seconds, fewer), SHRINK_RUNS)
         result = run(result.seed, result.members, seconds, faults)
     print(result.event_log)
-    print("faults that are enough:" if shorten else "faults:")
+    print("faults that reproduce the failure:" if shorten else "faults:")
     for fault in faults:
         print(f"  {fault}")
     print(

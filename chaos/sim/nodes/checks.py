@@ -1,14 +1,20 @@
-"""What must hold of whole members, looked at from outside of them.
+"""The invariants of complete brokers, checked from outside.
 
-    W1 one leader per term                    W2 one vote per member and term, across restarts
-    W3 no member's term falls                 W4 committed bytes agree, and stay
-    W5 leaders have what was committed        W6 equal index: equal state
-    W7 acknowledged to a leader: on the disk  W8 consume queues agree
-    W9 liveness, in world.py                  W10 applied: on the disks of a majority
-    W11 no message expires within a run       W12 the leader's time is near the true time
+- W1: There is at most one leader per term.
+- W2: A member votes at most once per term, even across restarts.
+- W3: A member's term never decreases.
+- W4: Committed bytes are the same on all members and never change.
+- W5: A leader has all committed entries.
+- W6: Members have the same state at the same index.
+- W7: An entry that is acknowledged to a leader is on disk.
+- W8: Consume queues are the same on all members.
+- W9: The cluster is live (checked in world.py).
+- W10: An applied entry is on the disks of a majority.
+- W11: No message expires during a run.
+- W12: The leader's time is close to the true time.
 
-Votes and terms are read off the wire, as the other members do; the log by its bytes, from the
-simulated files. What clients must see is judged by `chaos.checkers`, liveness by the world.
+Votes and terms are read from the network traffic, as the other members see them. Logs are compared
+byte for byte, using the simulated files. `chaos.checkers` checks what clients observe.
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ from dledger_py.raft.types import (
 
 @define(eq=False)
 class _Wire:
-    """One dialled peer connection, read along."""
+    """The state for decoding the traffic on one outgoing peer connection."""
 
     reader: FrameReader = field(factory=FrameReader)
     hello: Hello | None = None
@@ -54,11 +60,11 @@ class _Wire:
 
 @define(eq=False)
 class Checks:
-    """The memory of one run."""
+    """Records what has happened in one run, and checks the invariants."""
 
     members: dict[str, Member]
     committed: bytearray = field(factory=bytearray)
-    """The log from its beginning, as far as any member has applied it."""
+    """The log from its start up to the last entry that any member has applied."""
     elections: int = 0
     highest_term: int = 0
     states_compared: int = 0
@@ -66,21 +72,26 @@ class Checks:
     _leaders: dict[int, str] = field(factory=dict)
     _votes: dict[tuple[str, int], str] = field(factory=dict)
     _terms: dict[str, tuple[int, int]] = field(factory=dict)
-    """Per member: its newest incarnation, and the highest term heard of any before that."""
+    """For each member, its newest incarnation and the highest term that earlier incarnations sent.
+    """
     _heard: dict[str, int] = field(factory=dict)
     _wires: dict[int, _Wire] = field(factory=dict)
     _checked: dict[Member, int] = field(factory=dict)
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
-    """Per member: index and term of the entry that it acknowledged last since its start."""
+    """For each member, the index and term of the last entry that it acknowledged since startup."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
     _corrupt: list[tuple[str, int, int, int]] = field(factory=list)
-    """A member, a position of its log, the byte that was there, and what has become of it."""
+    """For each corrupted byte: the member, the log position, the original value and the new value.
+    """
 
     # ---- the wire
 
     def record_frame(self, sock: SimSocket, content: bytes) -> None:
-        """A member sends this to another. **Raises** Violation."""
+        """Check the bytes that one member sends to another.
+
+        **Raises** Violation if a message violates an invariant.
+        """
         if sock.peer_address[1] != PEER_PORT:
             return
         wire = self._wires.setdefault(sock.number, _Wire())
@@ -102,7 +113,7 @@ class Checks:
         else:
             self._terms.setdefault(name, (incarnation, before))
         if term < max(before, wire.term):
-            raise Violation(f"W3: {name} spoke of term {max(before, wire.term)}, now of {term}")
+            raise Violation(f"W3: {name} sent term {term} after term {max(before, wire.term)}")
         wire.term = term
         self._heard[name] = max(self._heard.get(name, 0), term)
         if isinstance(message, VoteGranted):
@@ -122,15 +133,15 @@ class Checks:
     def _check_leader(self, name: str, term: int) -> None:
         known = self._leaders.setdefault(term, name)
         if known != name:
-            raise Violation(f"W1: {known} and {name} lead in term {term}")
+            raise Violation(f"W1: both {known} and {name} are leaders in term {term}")
 
     def _check_durable(self, member: Member, match: int) -> None:
-        """By the disk itself: it has the bytes of this entry, come what may."""
+        """Check on the disk itself that the entry's bytes would survive a power cut."""
         assert member.broker is not None
         log = member.broker.context.ledger.log
         entry = match, log.term_at(match)
         if self._durable.get(member.name) == entry:
-            return  # most are heartbeats' answers, which say it once more
+            return  # Most acknowledgements are heartbeat responses that repeat the same entry.
         self._durable[member.name] = entry
         raw = bytes(log.read(match, 1)[0].raw)
         if not member.machine.disk.survives(str(member.config.data_dir), raw):
@@ -139,11 +150,11 @@ class Checks:
     # ---- roles and logs
 
     def corrupted(self, name: str, position: int, good: int, bad: int) -> None:
-        """A byte of this member's log is another one. Until the member has noticed, it goes on."""
+        """Record a corrupted byte in a member's log. The member runs on until it detects this."""
         self._corrupt.append((name, position, good, bad))
 
     def _written(self, member: Member, first: int, size: int) -> bytearray:
-        """A member's log as it wrote it, without later corruption."""
+        """Return part of a member's log as it was written, undoing any later corruption."""
         assert member.broker is not None
         found = member.broker.context.ledger.log.read_bytes(first, size)
         for name, position, good, bad in reversed(self._corrupt):
@@ -168,28 +179,32 @@ class Checks:
         end = len(self.committed)
         if log.end_position < end:
             raise Violation(
-                f"W5: {member.name} leads in term {view.term} with a log of {log.end_position}"
-                f" bytes, but {end} are committed"
+                f"W5: {member.name} is the leader in term {view.term} with a log of "
+                f"{log.end_position} bytes, but {end} are committed"
             )
         first = max(self._checked.get(member, 0), log.first_position)
         if self._written(member, first, end - first) != self.committed[first:]:
             raise Violation(
-                f"W5: {member.name} leads in term {view.term} without what is committed"
+                f"W5: {member.name} is the leader in term {view.term} but is missing committed "
+                "entries"
             )
 
     def started(self, member: Member) -> None:
-        """A member has started: check everything again."""
+        """Record that a member has started, so that its whole log is checked again."""
         self._checked[member] = 0
         self._durable.pop(member.name, None)
 
     def emptied(self, name: str) -> None:
-        """A member has forgotten everything, its terms among it; its votes are remembered here."""
+        """Record that a member was wiped. Its terms are reset, but its votes are kept."""
         self._terms.pop(name, None)
         self._heard.pop(name, None)
         self._emptied[name] = None
 
     def check_applied(self, member: Member) -> None:
-        """A member has applied something. **Raises** Violation."""
+        """Check the entries that a member has just applied.
+
+        **Raises** Violation if they violate an invariant.
+        """
         broker = member.broker
         assert broker is not None
         checked = max(self._checked[member], broker.context.ledger.first_position)
@@ -200,7 +215,10 @@ class Checks:
         committed = self.committed
         known = committed[checked : checked + len(found)]
         if known != found[: len(known)]:
-            raise Violation(f"W4: {member.name} committed other bytes than others behind {checked}")
+            raise Violation(
+                f"W4: the committed bytes of {member.name} after {checked} differ from those of "
+                "other members"
+            )
         if len(known) < len(found):
             self._check_majority(broker.context.ledger)
             self._check_time(member)
@@ -208,27 +226,27 @@ class Checks:
         self._checked[member] = position
 
     def _check_majority(self, ledger: Ledger) -> None:
-        """This member has applied more than any other: check that it is committed."""
+        """Check that the last applied entry, which no other member has applied, is committed."""
         index = ledger.applied_index
         raw = bytes(ledger.log.read(index, 1)[0].raw)
         if ledger.members.changing:
             return
-        having = [
+        holders = [
             name
             for name in ledger.members.voters
-            if name in self._emptied  # it may have had it
+            if name in self._emptied  # It may have had the entry before it was wiped.
             or self.members[name].machine.disk.survives(
                 str(self.members[name].config.data_dir), raw
             )
         ]
-        if 2 * len(having) <= len(ledger.members.voters):
+        if 2 * len(holders) <= len(ledger.members.voters):
             raise Violation(
-                f"W10: {ledger.config.node} applied entry {index}, which is on the disks of"
-                f" {having or 'no member'} only"
+                f"W10: {ledger.config.node} applied entry {index}, which is not durable on a "
+                f"majority (it is on {holders or 'no member'})"
             )
 
     def _check_time(self, member: Member) -> None:
-        """A minority of wrong wall clocks must not move the time of the group's entries."""
+        """Check that a minority of wrong wall clocks does not affect the timestamps of entries."""
         assert member.broker is not None
         context = member.broker.context
         for topic, queue_id in context.state.queues.all():
@@ -237,7 +255,7 @@ class Checks:
         if not member.leads:
             return
         error_ms = context.now_ms() - EPOCH_NS // 1_000_000 - trio.current_time() * 1000
-        # Members whose clocks contradict each other at their start continue from the saved time.
+        # If the members' clocks disagree at startup, they continue from the saved time.
         behind_max_ms = 0 if context.clock.agreed else trio.current_time() * 1000
         if not -behind_max_ms - SKEW_MAX_MS <= error_ms <= SKEW_MAX_MS:
             raise Violation(f"W12: the leader {member.name} is off by {error_ms:.0f} ms")
@@ -245,7 +263,7 @@ class Checks:
     # ---- states
 
     def compare_queues(self, members: list[Member]) -> None:
-        """All members' consume queues agree with each other and with the replicated state."""
+        """Check that all members' consume queues match each other and the replicated state."""
         queues: dict[tuple[str, int], tuple[str, bytes]] = {}
         for member in members:
             broker = member.broker
@@ -258,15 +276,13 @@ class Checks:
                     name, known = queues.setdefault((topic, queue_id), (member.name, units))
                     if known != units or len(units) != (end - first) * 20:
                         raise Violation(
-                            f"W8: queue {queue_id} of {topic} is another on {member.name}"
-                            f" than on {name}: {len(units)} and {len(known)} bytes"
-                            f" for offsets {first} to {end}"
+                            f"W8: queue {queue_id} of {topic} differs between {member.name} and "
+                            f"{name}: {len(units)} and {len(known)} bytes for offsets {first} to "
+                            f"{end}"
                         )
 
     def compare_state(self, member: Member) -> None:
-        """The state at this member's applied index is the same as that of every other member at
-        that index.
-        """
+        """Check that this member's state equals that of other members at the same applied index."""
         broker = member.broker
         if not member.alive or broker is None or broker.context.ledger.statistics() is None:
             return
@@ -280,6 +296,6 @@ class Checks:
             state = crc32(chunk, state)
         name, known = self._states.setdefault(index, (member.name, state))
         if known != state:
-            raise Violation(f"W6: at entry {index} {member.name} has another state than {name}")
+            raise Violation(f"W6: the states of {member.name} and {name} differ at entry {index}")
         if name != member.name:
             self.states_compared += 1

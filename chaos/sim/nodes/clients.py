@@ -1,7 +1,7 @@
-"""Clients of a simulated cluster: the public client library, on machines of their own.
+"""The clients of a simulated cluster, which run the public client library on separate machines.
 
-Every client records the attempt before it acts and the outcome after it, in the terms of
-`chaos.checkers`, and adds both to the event log, so that outcomes are part of the trace.
+Each client records an attempt before making it and the outcome afterwards, as events of
+`chaos.checkers`. It also adds both to the event log, so that outcomes are part of the trace.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ QUEUES = 3
 COMMITTER_PAUSE_S = 0.5
 RETRY_S = 0.5
 
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 
 
 @define(eq=False)
@@ -54,17 +54,17 @@ class Clients:
     event_log: EventLog
     random: Random
     pause_s: float
-    """Mean time between two sends of one producer."""
+    """The mean time between two sends of one producer."""
     producers: int
     stopped: bool = False
     acknowledged: int = 0
     sending: int = 0
-    """Messages that are on their way, or tried again."""
+    """The number of messages that are in flight or being retried."""
     _process: Process = field(init=False)
     _offset: int = 0
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled."""
+        """Run the clients until cancelled."""
         self._process = process = self.machine.boot()
         TASKS.set(process.tasks)
         try:
@@ -76,7 +76,7 @@ class Clients:
                             for number in range(self.producers):
                                 nursery.start_soon(self._produce, client, number)
                             nursery.start_soon(self._consume, client)
-                            nursery.start_soon(self._keep_offsets, client)
+                            nursery.start_soon(self._commit_offsets, client)
                     except ClientError:
                         await trio.sleep(RETRY_S)
         except BaseException as error:
@@ -89,10 +89,10 @@ class Clients:
         self._process.die()
 
     def connected(self) -> AbstractAsyncContextManager[Client]:
-        """A client of this machine."""
-        where = f"{NAME_SERVER[0]}:{NAME_SERVER[1]}"
-        around = client_environment(self._process)
-        return connect(where, client_id=self.machine.name, surroundings=around)
+        """Connect a client from this machine."""
+        address = f"{NAME_SERVER[0]}:{NAME_SERVER[1]}"
+        environment = client_environment(self._process)
+        return connect(address, client_id=self.machine.name, surroundings=environment)
 
     async def _produce(self, client: Client, number: int) -> None:
         name = f"{self.machine.name}p{number}"
@@ -145,8 +145,8 @@ class Clients:
                 self.event_log.add(name, f"consumer ended: {error}")
                 await trio.sleep(RETRY_S)
 
-    async def _keep_offsets(self, client: Client) -> None:
-        """Commit growing offsets for a group of this machine's own, and read each back."""
+    async def _commit_offsets(self, client: Client) -> None:
+        """Commit increasing offsets for this machine's consumer group, and read each one back."""
         group = f"{COMMITTER_GROUP}-{self.machine.name}"
         known = False
         while not self.stopped:
@@ -154,7 +154,8 @@ class Clients:
             queue_id = self._offset % QUEUES
             place = (TOPIC, queue_id)
             try:
-                if not known:  # offsets of a group without pulls are refused
+                # The broker rejects offsets from a consumer group that has never pulled.
+                if not known:
                     await client.pull(*place, 0, group=group)
                     known = True
                 await client.commit_offset(group, *place, self._offset)
@@ -180,14 +181,14 @@ class Clients:
             await trio.sleep(self.random.expovariate(1 / COMMITTER_PAUSE_S))
 
     async def inspect(self) -> None:
-        """Read every queue from its first offset to its end. **Raises** Violation."""
+        """Read every queue from its first offset to its end, or raise Violation if it stalls."""
         TASKS.set(self._process.tasks)
         async with self.connected() as client:
             for queue_id in range(QUEUES):
-                offset = await self._answer(client.min_offset, TOPIC, queue_id)
-                end = await self._answer(client.max_offset, TOPIC, queue_id)
+                offset = await self._retry(client.min_offset, TOPIC, queue_id)
+                end = await self._retry(client.max_offset, TOPIC, queue_id)
                 while offset < end:
-                    result = await self._answer(client.pull, TOPIC, queue_id, offset)
+                    result = await self._retry(client.pull, TOPIC, queue_id, offset)
                     for message in result.messages:
                         self._add(
                             Stored(
@@ -197,34 +198,34 @@ class Clients:
                             )
                         )
                     if result.next_offset <= offset:
-                        raise Violation(f"queue {queue_id} stands still at {offset} of {end}")
+                        raise Violation(f"queue {queue_id} is stuck at offset {offset} of {end}")
                     offset = result.next_offset
 
-    async def _answer(self, ask: Callable[..., Awaitable[AnswerT]], *question: object) -> AnswerT:
-        """Ask until there is an answer: a member may find corruption at this moment."""
+    async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
+        """Retry until the call succeeds, because a member may be detecting corruption right now."""
         while True:
             try:
-                return await ask(*question)
+                return await call(*args)
             except ClientError as error:
                 self.event_log.add(self.machine.name, f"not read: {error}")
                 await trio.sleep(RETRY_S)
 
     async def transfer(self, leader: str, to: str) -> None:
-        """Ask the leader to hand over."""
-        await self._ask(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
+        """Ask the leader to transfer leadership."""
+        await self._request(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
 
     async def change(self, leader: str, change: str, node: str, address: str) -> None:
         """Ask the leader to `add` a member, with its address, or to `remove` one."""
         request = ChangeMembers(change=change, node=node, address=address)
-        await self._ask(leader, request, f"{change} {node}")
+        await self._request(leader, request, f"{change} {node}")
 
-    async def _ask(self, leader: str, request: Request[None], what: str) -> None:
-        """The outcome is logged, not judged."""
-        around = client_environment(self._process)
+    async def _request(self, leader: str, request: Request[None], what: str) -> None:
+        """Send a request and log the outcome, which is not checked."""
+        environment = client_environment(self._process)
         outcome = "done"
         try:
             async with open_connection(
-                address_of(leader), CLIENT_PORT, dial=around.dial
+                address_of(leader), CLIENT_PORT, dial=environment.dial
             ) as connection:
                 await connection.call(request)
         except ClientError as error:
@@ -240,7 +241,7 @@ class Clients:
 
 
 def value_of(body: bytes) -> str:
-    """The value a message stands for."""
+    """Return the value that identifies the message with this body."""
     return body.rstrip(b".").decode()
 
 

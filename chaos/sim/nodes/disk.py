@@ -1,4 +1,4 @@
-"""One process's view of its machine's disk: dead with the process."""
+"""A process's view of its machine's disk, which stops working when the process dies."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""The event log of a run, for the trace and for people: every log line of every process, every
-fault and every client's outcome, with the simulated time and its source.
+"""The event log of a run, which is used for the trace and for failure reports.
+
+It contains every log line of every process, every fault, and every client outcome, each with its
+simulated time and its source.
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ EVENTS = 80
 
 
 class Violation(Exception):
-    """Something that must hold did not."""
+    """An invariant was violated."""
 
 
 @define(eq=False)
 class EventLog:
-    """The last events in words, all events in a checksum."""
+    """Keeps the text of the last events and a checksum of all events."""
 
     trace: int = 0
     folder: str = ""
@@ -47,13 +49,13 @@ class EventLog:
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        """Take what the servers and clients log, in place of the usual log output."""
+        """Capture the log output of the servers and clients for the duration of the block."""
         before = structlog.get_config()
         handler = _Handler(self)
         logger = logging.getLogger("dledger_py")
         propagate, logger.propagate = logger.propagate, False
         structlog.configure(
-            processors=[self._take],
+            processors=[self._capture],
             wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
             cache_logger_on_first_use=False,
         )
@@ -65,7 +67,7 @@ class EventLog:
             logger.propagate = propagate
             structlog.configure(**before)
 
-    def _take(self, _logger: Any, level: str, event: MutableMapping[str, Any]) -> str:
+    def _capture(self, _logger: Any, level: str, event: MutableMapping[str, Any]) -> str:
         tasks = TASKS.get(None)
         facts = []
         for key, value in event.items():
@@ -79,7 +81,7 @@ class EventLog:
 
 
 class _Handler(logging.Handler):
-    """The client logs with the standard library."""
+    """Captures the client's log records, because the client uses the standard logging module."""
 
     def __init__(self, event_log: EventLog) -> None:
         super().__init__(logging.WARNING)

@@ -1,10 +1,10 @@
-"""What a power cut leaves of the consume queues' files, which lie in a real directory.
+"""Simulates power cuts for the consume queue files, which are stored in a real directory.
 
-They are written with the operating system's own calls, so the simulation records what was synced,
-file by file and directory by directory. At a power cut every sector and every name that was not
-synced is kept or lost, as on the disk of `dledger_py.storage.fault_injection`.
+These files are written with real system calls, so the simulation records what was synced for each
+file and directory. At a power cut, each unsynced sector and directory entry is either kept or lost,
+as on the disk of `dledger_py.storage.fault_injection`.
 
-Modelled are files that are made and grow in place; topics are not deleted in these runs.
+The model covers files that are created and then grow in place. These runs never delete topics.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from dledger_py.broker.store import checkpoints
 from dledger_py.storage.formats import SECTOR_BYTES
 
 NAMES_LOST = 0.1
-"""How often a name that was not synced is gone; more, and hardly a crash leaves anything to be
-misled by."""
+"""The probability that an unsynced directory entry is lost. With a higher value, few crashes would
+leave files that could mislead recovery.
+"""
 
 
 @define(eq=False)
@@ -36,22 +37,22 @@ class Folders:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Take note of every sync."""
+        """Record every sync for the duration of the block."""
         sync_with = checkpoints._sync_with
 
-        def noted(sync: Callable[[int], None], path: Path, flags: int) -> bool:
+        def record_sync(sync: Callable[[int], None], path: Path, flags: int) -> bool:
             found = path.exists()
             if found:
-                self._note(path)
+                self._record_sync(path)
             return found
 
-        checkpoints._sync_with = noted
+        checkpoints._sync_with = record_sync
         try:
             yield
         finally:
             checkpoints._sync_with = sync_with
 
-    def _note(self, path: Path) -> None:
+    def _record_sync(self, path: Path) -> None:
         if path.is_dir():
             for known in [known for known in self._names if known.parent == path]:
                 del self._names[known]
@@ -60,17 +61,17 @@ class Folders:
             self._files[path] = path.read_bytes()
 
     def crash(self, folder: Path, random: Random) -> None:
-        """The power of the machine with this directory is cut."""
+        """Simulate a power cut on the machine that has this directory."""
         for path in sorted(folder.rglob("*")):
             if not path.exists():
-                continue  # its folder is gone by now
+                continue  # Its parent directory has already been lost.
             if path not in self._names and random.random() < NAMES_LOST:
                 self._lose(path)
             elif path.is_file():
-                path.write_bytes(self._left_of(path, random))
+                path.write_bytes(self._surviving_content(path, random))
 
     def empty(self, folder: Path) -> None:
-        """Everything in it is deleted."""
+        """Delete everything in the directory."""
         shutil.rmtree(folder, ignore_errors=True)
         for path in [path for path in self._files if folder in path.parents]:
             del self._files[path]
@@ -83,10 +84,10 @@ class Folders:
         else:
             path.unlink()
 
-    def _left_of(self, path: Path, random: Random) -> bytes:
+    def _surviving_content(self, path: Path, random: Random) -> bytes:
         seen, disk = path.read_bytes(), self._files.get(path, b"")
         keep = random.choice((0.0, 0.5, 0.5, 0.9, 1.0))
-        # The size without the bytes is what journalling file systems are known for.
+        # Journalling file systems are known to persist a file's size without its contents.
         size = len(seen) if random.random() < 0.8 else len(disk)
         left = bytearray(disk[:size].ljust(size, b"\0"))
         for start in range(0, size, SECTOR_BYTES):

@@ -1,8 +1,8 @@
-"""A simulated machine, and the processes that run on it one after the other.
+"""A simulated machine, and the processes that run on it one at a time.
 
-`Process` implements `runtime.host.Host` for one run of a server. When it dies, by a kill or with
-its machine's power, its tasks have no further effect that others could see: its sockets are closed,
-its files fail, and every task that waits gets a PowerCut.
+`Process` implements `runtime.host.Host` for one run of a server. Once it is killed or its machine
+loses power, its tasks have no further visible effect. Its sockets are closed, its file operations
+fail, and every waiting task gets a PowerCut exception.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 EPOCH_NS = 1_750_000_000 * 10**9
-"""The wall clock at the beginning of every run."""
+"""The wall-clock time at the start of every run."""
 
 FAST_DISK_S = 0.001
-"""A disk that answers so soon is one that a member may believe to be fast."""
+"""A member may treat a disk as fast if it responds within this time."""
 
 _IN, _OUT = 1, 4  # EPOLLIN, EPOLLOUT
 
 
 @define(eq=False)
 class Machine:
-    """Its address, its clock and its disk; on or off."""
+    """A machine with an address, a clock and a disk."""
 
     name: str
     address: str
@@ -48,11 +48,11 @@ class Machine:
     seed: str
     disk: FaultyFiles = field(init=False)
     disk_delay_s: float = FAST_DISK_S
-    """Longest pause before and behind whatever a thread does."""
+    """The longest delay before and after each piece of work in a worker thread."""
     clock_off_s: float = 0.0
-    """How wrong the wall clock is."""
+    """The error of the wall clock."""
     booted_s: float = 0.0
-    """When the power last failed, which resets the uptime."""
+    """The time of the last power failure, which resets the uptime."""
     lives: int = 0
     process: Process | None = None
 
@@ -64,7 +64,7 @@ class Machine:
         return self.network.agenda
 
     def boot(self) -> Process:
-        """A new process. The one before must be dead."""
+        """Start a new process. The previous one must be dead."""
         assert self.process is None or not self.process.alive
         self.lives += 1
         self.network.switch_on(self.address)
@@ -83,17 +83,17 @@ class Process:
         self.parked = Parked()
         self.scope = trio.CancelScope()
         self.context = copy_context()
-        """For what is done outside of any task."""
+        """The context for calls that are made outside any task."""
         self.context.run(TASKS.set, self.tasks)
         self.on_powerless: Callable[[], None] = lambda: None
-        """Called once the power is gone, for what is not on the machine's disk."""
+        """Called after a power cut, to handle the files that are not on the simulated disk."""
         self.on_power_cut: Callable[[Process], None] = Process.die
         self._network = machine.network
         self._sockets: dict[int, SimSocket] = {}
         self._pollers: dict[int, SimPoller] = {}
 
     def die(self) -> None:
-        """SIGKILL: the kernel closes what was open, and keeps the page cache."""
+        """Simulate SIGKILL. The kernel closes all open files and keeps the page cache."""
         if self.alive:
             self._end()
             for sock in list(self._sockets.values()):
@@ -101,9 +101,7 @@ class Process:
             self.machine.disk.kill()
 
     def lose_power(self) -> None:
-        """The power fails: no socket is closed in an orderly way, and the disk has what was
-        durable.
-        """
+        """Simulate a power cut. Sockets are not closed cleanly, and only durable data survives."""
         if self.alive:
             self._end()
             self._network.switch_off(self.machine.address)
@@ -118,7 +116,7 @@ class Process:
 
     @property
     def files(self) -> ProcessFiles:
-        """The machine's disk, for as long as this process lives."""
+        """The machine's disk, which is usable while this process is alive."""
         return ProcessFiles(self.machine.disk, self.check_alive)
 
     # ---- Host
@@ -156,15 +154,17 @@ class Process:
             raise
 
     async def pause(self, pause_s: float, *, cancellable: bool = True) -> None:
-        """Let time pass, as for something outside of this process. **Raises** PowerCut."""
+        """Wait for `pause_s`, as if for an external event. Raise PowerCut if the process dies."""
         self.check_alive()
         parking = Parking()
         self.machine.agenda.at(self.machine.agenda.now + pause_s, parking.wake)
         await parking.wait(self.parked, cancellable=cancellable)
 
     def disk_is_fast(self) -> bool:
-        """True now and then, so that both ways of writing are used. False where the power is to
-        fail in the middle of a write, which only threads notice here.
+        """Return True at random, so that both write paths are exercised.
+
+        Return False if a power cut is scheduled for the middle of a write, because only worker
+        threads detect that in the simulation.
         """
         machine = self.machine
         return (
@@ -200,9 +200,9 @@ class Process:
         await self._wait(what, _OUT)
 
     def notify_closing(self, what: Socket | int) -> None:
-        pass  # closing a simulated socket wakes the tasks that wait for it
+        pass  # Closing a simulated socket already wakes its waiting tasks.
 
-    # ---- within
+    # ---- internals
 
     def disk_pause_s(self) -> float:
         return self.random.random() * self.machine.disk_delay_s
@@ -222,13 +222,13 @@ class Process:
     def _find(self, fd: int) -> SimSocket:
         return self._sockets[fd]
 
-    async def _wait(self, what: Socket | int, mask: int) -> None:
+    async def _wait(self, target: Socket | int, mask: int) -> None:
         self.check_alive()
-        if isinstance(what, int):
-            found: SimSocket | SimPoller = self._pollers[what]
+        if isinstance(target, int):
+            found: SimSocket | SimPoller = self._pollers[target]
         else:
-            assert isinstance(what, SimSocket)
-            found = what
+            assert isinstance(target, SimSocket)
+            found = target
         if found.events() & mask:
             await trio.lowlevel.checkpoint()
         else:
@@ -238,8 +238,11 @@ class Process:
 
 
 class SimWorker:
-    """A thread that is a chain of appointments. Its disk takes its time before and behind what it
-    does, so that work gathers in front of it as it does in front of a real one."""
+    """A simulated worker thread, implemented as a chain of scheduled calls.
+
+    Each piece of work has a disk delay before and after it, so work queues up as it does for a real
+    thread.
+    """
 
     def __init__(self, process: Process) -> None:
         self._process = process
@@ -256,7 +259,7 @@ class SimWorker:
             self._begin()
 
     def put_and_wait(self, item: Any, timeout_s: float) -> None:
-        """An idle thread takes no time."""
+        """Queue the item, and process it in zero time if the thread is idle."""
         self._queue.append(item)
         if self._busy:
             return
@@ -302,39 +305,41 @@ class SimWorker:
         if not process.alive:
             return
         wait_s: float | None = None
-        over = False
+        finished = False
         try:
             assert self._work is not None
             wait_s = process.context.copy().run(self._work.send, self.take_nowait())
         except StopIteration:
-            over = True
+            finished = True
         if process.machine.disk.stopped:
             self._agenda.at(self._agenda.now, self._lose_power)
         elif self._calls:
-            self._agenda.at(self._agenda.now + process.disk_pause_s(), self._report, wait_s, over)
-        elif not over:
+            self._agenda.at(
+                self._agenda.now + process.disk_pause_s(), self._report, wait_s, finished
+            )
+        elif not finished:
             self._wait(wait_s)
 
     def _lose_power(self) -> None:
         if self._process.alive:
             self._process.on_power_cut(self._process)
 
-    def _report(self, wait_s: float | None, over: bool) -> None:
+    def _report(self, wait_s: float | None, finished: bool) -> None:
         process = self._process
         if process.tasks.paused:
-            process.tasks.keep_call(lambda: self._report(wait_s, over))
+            process.tasks.keep_call(lambda: self._report(wait_s, finished))
             return
         if not process.alive:
             return
         calls, self._calls = self._calls, []
         for fn, args in calls:
             process.context.run(fn, *args)
-        if not over:
+        if not finished:
             self._wait(wait_s)
 
 
 class SimStream(ByteStream):
-    """A connection as a client has it."""
+    """A client's end of a connection."""
 
     def __init__(self, process: Process, sock: SimSocket) -> None:
         self._process = process
@@ -382,7 +387,7 @@ class SimStream(ByteStream):
 
 
 def client_environment(process: Process) -> ClientEnvironment:
-    """What a client of this process takes from outside."""
+    """Return the simulated environment for a client in this process."""
 
     async def dial(host: str, port: int) -> ByteStream:
         return SimStream(process, await process.dial(host, port))

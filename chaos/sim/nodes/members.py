@@ -1,4 +1,4 @@
-"""The members of one simulated group and their name server: how they start, and how they end."""
+"""Starts and stops the members of a simulated broker group and their name server."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _set_event() -> trio.Event:
 
 @define(eq=False)
 class Member:
-    """One member through all its lives."""
+    """One member across all its restarts."""
 
     machine: Machine
     config: BrokerConfig
@@ -41,7 +41,7 @@ class Member:
     process: Process | None = None
     broker: Broker | None = None
     ended: trio.Event = field(factory=_set_event)
-    """Set while no process runs, not even one that is stopping."""
+    """Set while the member has no process, not even one that is shutting down."""
     fail_stops: int = 0
 
     @property
@@ -57,7 +57,7 @@ class Member:
         return self.alive and self.broker is not None and self.broker.context.leadership.leads
 
     async def live(self) -> None:
-        """Run one process, from its start to its end, however that comes."""
+        """Run one process until it exits for any reason."""
         self.process = process = self.machine.boot()
         process.on_power_cut = Process.lose_power
         TASKS.set(process.tasks)
@@ -70,15 +70,15 @@ class Member:
                 self.on_made(self)
                 await self.broker.run()
         except BaseException as error:
-            if only_cancelled(error):  # the world ends
+            if only_cancelled(error):  # The simulation is shutting down.
                 raise
-            self._judge_end(process, error)
+            self._check_exit(process, error)
         finally:
             process.die()
             self.ended.set()
 
-    def _judge_end(self, process: Process, error: BaseException) -> None:
-        """A dead process may end in any way; one that is alive only by a FailStop."""
+    def _check_exit(self, process: Process, error: BaseException) -> None:
+        """Check why a process exited. Unless it was killed, the only valid reason is a FailStop."""
         if not process.alive:
             return
         stop = fail_stop_in(error)
@@ -91,7 +91,7 @@ class Member:
 def config_of(
     name: str, names: tuple[str, ...], folder: Path, settings: LedgerSettings
 ) -> BrokerConfig:
-    members = {each: f"{address_of(each)}:{CLIENT_PORT}" for each in names}
+    members = {node: f"{address_of(node)}:{CLIENT_PORT}" for node in names}
     return BrokerConfig(
         node=name,
         listen=members[name],
@@ -105,12 +105,12 @@ def config_of(
 
 
 def peer_address_of(name: str) -> str:
-    """Where it listens for its peers."""
+    """Return the address on which a member listens for its peers."""
     return f"{address_of(name)}:{PEER_PORT}"
 
 
 def address_of(name: str) -> str:
-    """n0 has 10.0.0.1, and so on."""
+    """Return a member's IP address: 10.0.0.1 for n0, and so on."""
     return f"10.0.0.{int(name[1:]) + 1}"
 
 
@@ -132,14 +132,14 @@ async def live_as_name_server(machine: Machine, event_log: EventLog, folder: Pat
 
 
 def only_cancelled(error: BaseException) -> bool:
-    """Whether the only reason for the end was a cancellation from outside."""
+    """Check whether the error consists only of cancellations."""
     if isinstance(error, BaseExceptionGroup):
         return error.split(trio.Cancelled)[1] is None
     return isinstance(error, trio.Cancelled)
 
 
 def newest_leader(members: dict[str, Member]) -> Member | None:
-    """The member that leads the highest term; None if no member leads."""
+    """Return the leader with the highest term, or None if there is no leader."""
     leaders = {
         member.broker.context.ledger.view.term: member
         for member in members.values()

@@ -1,6 +1,6 @@
-"""Planted bugs in the code around the core, as `chaos.sim.mutants` has them for the core.
+"""Planted bugs in the code around the core. `chaos.sim.mutants` has those in the core itself.
 
-Each mutant replaces one decision by a mistake that was made in some implementation.
+Each mutant replaces one decision with a mistake that some implementation has made.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from dledger_py.storage import HardState, HardStateFile, Log
 
 @frozen(kw_only=True)
 class Mutant:
-    """A planted bug, and within how many seeds it is found."""
+    """A planted bug, and the number of seeds within which it must be caught."""
 
     name: str
     patches: tuple[Patch, ...]
     seeds: int = 10
     first_seed: int = 0
-    """Where to begin, if chance takes many seeds to find it."""
+    """The first seed to run. It is set for bugs that take many seeds to catch."""
 
     members: int = 3
     seconds: float = 30.0
     faults: tuple[Fault, ...] | None = None
-    """What goes wrong, if it is not the seed's own plan."""
+    """The faults to inject, or None to use the seed's own plan."""
 
 
 def hunt(mutant: Mutant) -> Result | None:
-    """The first run that catches it."""
+    """Return the first run that catches the mutant, or None if it survives."""
     with planted(mutant.patches):
         for seed in range(mutant.first_seed, mutant.first_seed + mutant.seeds):
             result = run(seed, mutant.members, mutant.seconds, mutant.faults)
@@ -55,9 +55,9 @@ write, proposed = Log.write, Driver._proposed
 init = LogWriter.__init__
 
 
-def write_without_sync(self: Log, *what: Any, sync: bool) -> None:
-    """`Persisted` is reported once the bytes are in the page cache."""
-    write(self, *what, sync=False)
+def write_without_sync(self: Log, *args: Any, sync: bool) -> None:
+    """Report `Persisted` as soon as the bytes are in the page cache."""
+    write(self, *args, sync=False)
 
 
 def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int) -> None:
@@ -66,41 +66,42 @@ def forget_to_save(self: HardStateFile, term: int, vote: str | None, commit: int
 
 
 def apply_what_is_proposed(self: Driver, effect: Any) -> None:
-    """The leader applies its own entries before they are committed, and answers."""
+    """Apply the leader's entries and respond to clients before the entries are committed."""
     proposed(self, effect)
     self._applier.advance(effect.index)
 
 
-def hint_at_the_end(self: LogWriter, *what: Any, **how: Any) -> None:
-    """The commit index on disk is the end of the log."""
-    log = what[0]
-    how["commit_hint"] = lambda: log.last_index
-    init(self, *what, **how)
+def init_with_commit_hint_at_log_end(self: LogWriter, *args: Any, **kwargs: Any) -> None:
+    """Store the end of the log as the commit index."""
+    log = args[0]
+    kwargs["commit_hint"] = lambda: log.last_index
+    init(self, *args, **kwargs)
 
 
 def perform_with_hint(self: LogWriter, writes: list[Write]) -> float:
-    """The same, with every save of the hard state."""
+    """Store the end of the log as the commit index whenever the hard state is saved."""
     last = self._log.last_index
     return perform(
-        self, [replace(each, hard=each.hard and (*each.hard[:2], last)) for each in writes]
+        self,
+        [replace(pending, hard=pending.hard and (*pending.hard[:2], last)) for pending in writes],
     )
 
 
 perform = LogWriter._perform
 
 
-def one_too_far(**place: int) -> StatePlace:
-    """The snapshot names the entry after the last one it covers."""
+def snapshot_index_off_by_one(**place: int) -> StatePlace:
+    """Label a snapshot with the entry after the last one that it covers."""
     return StatePlace(**(place | {"index": place["index"] + 1}))
 
 
-def sync_names_only(path: Path) -> bool:
-    """A snapshot is written before what is in the consume queues it goes with is on the disk."""
+def skip_file_sync(path: Path) -> bool:
+    """Skip syncing the consume queue files, so that a snapshot can become durable first."""
     return path.exists()
 
 
 def use_and_forget_nothing(self: Members, configuration: Any, index: int) -> tuple[str, ...]:
-    """What a member announced before it was removed counts when it is added again."""
+    """Keep what a member announced before its removal, and use it when the member is re-added."""
     heard = dict(self._heard)
     use(self, configuration, index)
     self._heard |= heard
@@ -111,22 +112,22 @@ use = Members.use
 
 
 def trust_the_wall_clock(self: GroupClock) -> int:
-    """Each member takes the time from its own wall clock."""
+    """Take the time from the member's own wall clock."""
     return self.host.now_ns() // 1_000_000
 
 
-def trust_the_stamps(self: GroupClock, age_ms: int) -> int:
-    """Retention takes the ages from the leader's wall clock."""
+def expire_by_wall_clock(self: GroupClock, age_ms: int) -> int:
+    """Compute message ages for retention from the leader's wall clock."""
     return max(1, age_ms - self.skew_ms())
 
 
-def keep_the_own_clock(self: GroupClock, *bounds: Any) -> int:
-    """A member that starts does not adopt the time that the others have agreed on."""
+def ignore_agreed_time(self: GroupClock, *bounds: Any) -> int:
+    """Ignore at startup the time on which the other members have agreed."""
     return self.read_wall().wall_min_ns
 
 
 async def ignore_the_clocks(self: ClockMonitor) -> None:
-    """A leader with a wrong clock stays the leader."""
+    """Keep the leadership even if this member's clock is wrong."""
 
 
 FOUR_DAYS_S = 4 * 86_400
@@ -141,7 +142,7 @@ RESTART_AHEAD = (
     Fault(at_s=8, kind="power cut", target="n1", other="n0", for_s=0.5),
     Fault(at_s=14, kind="transfer", target="n0", other="n1"),
 )
-"""Only one other clock can contradict the wrong one."""
+"""A plan in which only one other clock can contradict the wrong one."""
 
 LOST_FOLDER = (Fault(at_s=5, kind="empty", target="n1", other="n0", for_s=4.0),)
 
@@ -149,7 +150,7 @@ POWER_CUTS = tuple(
     Fault(at_s=at_s, kind="power cut", target=f"n{at_s % 3}", other="n0", for_s=0.2)
     for at_s in range(5, 28, 2)
 )
-"""One after the other, so that every snapshot is needed."""
+"""Power cuts on each member in turn, so that every snapshot is needed."""
 
 MUTANTS = (
     Mutant(
@@ -167,19 +168,19 @@ MUTANTS = (
     Mutant(
         name="the commit hint is the end of the log",
         patches=(
-            (LogWriter, "__init__", hint_at_the_end),
+            (LogWriter, "__init__", init_with_commit_hint_at_log_end),
             (LogWriter, "_perform", perform_with_hint),
         ),
     ),
     Mutant(
         name="a snapshot names the wrong entry",
-        patches=((snapshotter, "StatePlace", one_too_far),),
+        patches=((snapshotter, "StatePlace", snapshot_index_off_by_one),),
     ),
     Mutant(
         name="a snapshot does not wait for the consume queues",
-        patches=((checkpoints, "_sync_file", sync_names_only),),
+        patches=((checkpoints, "_sync_file", skip_file_sync),),
         faults=POWER_CUTS,
-        seeds=60,  # about one in fifteen finds it
+        seeds=60,  # About one seed in fifteen catches it.
         first_seed=9,
     ),
     Mutant(
@@ -195,14 +196,14 @@ MUTANTS = (
     Mutant(
         name="messages expire by the leader's wall clock",
         patches=(
-            (GroupClock, "age_limit_ms", trust_the_stamps),
+            (GroupClock, "age_limit_ms", expire_by_wall_clock),
             (ClockMonitor, "_hand_over_if_wrong", ignore_the_clocks),
         ),
         faults=LEADER_AHEAD,
     ),
     Mutant(
         name="a member that starts believes its wall clock",
-        patches=((GroupClock, "_propose", keep_the_own_clock),),
+        patches=((GroupClock, "_propose", ignore_agreed_time),),
         faults=RESTART_AHEAD,
     ),
 )

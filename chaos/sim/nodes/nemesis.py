@@ -1,4 +1,4 @@
-"""Inflicts the faults of a plan, each at its time, and ends each when it is over."""
+"""Injects each fault of a plan at its scheduled time, and repairs it afterwards."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from dledger_py.storage.formats import HEADER_BLOCK_BYTES, SEGMENT_SUFFIX, segme
 
 @define(eq=False)
 class Nemesis:
-    """One run's. `counts` are the faults that did happen, by kind."""
+    """Injects the faults of one run. `counts` has the number of injected faults of each kind."""
 
     faults: tuple[Fault, ...]
     counts: dict[str, int] = field(factory=dict)
 
     async def inflict(self, world: World) -> None:
-        """Start everything, and return when the last fault has begun."""
+        """Start each fault at its time, and return once the last one has started."""
         for fault in self.faults:
             await trio.sleep_until(fault.at_s)
             member = world.leader() if fault.target == LEADER else world.members[fault.target]
@@ -31,30 +31,31 @@ class Nemesis:
                 continue
             other = world.members[fault.other]
             if other is member:
-                other = next(each for each in world.members.values() if each is not member)
+                other = next(peer for peer in world.members.values() if peer is not member)
             world.event_log.add("!", f"{fault.kind} {member.name} {other.name} {fault.for_s:.2f}")
             self.counts[fault.kind] = self.counts.get(fault.kind, 0) + 1
-            world.faults.start_soon(_HOW[fault.kind], world, fault, member, other)
+            world.faults.start_soon(_INJECTORS[fault.kind], world, fault, member, other)
 
 
 def _possible(world: World, fault: Fault, member: Member) -> bool:
-    """Whether there would be any use in it, and the group could still be expected to go on."""
+    """Check whether the fault would have an effect and the broker group should survive it."""
     operator = world.operator
     match fault.kind:
         case (
             "corruption" | "corruption while running"
-        ):  # of a minority, also of those that have a vote just now
+        ):  # Only a minority of the current voters may be affected.
             whole = not operator.was_asked or operator.is_whole()
             one_to_spare = len(world.members) > 3 or whole
             return world.damaged in (None, member) and member.process is not None and one_to_spare
-        case "empty":  # the only member that has an entry must not lose it
+        case "empty":  # Never wipe the only member that has an entry.
             return world.damaged is None and member.process is not None and operator.is_whole()
-        case "send away":  # of three, one that may be repairing itself leaves one
+        # With three members, removing one during another's repair would leave only one.
+        case "send away":
             return operator.is_whole() and (world.damaged is None or len(world.members) > 3)
         case "pause":
             process = member.process
             return process is not None and process.alive and not process.tasks.paused
-        case "clock jump":  # of a minority, also of those that have a vote just now
+        case "clock jump":  # Only a minority of the current voters may be affected.
             wrong = [other for other in world.members.values() if other.machine.clock_off_s]
             return not wrong or (len(wrong) == 1 and len(world.members) > 3 and operator.is_whole())
         case "torn write":
@@ -81,7 +82,7 @@ async def _power_cut(world: World, fault: Fault, member: Member, other: Member) 
 
 
 async def _torn_write(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """The power goes in the middle of one of the next writes."""
+    """Cut the power in the middle of one of the next writes."""
     process = member.process
     assert process is not None
     member.machine.disk.stop_after(int(fault.size))
@@ -92,13 +93,13 @@ async def _torn_write(world: World, fault: Fault, member: Member, other: Member)
 
 
 async def _power_cut_of_all(world: World, fault: Fault, member: Member, other: Member) -> None:
-    for each in world.members.values():
-        if each.process is not None:
-            each.process.lose_power()
+    for victim in world.members.values():
+        if victim.process is not None:
+            victim.process.lose_power()
     random = random_source(world.seed, f"restart {fault.at_s}")
-    for each in world.members.values():
+    for restarted in world.members.values():
         start_at = trio.current_time() + random.random() * fault.for_s
-        world.faults.start_soon(_start_at, world, each, start_at)
+        world.faults.start_soon(_start_at, world, restarted, start_at)
 
 
 async def _start_at(world: World, member: Member, at_s: float) -> None:
@@ -107,7 +108,7 @@ async def _start_at(world: World, member: Member, at_s: float) -> None:
 
 
 async def _stop(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """Politely, as SIGTERM does."""
+    """Shut the member down gracefully, as SIGTERM does."""
     if member.process is not None:
         member.process.scope.cancel()
     await member.ended.wait()
@@ -115,25 +116,26 @@ async def _stop(world: World, fault: Fault, member: Member, other: Member) -> No
 
 
 async def _cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """From all other members, not from clients."""
-    await _without(world, fault, _ways_of(world, member))
+    """Partition the member from all other members, but not from clients."""
+    await _block_links(world, fault, _links_of(world, member))
 
 
-def _ways_of(world: World, member: Member) -> list[tuple[str, str]]:
+def _links_of(world: World, member: Member) -> list[tuple[str, str]]:
     here = member.machine.address
-    ways = []
-    for each in world.members.values():
-        if each is not member:
-            ways += [(here, each.machine.address), (each.machine.address, here)]
-    return ways
+    links = []
+    for peer in world.members.values():
+        if peer is not member:
+            links += [(here, peer.machine.address), (peer.machine.address, here)]
+    return links
 
 
 async def _restart_while_cut_off(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """Restart a member that is cut off: it starts with entries that no other member has, and hears
-    nothing about them.
+    """Restart a member while it is partitioned.
+
+    It starts with entries that no other member has, and gets no information about them.
     """
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_without, world, fault, _ways_of(world, member))
+        nursery.start_soon(_block_links, world, fault, _links_of(world, member))
         await trio.sleep(fault.for_s / 4)
         process = member.process
         if process is not None:
@@ -146,35 +148,35 @@ async def _restart_while_cut_off(world: World, fault: Fault, member: Member, oth
 
 
 async def _cut(world: World, fault: Fault, member: Member, other: Member) -> None:
-    here, there = member.machine.address, other.machine.address
-    await _without(world, fault, [(here, there), (there, here)])
+    source, target = member.machine.address, other.machine.address
+    await _block_links(world, fault, [(source, target), (target, source)])
 
 
 async def _cut_one_way(world: World, fault: Fault, member: Member, other: Member) -> None:
-    await _without(world, fault, [(member.machine.address, other.machine.address)])
+    await _block_links(world, fault, [(member.machine.address, other.machine.address)])
 
 
-async def _without(world: World, fault: Fault, ways: list[tuple[str, str]]) -> None:
-    for way in ways:
-        world.network.cut(way)
+async def _block_links(world: World, fault: Fault, links: list[tuple[str, str]]) -> None:
+    for link in links:
+        world.network.cut(link)
     await trio.sleep(fault.for_s)
-    for way in ways:
-        world.network.reconnect(way)
+    for link in links:
+        world.network.reconnect(link)
 
 
 async def _reset(world: World, fault: Fault, member: Member, other: Member) -> None:
-    others = [other.machine, world.names_machine, *(each.machine for each in world.clients)]
-    for each in others:
-        world.network.break_connections(member.machine.address, each.address)
+    others = [other.machine, world.names_machine, *(client.machine for client in world.clients)]
+    for machine in others:
+        world.network.break_connections(member.machine.address, machine.address)
 
 
 async def _slow_link(world: World, fault: Fault, member: Member, other: Member) -> None:
-    here, there = member.machine.address, other.machine.address
-    for way in ((here, there), (there, here)):
-        world.network.slow_down(way, (fault.size / 4, fault.size))
+    source, target = member.machine.address, other.machine.address
+    for link in ((source, target), (target, source)):
+        world.network.slow_down(link, (fault.size / 4, fault.size))
     await trio.sleep(fault.for_s)
-    for way in ((here, there), (there, here)):
-        world.network.speed_up(way)
+    for link in ((source, target), (target, source)):
+        world.network.speed_up(link)
 
 
 async def _pause(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -218,8 +220,10 @@ async def _slow_disk(world: World, fault: Fault, member: Member, other: Member) 
 
 
 async def _corrupt(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """Flip a bit of the log on one member of the group. Only a minority may be corrupt, and finding
-    out when that member has repaired it would take the rest of a run.
+    """Flip a bit in the log of one member.
+
+    Only a minority may be corrupt. A run only ever corrupts one member, because finding out when
+    that member has repaired its log would take the rest of the run.
     """
     assert member.process is not None
     world.damaged = member
@@ -229,8 +233,11 @@ async def _corrupt(world: World, fault: Fault, member: Member, other: Member) ->
 
 
 async def _corrupt_while_running(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """The same, and it has to find out: by reading for others, or in the background. It ends then,
-    and is started again."""
+    """Flip a bit in the log of a running member.
+
+    The member must detect this when it reads the log for others, or in the background. It then
+    exits and is restarted.
+    """
     world.damaged = member
     _flip_a_bit(world, fault, member)
     with trio.move_on_after(fault.for_s):
@@ -261,7 +268,7 @@ async def _transfer(world: World, fault: Fault, member: Member, other: Member) -
 
 
 async def _send_away(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """The operator takes it out of the group, and back a while later."""
+    """Have the operator remove the member from the broker group and add it back later."""
     away = world.operator.sent_away
     away[member.name] = None
     try:
@@ -271,11 +278,11 @@ async def _send_away(world: World, fault: Fault, member: Member, other: Member) 
 
 
 async def _empty(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """A member's data directory is lost. It comes back on an empty one, and is replaced."""
+    """Wipe a member's data directory. The member restarts empty and is replaced."""
     assert member.process is not None
     world.damaged = member
     directory_id = world.operator.directory_id_of(member.name)
-    while not member.ended.is_set():  # others may start it again meanwhile
+    while not member.ended.is_set():  # Other faults may restart it in the meantime.
         member.process.die()
         await member.ended.wait()
     world.empty(member)
@@ -289,7 +296,7 @@ async def _name_server_kill(world: World, fault: Fault, member: Member, other: M
     world.start_names()
 
 
-_HOW: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]] = {
+_INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]] = {
     "kill": _kill,
     "power cut": _power_cut,
     "torn write": _torn_write,

@@ -1,13 +1,14 @@
-"""Simulated sockets: TCP as far as servers and clients notice.
+"""Simulated sockets, which model the behaviour of TCP that servers and clients can observe.
 
-A connection is two sockets. Bytes sent on one reach the other in order, in random pieces, after the
-delay of that direction of the link. A direction that is cut holds them back until it is healed, or
-until the sender's TCP_USER_TIMEOUT. Buffers are small, so that sends are partial. `Network` knows
-machines by their addresses only.
+A connection consists of two sockets. Bytes sent on one reach the other in order, in pieces of
+random size, after the delay of that direction of the link. A direction that is cut holds the bytes
+back until it is healed or the sender's TCP_USER_TIMEOUT expires. Buffers are small, so that partial
+sends occur. `Network` identifies machines only by their addresses.
 
-Invariants: bytes are never lost, repeated or reordered within a connection. A connection may break
-at any moment; then both sides learn it as from a kernel: what had arrived can still be read after
-an orderly end, and is gone after a reset.
+Invariants:
+- Bytes are never lost, repeated or reordered within a connection.
+- A connection may break at any time, and both sides then see what a kernel would show them. Data
+  that has arrived can still be read after an orderly close, but is discarded by a reset.
 
 `trace` is a checksum of every byte that arrived, with its time and direction.
 """
@@ -30,35 +31,35 @@ from chaos.sim.nodes.parking import Parking
 from chaos.sim.nodes.scheduling import Agenda
 
 GRAIN_S = 0.0005
-"""Arrivals are rounded up to this: things that happen at once cost one iteration of the event
-loop.
+"""Arrival times are rounded up to a multiple of this, so that nearly simultaneous events need only
+one iteration of the event loop.
 """
 
-SYN_AGAIN_S = (1.0, 3.0, 7.0)
-"""When a dial that was not answered is tried again, as Linux does."""
+SYN_RETRY_S = (1.0, 3.0, 7.0)
+"""The delays before an unanswered connection attempt is retried, as on Linux."""
 
 BACK_OFF_MAX_S = 2.0
-"""Longest wait of a held-back segment after its way is free again."""
+"""The longest delay before a held-back segment is retransmitted after its link is restored."""
 
 _IN, _OUT, _BROKEN = select.EPOLLIN, select.EPOLLOUT, select.EPOLLERR | select.EPOLLHUP
 
 Address = tuple[str, int]
 Way = tuple[str, str]
-"""From one machine's address to another's."""
+"""One direction of a link, as a source address and a destination address."""
 
 
 @frozen(kw_only=True)
 class Weather:
-    """What the network is like in one run."""
+    """The network conditions of one run."""
 
     delay_s: tuple[float, float] = (0.0002, 0.002)
     buffer_bytes: int = 64 << 10
     short_send: float = 0.02
-    """How often a send takes only part of what would fit."""
+    """The probability that a send accepts only part of the data that would fit."""
 
 
 class Network:
-    """All links, and all that is under way."""
+    """All links and all data in flight."""
 
     def __init__(self, agenda: Agenda, random: Random, weather: Weather) -> None:
         self.agenda = agenda
@@ -73,43 +74,44 @@ class Network:
         self._connected: dict[SimSocket, None] = {}
         self._held: dict[SimSocket, None] = {}
         self._unreported: dict[SimSocket, tuple[SimSocket, Way]] = {}
-        # They send to what is gone, and cannot be told so: by whom, and which way.
+        # The sockets that sent to a closed peer whose reset cannot get through, each with that peer
+        # and the blocked link.
         self._ports: dict[str, int] = {}
         self._descriptor = 1000
         self.tap: Callable[[SimSocket, bytes], None] | None = None
-        """Sees what every dialler is about to have sent."""
+        """Called with all data that the connecting side of a connection sends."""
 
-    # ---- what happens to it
+    # ---- faults
 
-    def cut(self, way: Way) -> None:
-        """Nothing arrives this way any more. Cuts add up."""
-        self._cut[way] = self._cut.get(way, 0) + 1
+    def cut(self, link: Way) -> None:
+        """Block this link. Cuts are counted, and each needs its own `reconnect`."""
+        self._cut[link] = self._cut.get(link, 0) + 1
 
-    def reconnect(self, way: Way) -> None:
-        self._cut[way] -= 1
-        if not self._cut[way]:
-            del self._cut[way]
-            self._let_through()
+    def reconnect(self, link: Way) -> None:
+        self._cut[link] -= 1
+        if not self._cut[link]:
+            del self._cut[link]
+            self._release_held()
 
-    def slow_down(self, way: Way, delay_s: tuple[float, float]) -> None:
-        self._slow[way] = delay_s
+    def slow_down(self, link: Way, delay_s: tuple[float, float]) -> None:
+        self._slow[link] = delay_s
 
-    def speed_up(self, way: Way) -> None:
-        self._slow.pop(way, None)
+    def speed_up(self, link: Way) -> None:
+        self._slow.pop(link, None)
 
-    def break_connections(self, one: str, other: str) -> int:
-        """Reset every connection between two machines, both ends at once."""
+    def break_connections(self, first: str, second: str) -> int:
+        """Reset both ends of every connection between two machines."""
         between = [
             sock
             for sock in self._connected
-            if (sock.machine, sock.peer_address[0]) in ((one, other), (other, one))
+            if (sock.machine, sock.peer_address[0]) in ((first, second), (second, first))
         ]
         for sock in between:
             sock.fail(errno.ECONNRESET)
         return len(between)
 
     def switch_off(self, machine: str) -> None:
-        """The machine loses its power: its peers are not notified, and nothing reaches it."""
+        """Cut the machine's power. Its peers are not notified, and nothing reaches it."""
         self._off[machine] = None
         for sock in [sock for sock in self._connected if sock.machine == machine]:
             sock.lose_power()
@@ -117,17 +119,17 @@ class Network:
             del self._listeners[address]
 
     def switch_on(self, machine: str) -> None:
-        """The machine is back, and refuses what belongs to connections it knows nothing of."""
+        """Restore the machine's power. It resets any connections that it had before."""
         self._off.pop(machine, None)
-        self._let_through()
+        self._release_held()
 
     def clear(self) -> None:
-        """Everything is as it should be again."""
+        """Remove all cuts and slowdowns."""
         self._cut.clear()
         self._slow.clear()
-        self._let_through()
+        self._release_held()
 
-    # ---- what sockets ask of it
+    # ---- operations used by sockets
 
     def socket(self, machine: str, timeout_s: float = 900.0) -> SimSocket:
         self._descriptor += 1
@@ -146,11 +148,15 @@ class Network:
     async def dial(
         self, machine: str, to: Address, pause: Callable[[float], Awaitable[None]]
     ) -> SimSocket:
-        """**Raises** ConnectionRefusedError; waits long for a machine that does not answer."""
-        way, back = (machine, to[0]), (to[0], machine)
-        for again_s in SYN_AGAIN_S:
-            await pause(self._delay_s(way) + self._delay_s(back))
-            if way not in self._cut and back not in self._cut and to[0] not in self._off:
+        """Connect to an address.
+
+        **Raises** ConnectionRefusedError if nothing accepts connections there, and TimeoutError
+        after a long wait if the machine does not respond.
+        """
+        link, back = (machine, to[0]), (to[0], machine)
+        for again_s in SYN_RETRY_S:
+            await pause(self._delay_s(link) + self._delay_s(back))
+            if link not in self._cut and back not in self._cut and to[0] not in self._off:
                 break
             await pause(again_s)
         else:
@@ -159,24 +165,24 @@ class Network:
         if listener is None or len(listener.backlog) >= listener.backlog_max:
             raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
         port = self._ports[machine] = self._ports.get(machine, 20_000) + 1
-        here, there = self.socket(machine), self.socket(to[0])
-        here.connect(there, (machine, port), to, dialled=True)
-        there.connect(here, to, (machine, port), dialled=False)
-        listener.backlog.append(there)
+        local, remote = self.socket(machine), self.socket(to[0])
+        local.connect(remote, (machine, port), to, dialled=True)
+        remote.connect(local, to, (machine, port), dialled=False)
+        listener.backlog.append(remote)
         listener.changed()
-        return here
+        return local
 
     def carry(self, sock: SimSocket, content: bytes | None) -> None:
-        """Bring bytes, or the end of the stream, to the other side of a connection."""
-        way = (sock.machine, sock.peer_address[0])
-        at = max(sock.last_arrival, self.agenda.now + self._delay_s(way))
+        """Deliver bytes to the other side of a connection, or the end of the stream if None."""
+        link = (sock.machine, sock.peer_address[0])
+        at = max(sock.last_arrival, self.agenda.now + self._delay_s(link))
         sock.last_arrival = at = -(-at // GRAIN_S) * GRAIN_S
-        self.agenda.at(at, self._arrive, sock, way, content)
+        self.agenda.at(at, self._arrive, sock, link, content)
 
     def reset(self, sock: SimSocket) -> None:
-        """Tell the other side that there is no such connection here."""
-        way = (sock.machine, sock.peer_address[0])
-        self.agenda.at(self.agenda.now + self._delay_s(way), self._arrive_reset, sock, way)
+        """Send a reset to the other side of the connection."""
+        link = (sock.machine, sock.peer_address[0])
+        self.agenda.at(self.agenda.now + self._delay_s(link), self._arrive_reset, sock, link)
 
     def chance(self) -> float:
         return self._random.random()
@@ -189,18 +195,18 @@ class Network:
         self._held.pop(sock, None)
         self._unreported.pop(sock, None)
 
-    # ---- within
+    # ---- internals
 
-    def _delay_s(self, way: Way) -> float:
-        return self._random.uniform(*self._slow.get(way, self.weather.delay_s))
+    def _delay_s(self, link: Way) -> float:
+        return self._random.uniform(*self._slow.get(link, self.weather.delay_s))
 
-    def _stuck(self, way: Way) -> bool:
-        return way in self._cut or way[1] in self._off or way[0] in self._off
+    def _stuck(self, link: Way) -> bool:
+        return link in self._cut or link[1] in self._off or link[0] in self._off
 
-    def _arrive(self, sock: SimSocket, way: Way, content: bytes | None) -> None:
+    def _arrive(self, sock: SimSocket, link: Way, content: bytes | None) -> None:
         if sock.lost:
             return
-        if sock.held or self._stuck(way):
+        if sock.held or self._stuck(link):
             if sock.aborts and sock.gone:
                 return
             if not sock.held:
@@ -210,13 +216,13 @@ class Network:
                 self.agenda.at(due, self._give_up, sock, sock.held_since)
             sock.held.append(content)
             return
-        self._hand_over(sock, way, content)
+        self._deliver(sock, link, content)
 
-    def _hand_over(self, sock: SimSocket, way: Way, content: bytes | None) -> None:
+    def _deliver(self, sock: SimSocket, link: Way, content: bytes | None) -> None:
         if sock.error:
             return
         size = len(content) if content is not None else 0
-        head = f"{self.agenda.now:.6f} {way[0]}>{way[1]} {sock.peer_address[1]} {size}"
+        head = f"{self.agenda.now:.6f} {link[0]}>{link[1]} {sock.peer_address[1]} {size}"
         self.trace = crc32(content or b"", crc32(head.encode(), self.trace))
         self.bytes += size
         peer = sock.peer
@@ -226,19 +232,20 @@ class Network:
         else:
             peer.take(content)
 
-    def _arrive_reset(self, sock: SimSocket, way: Way) -> None:
+    def _arrive_reset(self, sock: SimSocket, link: Way) -> None:
         peer = sock.peer
         assert peer is not None
-        if self._stuck(way):  # what was sent is not acknowledged: it is sent again, for a while
+        # The peer's data is not acknowledged, so the peer retransmits it until it times out.
+        if self._stuck(link):
             if peer not in self._unreported and not peer.error and not peer.gone:
-                self._unreported[peer] = sock, way
+                self._unreported[peer] = sock, link
                 self.agenda.at(self.agenda.now + peer.user_timeout_s, self._time_out, peer)
             return
-        self.trace = crc32(f"{self.agenda.now:.6f} {way} reset".encode(), self.trace)
+        self.trace = crc32(f"{self.agenda.now:.6f} {link} reset".encode(), self.trace)
         peer.fail(errno.ECONNRESET)
 
-    def _tell(self, gone: SimSocket) -> None:
-        """The other side has spoken again to what is not there any more."""
+    def _resend_reset(self, gone: SimSocket) -> None:
+        """Respond with a reset to a retransmission that reaches a closed socket."""
         if gone.peer is not None and not gone.peer.gone:
             self.reset(gone)
 
@@ -252,29 +259,31 @@ class Network:
         if self._unreported.pop(sock, None) is not None:
             sock.fail(errno.ETIMEDOUT)
 
-    def _let_through(self) -> None:
+    def _release_held(self) -> None:
         now = self.agenda.now
-        for sock, (gone, way) in list(self._unreported.items()):
-            if not self._stuck(way):
+        for sock, (gone, link) in list(self._unreported.items()):
+            if not self._stuck(link):
                 del self._unreported[sock]
-                self.agenda.at(now + BACK_OFF_MAX_S * self._random.random(), self._tell, gone)
+                self.agenda.at(
+                    now + BACK_OFF_MAX_S * self._random.random(), self._resend_reset, gone
+                )
         for sock in list(self._held):
             if not self._stuck((sock.machine, sock.peer_address[0])):
                 waited_s = min(now - sock.held_since, BACK_OFF_MAX_S)
                 self.agenda.at(now + waited_s * self._random.random(), self._retransmit, sock)
 
     def _retransmit(self, sock: SimSocket) -> None:
-        way = (sock.machine, sock.peer_address[0])
-        if sock not in self._held or self._stuck(way):
+        link = (sock.machine, sock.peer_address[0])
+        if sock not in self._held or self._stuck(link):
             return
         del self._held[sock]
         held, sock.held = sock.held, []
         for content in held:
-            self._hand_over(sock, way, content)
+            self._deliver(sock, link, content)
 
 
 class Owner(Protocol):
-    """A process, which closes what it holds when it ends."""
+    """A process, which closes its sockets when it exits."""
 
     def own(self, sock: SimSocket) -> SimSocket: ...
     def disown(self, sock: SimSocket) -> None: ...
@@ -298,16 +307,16 @@ class SimSocket:
     backlog_max: int = 0
     closed: bool = False
     gone: bool = False
-    """Whether the other end is missing: closed, or its machine was switched off."""
+    """Whether this end was closed or its machine was switched off."""
     lost: bool = False
-    """Its machine was switched off, and what it had to send with it."""
+    """Whether its machine was switched off, which discards its unsent data."""
     aborts: bool = False
-    """Whether its end resets the connection, and what is stuck on the way is dropped."""
+    """Whether closing this socket resets the connection and discards any held-back data."""
     error: int = 0
     ended: bool = False
     inbox: bytearray = field(factory=bytearray)
     unread: int = 0
-    """Bytes this side has sent that the other one has not read yet."""
+    """The number of bytes that this side has sent and the other side has not read yet."""
     last_arrival: float = 0.0
     held: list[bytes | None] = field(factory=list)
     held_since: float = 0.0
@@ -404,10 +413,10 @@ class SimSocket:
                 self.network.carry(self, None)
         self.parking.wake()
 
-    # ---- what the network does with it
+    # ---- operations used by the network
 
-    def connect(self, peer: SimSocket, here: Address, there: Address, *, dialled: bool) -> None:
-        self.peer, self.address, self.peer_address = peer, here, there
+    def connect(self, peer: SimSocket, local: Address, remote: Address, *, dialled: bool) -> None:
+        self.peer, self.address, self.peer_address = peer, local, remote
         self.dialled = dialled
         self.network.enter(self)
 
@@ -419,7 +428,7 @@ class SimSocket:
         self.changed()
 
     def fail(self, code: int) -> None:
-        """The connection is broken."""
+        """Break the connection with this error code."""
         if not self.error and not self.gone:
             self.error = code
             self.inbox.clear()
@@ -427,7 +436,7 @@ class SimSocket:
             self.changed()
 
     def vanish(self) -> None:
-        """This end is gone; what it sent is still under way."""
+        """Mark this end as closed. Data that it has already sent stays in flight."""
         self.gone = True
         if self.aborts:
             self.held.clear()
@@ -440,7 +449,7 @@ class SimSocket:
         self.network.leave(self)
 
     def events(self) -> int:
-        """What epoll would report."""
+        """Return the events that epoll would report."""
         if self.listening:
             return _IN if self.backlog else 0
         if self.error:

@@ -1,8 +1,8 @@
-"""An operator, who removes members from the group and brings back those that are missing.
+"""A simulated operator, who removes members from the broker group and adds missing ones back.
 
-The faults say which members there should be, the leader's log says which there are. The operator
-asks through the protocol and repeats each request, since an answer may be lost, and a leader may
-lose its leadership in between.
+The faults determine the desired members, and the leader's log shows the actual ones. The operator
+uses the normal protocol and retries each request, because a response may be lost or the leader may
+change.
 """
 
 from __future__ import annotations
@@ -13,37 +13,37 @@ from attrs import define, field, frozen
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import Member, newest_leader, peer_address_of
 
-LOOK_S = 0.3
+POLL_S = 0.3
 
 
 @frozen
 class _Step:
     change: str
-    """add or remove."""
+    """Either "add" or "remove"."""
     node: str
 
 
 @define(eq=False)
 class Operator:
-    """One run's."""
+    """Reconciles the membership of the broker group during one run."""
 
     members: dict[str, Member]
     clients: list[Clients]
     sent_away: dict[str, None] = field(factory=dict)
-    """Members that are to be none for now."""
+    """The members that should currently be out of the broker group."""
     lost: dict[str, int] = field(factory=dict)
     """The members whose directories were emptied, with the old directory ids."""
     _removed: dict[str, None] = field(factory=dict)
-    """Those of them that were taken out since: once must do."""
+    """The members in `lost` that have since been removed. One removal must be enough."""
     _asking: bool = False
     was_asked: bool = False
-    """Whether the group was ever to be another one than all."""
+    """Whether the operator has ever requested a membership change."""
     _term: int = 0
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Reconcile the membership until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             leader = self._leader()
             step = self._next(leader) if leader is not None else None
             if leader is not None and step is not None:
@@ -53,7 +53,7 @@ class Operator:
                 self._asking = False
 
     def _leader(self) -> Member | None:
-        """The newest leader; None for one that has lost its leadership and does not know it yet."""
+        """Return the newest leader, or None if there is none or it has already been superseded."""
         leader = newest_leader(self.members)
         if leader is None or leader.broker is None:
             return None
@@ -77,9 +77,7 @@ class Operator:
         return None
 
     def is_whole(self) -> bool:
-        """Whether every member has its vote, with the data directory that it has at this moment, as
-        far as is known.
-        """
+        """Check whether every member is known to be a voter with its current data directory."""
         leader = self._leader()
         if leader is None or leader.broker is None or self.sent_away or self._asking:
             return False
@@ -94,7 +92,7 @@ class Operator:
         )
 
     def directory_id_of(self, name: str) -> int:
-        """The id of this member's data directory, as the group knows it."""
+        """Return the id of this member's data directory, as recorded by the broker group."""
         leader = self._leader()
         assert leader is not None
         assert leader.broker is not None

@@ -1,4 +1,4 @@
-"""Where tasks wait for something simulated, and are found when their process dies."""
+"""Suspends tasks that wait for simulated events, and wakes them if their process dies."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from attrs import define, field
 from dledger_py.storage.fault_injection import PowerCut
 
 ANYTHING = -1
-"""Woken by whatever happens."""
+"""An event mask that matches every event."""
 
 
 @define(eq=False)
 class Parked:
-    """Every waiting task of one process, so that all can be ended at once."""
+    """The waiting tasks of one process, tracked so that they can all be failed together."""
 
     _tasks: dict[trio.lowlevel.Task, tuple[Parking, int]] = field(factory=dict)
 
@@ -25,7 +25,7 @@ class Parked:
         self._tasks.pop(task, None)
 
     def end_all(self) -> None:
-        """Let each of them find that there is no machine under it any more."""
+        """Wake every task with a PowerCut exception."""
         tasks, self._tasks = self._tasks, {}
         for task, (where, _) in tasks.items():
             where.forget(task)
@@ -42,7 +42,7 @@ class Parking:
         return bool(self._tasks)
 
     async def wait(self, parked: Parked, mask: int = ANYTHING, *, cancellable: bool = True) -> None:
-        """Until woken with one of these events. **Raises** PowerCut if the process dies."""
+        """Wait for one of the events in `mask`. Raise PowerCut if the process dies."""
         task = trio.lowlevel.current_task()
         self._tasks[task] = (mask, parked)
         parked.add(task, self)

@@ -1,7 +1,7 @@
-"""What goes wrong in one run, and when: a list drawn from the seed before anything begins.
+"""The fault plan of a run, which is a list drawn from the seed before the run starts.
 
-Because it is a list, a failing run can be made shorter by leaving things out (`shrink`), and what
-is left happens at the same moments as before.
+Because the plan is a list, `shrink` can simplify a failing run by omitting faults, and the
+remaining faults still occur at the same times.
 """
 
 from __future__ import annotations
@@ -12,13 +12,16 @@ from random import Random
 from attrs import frozen
 
 LEADER = "leader"
-"""Stands for the member that leads at that moment."""
+"""A target that refers to whichever member is the leader at the time of the fault."""
 
 
 @frozen(kw_only=True)
 class Fault:
-    """One thing that goes wrong. `for_s`: how long, or how long until the member is started again;
-    `size` is what the kind makes of it."""
+    """One fault.
+
+    `for_s` is its duration, or the time until the member is restarted. The meaning of `size`
+    depends on the kind.
+    """
 
     at_s: float
     kind: str
@@ -50,11 +53,13 @@ def _lasting(kind: str, for_s: tuple[float, float], size: tuple[float, float] = 
 
 
 CLOCK_JUMPS_S = (2.0, 20.0, 3600.0, 4 * 86_400.0, 3650 * 86_400.0)
-"""Within the tolerance; beyond it; beyond invisible times; beyond retention; beyond everything."""
+"""Clock jumps that are within the tolerance, or exceed the tolerance, the invisible times, the
+retention time, or every limit.
+"""
 
 
 def _clock_jump(random: Random, at_s: float, target: str, other: str) -> Fault:
-    """A wall clock jumps forward or back. It is corrected soon, later, or not in this run."""
+    """Draw a forward or backward clock jump, which is corrected soon, later or never."""
     return Fault(
         at_s=at_s,
         kind="clock jump",
@@ -66,7 +71,7 @@ def _clock_jump(random: Random, at_s: float, target: str, other: str) -> Fault:
 
 
 KINDS: dict[str, tuple[float, Draw]] = {
-    # weight, and how the rest is drawn
+    # Each kind has a weight and a function that draws its parameters.
     "kill": (2.0, _lasting("kill", (0.05, 4.0))),
     "power cut": (2.0, _lasting("power cut", (0.05, 4.0))),
     "torn write": (2.0, _lasting("torn write", (0.05, 4.0), (0, 12))),
@@ -94,8 +99,11 @@ KINDS: dict[str, tuple[float, Draw]] = {
 
 
 def draw(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Fault, ...]:
-    """The faults of one run, in order. Some runs are rough, some are nearly quiet; each leaves out
-    some kinds altogether, since what happens all the time hides what is rare."""
+    """Draw the faults of one run, in time order.
+
+    Some runs have many faults and others have few. Each run omits some kinds entirely, because
+    frequent faults hide rare bugs.
+    """
     pause_s = random.choice((0.8, 2.0, 4.0, 8.0))
     kinds = [kind for kind in KINDS if random.random() < 0.6] or ["kill"]
     weights = [KINDS[kind][0] for kind in kinds]
@@ -114,8 +122,10 @@ def draw(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Faul
 def shrink(
     faults: tuple[Fault, ...], fails: Callable[[tuple[Fault, ...]], bool], runs_max: int
 ) -> tuple[Fault, ...]:
-    """A shorter plan that `fails` too: leave out ever smaller pieces (delta debugging), with so
-    many runs at most."""
+    """Return a shorter plan that still `fails`, using at most `runs_max` runs.
+
+    This uses delta debugging, which omits smaller and smaller pieces of the plan.
+    """
     piece = max(1, len(faults) // 2)
     while faults and runs_max > 0:
         for start in range(0, len(faults), piece):

@@ -1,8 +1,7 @@
-"""Consumers of a simulated cluster that pop, and that acknowledge, fail or suspend each message.
+"""Pop consumers for a simulated cluster, which acknowledge, fail or suspend each message.
 
-    W13 a message has no more failed attempts than its consumer caused
-
-A pop whose response is lost may cost a message one attempt, so each widens that bound by one.
+They check invariant W13: a message has no more failed attempts than its consumer caused. A pop
+whose response is lost may cost a message one attempt, so each such pop raises the bound by one.
 """
 
 from __future__ import annotations
@@ -36,13 +35,13 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import Record, decode_records
 
 INVISIBLE_MS = 3_000
-RETURNED_MS = 1_000  # long enough for snapshots and restarts to meet suspended messages
+RETURNED_MS = 1_000  # Long enough for snapshots and restarts to overlap with suspended messages.
 ACCEPTED = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
 
 
 @define(eq=False)
 class PopClient:
-    """The only consumer of its group. It runs in the process of `clients`, until those stop."""
+    """The only consumer of its consumer group. It shares the process and lifetime of `clients`."""
 
     clients: Clients
     members: tuple[str, ...]
@@ -52,7 +51,7 @@ class PopClient:
     suspended: int = 0
     _lost_pops: int = 0
     _failures: Counter[str] = field(factory=Counter)
-    """By message: its deliveries, but for those that certainly were not attempts."""
+    """The number of deliveries of each message, excluding those known not to count as attempts."""
 
     @property
     def group(self) -> str:
@@ -139,7 +138,7 @@ class PopClient:
                 invisible_time=RETURNED_MS,
             )
             if self.ordered and handle.queue_id in stopped_queues:
-                self._failures[name] -= 1  # it is after a failure, so it is not attempted
+                self._failures[name] -= 1  # A message after a failed one is not attempted.
                 await connection.call(change)
                 continue
             outcome = self.random.choice(("ack", "ack", "fail", "suspend"))
@@ -154,5 +153,8 @@ class PopClient:
 
 
 def _name_of(record: Record) -> str:
-    """The log position of the original. The address in an id depends on the member."""
+    """Return the log position of the original message.
+
+    The rest of the message id is an address, which depends on the member.
+    """
     return (record.property(props.ORIGIN_MESSAGE_ID) or record.offset_message_id)[-16:]

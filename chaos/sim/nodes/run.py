@@ -1,4 +1,4 @@
-"""Run one seed and return what happened."""
+"""Runs one seed of the broker simulation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from chaos.sim.nodes.world import World
 
 @frozen(kw_only=True)
 class Result:
-    """One run; `violation` is empty if everything held."""
+    """The result of one run. `violation` is empty if all invariants held."""
 
     seed: int
     members: int
@@ -40,13 +40,16 @@ class Result:
 
 
 def plan_of(seed: int, members: int, seconds: float) -> tuple[Fault, ...]:
-    """The faults this seed means."""
+    """Return the fault plan for this seed."""
     names = tuple(f"n{number}" for number in range(members))
     return draw(scheduling.random_source(f"{seed}", f"plan of {members}"), names, seconds)
 
 
 def run(seed: int, members: int, seconds: float, faults: tuple[Fault, ...] | None = None) -> Result:
-    """Run one seed: `seconds` of faults, its own or those given, then healing and rest."""
+    """Run one seed: inject faults for `seconds`, heal the cluster, and let it settle.
+
+    `faults` defaults to the seed's own plan.
+    """
     names = tuple(f"n{number}" for number in range(members))
     nemesis = Nemesis(plan_of(seed, members, seconds) if faults is None else faults)
     event_log = EventLog()
@@ -73,7 +76,7 @@ async def _run(
     try:
         async with trio.open_nursery() as nursery:
             world = World(agenda, f"{seed}/{len(names)}", names, folders, nursery, event_log)
-            world.has_pops = seed % 4 == 3  # pops make a run slower
+            world.has_pops = seed % 4 == 3  # Only some seeds use pops, which slow a run down.
             await world.run(nemesis.inflict, seconds)
             await world.close()
     except* Violation as broken:

@@ -1,15 +1,15 @@
-"""One deterministic event loop: Trio with a seeded order of tasks and a clock that only jumps.
+"""A deterministic event loop: Trio with a seeded task order and a clock that only jumps.
 
 Invariants:
-- The order in which tasks run is drawn from the seed, among tasks sorted by age. So it depends
-  neither on addresses nor on hashes, also not in another process.
-- Nothing waits for the machine: no thread runs and no socket is open, so the clock jumps to the
-  next deadline whenever no task can run.
-- A paused process's tasks do not run. What wakes them meanwhile is kept, and takes effect when the
-  pause is over, as after SIGSTOP and SIGCONT.
+- The order in which tasks run is drawn from the seed, after the tasks are sorted by age. It does
+  not depend on memory addresses or hashes, so it is the same in every process.
+- Nothing waits for the real machine. There are no threads or open sockets, so the clock jumps to
+  the next deadline whenever no task can run.
+- A paused process's tasks do not run. Their wake-ups are deferred until the pause ends, as with
+  SIGSTOP and SIGCONT.
 
-Trio has no public way to this (python-trio/trio#2675); the private names are used here and nowhere
-else, with a release that they are known to fit.
+Trio has no public API for this (python-trio/trio#2675). Only this module uses its private names,
+and only with releases that are known to work.
 """
 
 from __future__ import annotations
@@ -28,13 +28,15 @@ from trio.testing import MockClock
 T = TypeVar("T")
 
 RELEASES = ("0.35.",)
-"""Releases of Trio whose private names were looked at."""
+"""The Trio releases whose private names have been checked."""
 
-assert trio.__version__.startswith(RELEASES), f"look at trio {trio.__version__}'s scheduler first"
+assert trio.__version__.startswith(RELEASES), (
+    f"check the scheduler of trio {trio.__version__}, then add it to RELEASES"
+)
 
 
 class Tasks:
-    """The tasks of one process; whether they may run."""
+    """The tasks of one process, which can be paused together."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -57,24 +59,25 @@ class Tasks:
         self._kept.append(task)
 
     def keep_call(self, call: Callable[[], None]) -> None:
-        """Call this when the pause is over."""
+        """Defer this call until the pause ends."""
         self._calls.append(call)
 
 
 TASKS: ContextVar[Tasks] = ContextVar("TASKS")
-"""Whose task this is. Inherited by every task it starts."""
+"""The process to which the current task belongs. Child tasks inherit it."""
 
 
 class Agenda:
-    """What is to happen in the world outside of all processes, each event at its time.
+    """The scheduled events of the simulated world outside the processes.
 
-    The clock carries the events out between two iterations of the event loop: one that wakes no
-    task costs no iteration, and one that wakes a task is handled in the iteration it causes.
+    The clock runs these events between two iterations of the event loop. An event that wakes no
+    task therefore costs no iteration, and an event that wakes a task is handled in the iteration
+    that it causes.
     """
 
     def __init__(self) -> None:
         self.now = 0.0
-        # Any: the arguments of whatever is to be called.
+        # Any: the arguments of the scheduled call.
         self._calls: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
 
@@ -98,10 +101,10 @@ class Agenda:
 
 
 def clock_of(agenda: Agenda) -> MockClock:
-    """A clock that stands still while any task can run, then jumps to what comes next.
+    """Return a clock that stays fixed while any task can run, and then jumps to the next event.
 
-    Trio's own, which may not be subclassed, without its arithmetic of rates: that costs a tenth of
-    a run, and its rounding may take two jumps for one deadline.
+    This patches Trio's MockClock, which cannot be subclassed, to bypass its rate arithmetic. That
+    arithmetic takes a tenth of the run time, and its rounding can cause two jumps for one deadline.
     """
     clock = MockClock(autojump_threshold=0)
     clock.current_time = lambda: agenda.now  # type: ignore[method-assign]
@@ -112,7 +115,7 @@ def clock_of(agenda: Agenda) -> MockClock:
 
 
 def run(main: Callable[..., Awaitable[T]], *args: Any, seed: str) -> T:
-    """`trio.run`, deterministically. `main` gets the agenda before its other arguments."""
+    """Run `main` like `trio.run`, but deterministically, with the agenda as its first argument."""
     agenda = Agenda()
     with _seeded(seed), _pausable():
         return trio.run(main, agenda, *args, clock=clock_of(agenda))
@@ -132,18 +135,18 @@ def _seeded(seed: str) -> Iterator[None]:
 
 @contextmanager
 def _pausable() -> Iterator[None]:
-    """Take a task whose process is paused out of the run queue as soon as it is put there."""
+    """Remove the tasks of a paused process from the run queue as soon as they are scheduled."""
     reschedule = scheduler.Runner.reschedule
 
-    def or_keep(runner: scheduler.Runner, task: trio.lowlevel.Task, *how: Any) -> None:
-        reschedule(runner, task, *how)
+    def reschedule_or_defer(runner: scheduler.Runner, task: trio.lowlevel.Task, *args: Any) -> None:
+        reschedule(runner, task, *args)
         tasks = task.context.get(TASKS)
         if tasks is not None and tasks.paused:
             taken = runner.runq.pop()
             assert taken is task
             tasks.keep(task)
 
-    scheduler.Runner.reschedule = or_keep  # type: ignore[method-assign, assignment]
+    scheduler.Runner.reschedule = reschedule_or_defer  # type: ignore[method-assign, assignment]
     try:
         yield
     finally:
@@ -151,6 +154,8 @@ def _pausable() -> Iterator[None]:
 
 
 def random_source(seed: str, name: str) -> Random:
-    """A source of chance of its own for everything that has a name: a draw more in one place moves
-    nothing in another."""
+    """Return a separate random generator for `name`.
+
+    An extra draw from one generator then has no effect on the others.
+    """
     return Random(f"{seed}/{name}")

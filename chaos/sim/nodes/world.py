@@ -1,13 +1,15 @@
-"""A simulated cluster through one run: a group of brokers, a name server, clients; faults, then
-healing, then rest.
+"""A simulated cluster with a broker group, a name server and clients.
+
+A run injects faults, heals the cluster, and waits for it to settle.
 
 Invariants:
-- One seed, one run: everything that happens follows from the seed and the plan, in this process
-  and in any other. `trace` is a checksum of what was sent, logged and answered, with its times.
-- After `seconds` everything is healed. Then a send must succeed within `CALM_S`, and all members
-  must come to the same log, the same state and the same consume queues.
+- A run is fully determined by its seed and its plan, in any process. `trace` is a checksum of all
+  network traffic, log lines and responses, with their times.
+- After `seconds`, all faults are healed. A send must succeed within `RECOVERY_S`, and all members
+  must converge on the same log, state and consume queues.
 
-See also: what goes wrong and when (plan), how (nemesis), what must hold (checks).
+See also: plan.py (which faults occur and when), nemesis.py (how they are injected), checks.py (the
+invariants).
 """
 
 from __future__ import annotations
@@ -42,24 +44,24 @@ from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.ledger.fetch_client import ANSWER_S
 from dledger_py.ledger.machine import RoleView
 
-CALM_S = 10.0
-"""A healed cluster answers a send within this."""
+RECOVERY_S = 10.0
+"""A healed cluster must respond to a send within this time."""
 
-WHOLE_S = 20.0 + ANSWER_S
-"""And a member that was removed from the group, or lost its data directory, has a vote again within
-this.
-"""
+REJOIN_S = 20.0 + ANSWER_S
+"""A member that was removed or lost its data directory must be a voter again within this time."""
 
-AGREE_S = 10.0 + ANSWER_S
-"""And all its members are where the leader is within this, once no client writes: one that repairs
-its log may have to wait for a member that lost its power before it asks another.
+CONVERGE_S = 10.0 + ANSWER_S
+"""Once clients stop writing, all members must catch up with the leader within this time. A member
+that is repairing its log may have to wait for a peer that lost power before it tries another.
 """
 
 DELIVER_S = 90.0
-"""And every acknowledged message was delivered: clients look for new routes every 30 s."""
+"""Every acknowledged message must be delivered within this time. Clients refresh their routes every
+30 s.
+"""
 
 SERVICE_RESTART_S = 0.5
-"""Until a member that ended after the healing is started again."""
+"""The delay before a member that exits after the healing is restarted."""
 
 COMPARE_S = 1.0
 """How often states are compared."""
@@ -70,7 +72,7 @@ Ts = TypeVarTuple("Ts")
 
 @define(eq=False)
 class World:
-    """See the module. Made and run inside of `scheduling.run`."""
+    """The simulated cluster. It must be created and run inside `scheduling.run`."""
 
     agenda: Agenda
     seed: str
@@ -85,7 +87,7 @@ class World:
     checks: Checks = field(init=False)
     recorder: Recorder = field(factory=Recorder)
     faults: trio.Nursery = field(init=False)
-    """Where faults are inflicted, as long as there may be any."""
+    """The nursery in which faults run until the cluster is healed."""
     network: Network = field(init=False)
     names_machine: Machine = field(init=False)
     starts: int = 0
@@ -96,20 +98,20 @@ class World:
     failure: Violation | None = None
 
     def __attrs_post_init__(self) -> None:
-        chance = random_source(self.seed, "knobs")
+        rng = random_source(self.seed, "knobs")
         random.seed(f"{self.seed}/client jitter")
         weather = Weather(
-            delay_s=(0.0002, chance.choice((0.001, 0.003, 0.03))),
-            buffer_bytes=chance.choice((4 << 10, 64 << 10, 1 << 20)),
-            short_send=chance.choice((0.0, 0.02, 0.3)),
+            delay_s=(0.0002, rng.choice((0.001, 0.003, 0.03))),
+            buffer_bytes=rng.choice((4 << 10, 64 << 10, 1 << 20)),
+            short_send=rng.choice((0.0, 0.02, 0.3)),
         )
         settings = LedgerSettings(
             peers={name: f"{address_of(name)}:10912" for name in self.names},
-            tick_ms=chance.choice((50, 100)),
+            tick_ms=rng.choice((50, 100)),
             heartbeat_ms=200,
-            election_timeout_ms=chance.choice((600, 1000)),
-            segment_size_bytes=chance.choice((16 << 10, 64 << 10, 1 << 20)),
-            snapshot_every_bytes=chance.choice((20_000, 100_000, 1 << 30)),
+            election_timeout_ms=rng.choice((600, 1000)),
+            segment_size_bytes=rng.choice((16 << 10, 64 << 10, 1 << 20)),
+            snapshot_every_bytes=rng.choice((20_000, 100_000, 1 << 30)),
         )
         self.checks = Checks(self.members)
         self.network = Network(self.agenda, random_source(self.seed, "network"), weather)
@@ -117,10 +119,10 @@ class World:
         for name in self.names:
             config = config_of(name, self.names, self.folders.root, settings)
             machine = self._machine(name, address_of(name))
-            self.members[name] = Member(machine, config, self.event_log, self._made)
+            self.members[name] = Member(machine, config, self.event_log, self._on_broker_created)
         self.operator = Operator(self.members, self.clients)
         self.names_machine = self._machine("ns", NAME_SERVER[0])
-        pause_s = chance.choice((0.1, 0.4, 1.0))
+        pause_s = rng.choice((0.1, 0.4, 1.0))
         for number in range(2):
             self.clients.append(
                 Clients(
@@ -139,7 +141,7 @@ class World:
     # ---- the run
 
     async def run(self, inflict: Callable[[World], Awaitable[None]], seconds: float) -> None:
-        """**Raises** Violation."""
+        """Run the simulation, and raise Violation if an invariant is violated."""
         self.start_names()
         self.nursery.start_soon(self._keep_name_server)
         for member in self.members.values():
@@ -149,27 +151,27 @@ class World:
         for clients, ordered in zip(
             self.clients, (False, True) if self.has_pops else (), strict=False
         ):
-            chance = random_source(self.seed, f"pops {ordered}")
-            self.pop_clients.append(PopClient(clients, self.names, chance, ordered, self._fail))
+            rng = random_source(self.seed, f"pops {ordered}")
+            self.pop_clients.append(PopClient(clients, self.names, rng, ordered, self._fail))
             self.nursery.start_soon(self.pop_clients[-1].run)
-        self.nursery.start_soon(self._compare_for_ever)
+        self.nursery.start_soon(self._compare_states_periodically)
         self.nursery.start_soon(self.operator.run)
         with trio.move_on_at(seconds):
             async with trio.open_nursery() as self.faults:
                 await inflict(self)
                 await trio.sleep_forever()
-        await self._rest()
-        self._judge()
+        await self._settle()
+        self._check_history()
 
-    async def _rest(self) -> None:
+    async def _settle(self) -> None:
         self.event_log.add("-", "healed")
         await self.heal()
-        await self._within(CALM_S, "send is acknowledged", self._any_send())
+        await self._within(RECOVERY_S, "acknowledged send", self._any_send())
         for clients in self.clients:
             clients.stopped = True
-        await self._within(CALM_S, "answer to each send", self._all_answered)
-        await self._within(WHOLE_S, "group with all its members", self.operator.is_whole)
-        await self._within(AGREE_S, "agreement", self._agreed)
+        await self._within(RECOVERY_S, "response to all sends", self._all_sends_completed)
+        await self._within(REJOIN_S, "complete broker group", self.operator.is_whole)
+        await self._within(CONVERGE_S, "agreement", self._agreed)
         for member in self.members.values():
             self.checks.compare_state(member)
         self.checks.compare_queues(list(self.members.values()))
@@ -177,20 +179,20 @@ class World:
         await self._within(
             DELIVER_S, "delivery", lambda: recorder.acknowledged <= recorder.received
         )
-        with trio.move_on_after(DELIVER_S) as patience:
+        with trio.move_on_after(DELIVER_S) as timeout:
             await self.clients[0].inspect()
-        if patience.cancelled_caught:
-            raise Violation(f"W9: the queues cannot be read within {DELIVER_S:g} s of calm")
-        self._raise()
+        if timeout.cancelled_caught:
+            raise Violation(f"W9: the queues could not be read within {DELIVER_S:g} s of healing")
+        self._raise_failure()
 
-    def _judge(self) -> None:
+    def _check_history(self) -> None:
         history = self.recorder.history()
         for checker in CHECKERS:
             for finding in checker(history):
                 raise Violation(f"{checker.__name__}: {finding}")
 
     async def heal(self) -> None:
-        """Everything works again, but for damaged disks."""
+        """Repair all faults except damaged disks."""
         self.network.clear()
         self.start_names()
         for member in self.members.values():
@@ -213,12 +215,14 @@ class World:
             clients.die()
         self.nursery.cancel_scope.cancel()
 
-    async def _within(self, limit_s: float, what: str, holds: Callable[[], bool]) -> None:
+    async def _within(self, limit_s: float, what: str, condition: Callable[[], bool]) -> None:
         began = trio.current_time()
-        while not holds():
-            self._raise()
+        while not condition():
+            self._raise_failure()
             if trio.current_time() - began > limit_s:
-                raise Violation(f"W9: no {what} within {limit_s:g} s of calm: {self._where()}")
+                raise Violation(
+                    f"W9: no {what} within {limit_s:g} s of healing: {self._describe_members()}"
+                )
             await trio.sleep(0.05)
 
     def _any_send(self) -> Callable[[], bool]:
@@ -228,7 +232,7 @@ class World:
             for clients, count in zip(self.clients, before, strict=True)
         )
 
-    def _all_answered(self) -> bool:
+    def _all_sends_completed(self) -> bool:
         return not any(clients.sending for clients in self.clients)
 
     def _agreed(self) -> bool:
@@ -236,10 +240,12 @@ class World:
             member.broker.context.ledger for member in self.members.values() if member.broker
         ]
         statistics = [ledger.statistics() for ledger in ledgers]
-        indices = [each and (each.applied_index, each.raft.last_index) for each in statistics]
-        return all(each and each == indices[0] and each[0] == each[1] for each in indices)
+        indices = [
+            status and (status.applied_index, status.raft.last_index) for status in statistics
+        ]
+        return all(pair and pair == indices[0] and pair[0] == pair[1] for pair in indices)
 
-    def _where(self) -> str:
+    def _describe_members(self) -> str:
         parts = []
         for member in self.members.values():
             broker = member.broker
@@ -258,20 +264,23 @@ class World:
     # ---- members
 
     async def restart(self, member: Member) -> None:
-        """Start a member once its last process has ended, unless it runs."""
+        """Start a member once its previous process has exited, unless it is running."""
         if not member.alive:
             await member.ended.wait()
             self.start(member)
 
     async def _keep_running(self, member: Member) -> None:
-        """As a service manager would, one that is stopping at the moment among them."""
+        """Restart the member whenever it exits, as a service manager would.
+
+        This includes a member that is shutting down when this method is called.
+        """
         while True:
             await self.restart(member)
             await member.ended.wait()
             await trio.sleep(SERVICE_RESTART_S)
 
     def start(self, member: Member) -> None:
-        """Start a member, unless it runs."""
+        """Start a member unless it is running."""
         if member.ended.is_set():
             member.ended = trio.Event()
             self.starts += 1
@@ -284,7 +293,7 @@ class World:
             self._fail(violation)
 
     def empty(self, member: Member) -> None:
-        """All that a member had is gone, while it does not run."""
+        """Delete all data of a member that is not running."""
         folder = member.config.data_dir
         member.machine.disk.empty(str(folder))
         self.folders.empty(folder)
@@ -293,14 +302,14 @@ class World:
     def leader(self) -> Member | None:
         return newest_leader(self.members)
 
-    def _made(self, member: Member) -> None:
+    def _on_broker_created(self, member: Member) -> None:
         broker = member.broker
         assert broker is not None
         process = member.process
         self.checks.started(member)
         assert process is not None
-        chance = process.random
-        process.on_powerless = lambda: self.folders.crash(broker.context.config.data_dir, chance)
+        rng = process.random
+        process.on_powerless = lambda: self.folders.crash(broker.context.config.data_dir, rng)
 
         def check_applied() -> None:
             if process is member.process and member.alive:
@@ -328,21 +337,22 @@ class World:
         self._names_wanted.set()
 
     def kill_names(self) -> None:
-        if self._names_wanted.is_set():  # else it is down, and waited for already
+        # Otherwise it is already down, and a task is waiting on the event.
+        if self._names_wanted.is_set():
             self._names_wanted = trio.Event()
         if self.names_machine.process is not None:
             self.names_machine.process.die()
 
     # ---- checks
 
-    async def _compare_for_ever(self) -> None:
+    async def _compare_states_periodically(self) -> None:
         while True:
             await trio.sleep(COMPARE_S)
             for member in self.members.values():
                 self._guarded(self.checks.compare_state)(member)
 
     def _guarded(self, check: Callable[[Unpack[Ts]], None]) -> Callable[[Unpack[Ts]], None]:
-        """A check that is called from inside of a member, which must not swallow its finding."""
+        """Wrap a check that runs inside a member, so that the member cannot swallow a violation."""
 
         def run(*args: *Ts) -> None:
             try:
@@ -358,6 +368,6 @@ class World:
             self.event_log.add("-", str(violation))
             self.nursery.cancel_scope.cancel()
 
-    def _raise(self) -> None:
+    def _raise_failure(self) -> None:
         if self.failure is not None:
             raise self.failure
